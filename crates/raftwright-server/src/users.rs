@@ -40,17 +40,6 @@ struct Login {
     permissions: Permissions,
 }
 
-/// Rights of a user.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rights<'a> {
-    /// The user may do everything.
-    All,
-    /// The user may use the data for which there are permissions.
-    Limited(&'a Permissions),
-    /// There is no such user.
-    Unknown,
-}
-
 impl Users {
     /// Restores the users from a snapshot.
     pub(crate) fn new(view: UsersView) -> Self {
@@ -120,25 +109,15 @@ impl Users {
         user: UserId,
         permits: impl FnOnce(&Permissions) -> bool,
     ) -> Result<(), Reason> {
-        let what = match self.rights(user) {
-            Rights::All => return Ok(()),
-            Rights::Limited(permissions) if permits(permissions) => return Ok(()),
-            Rights::Limited(_) => format!("user {} has no permission for this", self.name(user)),
-            Rights::Unknown if user == UserId::ANONYMOUS => "a login is required".into(),
-            Rights::Unknown => "the cluster has no such user, or not any more".into(),
+        let what = match self.logins.get(&user) {
+            _ if user.is_root() => return Ok(()),
+            _ if user == UserId::ANONYMOUS && self.view.token_key.is_none() => return Ok(()),
+            Some(login) if login.is_root || permits(&login.permissions) => return Ok(()),
+            Some(login) => format!("user {} has no permission for this", login.name),
+            None if user == UserId::ANONYMOUS => "a login is required".into(),
+            None => "the cluster has no such user, or not any more".into(),
         };
         Err(Reason::Denied { what })
-    }
-
-    /// Returns the rights of a user.
-    pub(crate) fn rights(&self, user: UserId) -> Rights<'_> {
-        match self.logins.get(&user) {
-            _ if user.is_root() => Rights::All,
-            _ if user == UserId::ANONYMOUS && self.view.token_key.is_none() => Rights::All,
-            Some(login) if login.is_root => Rights::All,
-            Some(login) => Rights::Limited(&login.permissions),
-            None => Rights::Unknown,
-        }
     }
 
     /// Returns the name of a user.

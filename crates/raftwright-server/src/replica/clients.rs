@@ -12,7 +12,6 @@ use raftwright_protocol::{
 };
 
 use super::members::ChangeRequest;
-use super::permissions::is_command;
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::queries::QueryRequest;
 use super::{Origin, Replica};
@@ -321,7 +320,7 @@ impl Replica {
         if size > limit {
             return Some(Reason::TooLarge { limit, size });
         }
-        if is_command(queued.kind) {
+        if matches!(queued.kind, Kind::COMMAND | Kind::USER_COMMAND) {
             match self.machine.admits(&queued.command, self.proposals.bytes()) {
                 Ok(()) => {}
                 // The cluster time would run on while the client waits for its next attempt.

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_log::Kind;
 use raftwright_protocol::payload::EntryTime;
-use raftwright_protocol::users::{AdminCommand, Permissions};
+use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
 use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
 
@@ -22,19 +21,18 @@ impl Replica {
             return Ok(());
         }
         // A new leader may not know the latest users yet.
-        let is_current = self.is_current();
-        let checked = match rules.allowed {
+        if self.raft.is_leader() && !self.is_current() {
+            return Err(Reason::LeaderNotReady);
+        }
+        let Machine { users, apply, .. } = &*self.machine;
+        match rules.allowed {
             Allowed::Administrators => self.machine.check_administrator(origin.user),
-            Allowed::Users => self.machine.check_permission(origin.user, |_| true),
-            Allowed::Writers => self.machine.check_permission(origin.user, |permissions| {
-                permissions.0.iter().any(|permission| permission.write)
-            }),
-            Allowed::Command(command) => self.machine.permits(origin.user, command),
+            Allowed::Users => users.check(origin.user, |_| true),
+            Allowed::Writers => users.check(origin.user, |has| has.0.iter().any(|one| one.write)),
+            Allowed::Command(command) => {
+                users.check(origin.user, |has| apply.permits(has, command))
+            }
             Allowed::Query => Ok(()),
-        };
-        match checked {
-            _ if self.raft.is_leader() && !is_current => Err(Reason::LeaderNotReady),
-            checked => checked,
         }
     }
 
@@ -74,33 +72,19 @@ impl Machine {
         self
     }
 
-    /// Checks that a user may apply a command.
-    pub(super) fn permits(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
-        self.check_permission(user, |permissions| self.apply.permits(permissions, command))
-    }
-
     /// Checks that a user may apply a command to the present state. May wait for the state machine.
     pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
-        self.check_permission(user, |permissions| self.apply.permits_now(permissions, command))
+        self.users.check(user, |permissions| self.apply.permits_now(permissions, command))
     }
 
     /// Checks that a user may ask a query.
     pub(super) fn permits_query(&self, user: UserId, query: &[u8]) -> Result<(), Reason> {
-        self.check_permission(user, |permissions| self.apply.permits_query(permissions, query))
+        self.users.check(user, |permissions| self.apply.permits_query(permissions, query))
     }
 
     /// Checks that a user may administer the cluster.
     pub(super) fn check_administrator(&self, user: UserId) -> Result<(), Reason> {
-        self.check_permission(user, |_| false)
-    }
-
-    /// Checks that a user may do everything, or has the permissions that `permits` needs.
-    pub(super) fn check_permission(
-        &self,
-        user: UserId,
-        permits: impl FnOnce(&Permissions) -> bool,
-    ) -> Result<(), Reason> {
-        self.users.check(user, permits)
+        self.users.check(user, |_| false)
     }
 
     /// Changes the users and tells the program, which must not read later data with earlier rights.
@@ -137,9 +121,4 @@ impl Machine {
         });
         answer.map(Some)
     }
-}
-
-/// Returns `true` if an entry of this kind contains a command for the state machine.
-pub(super) const fn is_command(kind: Kind) -> bool {
-    matches!(kind, Kind::COMMAND | Kind::USER_COMMAND)
 }
