@@ -47,14 +47,13 @@ pub(super) struct ChangeRequest {
     pub(super) change: MemberChange,
 }
 
-/// Next step of a membership change that a client requested: propose it, ask the new server for its
-/// identity first, or refuse it.
+/// Next step of a membership change that a client requested: propose it, or ask the new server for its
+/// identity first.
 enum ChangeStep {
     /// Pass this change to the core.
     Core(Change),
     /// Ask the server at this address for its identity first.
     Meet(String),
-    Refuse(Reason),
 }
 
 impl MemberRequests {
@@ -133,39 +132,68 @@ impl Replica {
 
     /// Finds the member with this name. Two members share an address while one replaces the other;
     /// the address then means the old one, which has the lower id.
-    fn member_named(&self, name: &MemberName) -> Option<(NodeId, &Member)> {
-        match name {
+    fn member_named(&self, name: &MemberName) -> Result<(NodeId, &Member), Reason> {
+        let found = match name {
             MemberName::Id(id) => self.membership().members.get(id).map(|member| (*id, member)),
             MemberName::Address(address) => self.member_at(address),
-        }
+        };
+        found.ok_or_else(|| not_member_reason(name))
     }
 
     /// Handles a client's request for a membership change.
     pub(super) fn change_members(&mut self, now: Time, asked: ChangeRequest) {
-        let known = self.is_known_change(asked.request);
-        let step = match &asked.change {
-            // The core finds the request by its id and ignores the other fields.
-            _ if known => ChangeStep::Core(Change::Remove(NodeId(0))),
-            MemberChange::Add(address) => self.step_to_add(address),
-            MemberChange::AddLearner(address) if self.member_at(address).is_some() => {
-                ChangeStep::Refuse(Reason::AddressTaken { address: address.clone() })
+        match self.next_step(&asked) {
+            Ok(ChangeStep::Core(core)) => self.propose_change(now, asked, core),
+            Ok(ChangeStep::Meet(_)) if self.members.meetings.len() >= MEETINGS_MAX => {
+                let what = "many servers are being asked whether they can be added".into();
+                self.ready.refuse(asked.origin, Outcome::NotApplied, Reason::Busy { what });
             }
-            MemberChange::AddLearner(address) => self.step_to_ask_identity(address),
-            MemberChange::Invite { address, is_learner } => {
-                self.step_to_invite(address, *is_learner)
+            Ok(ChangeStep::Meet(address)) => {
+                let number = self.next_number();
+                self.members.meetings.insert(number, asked);
+                self.ready.identity_requests.push((number, address));
             }
-            MemberChange::Remove(name) => self.step_for_member(name, Change::Remove),
-            MemberChange::Demote(name) => self.step_for_member(name, Change::Demote),
-            MemberChange::Replace { old, new } => self.step_to_replace(old, new),
-            MemberChange::Update { member, address } => self.step_to_update(member, address),
-        };
-        match step {
-            ChangeStep::Core(core) => self.propose_change(now, asked, core),
-            ChangeStep::Meet(address) => self.ask_identity(asked, address),
-            ChangeStep::Refuse(reason) => {
-                self.ready.refuse(asked.origin, Outcome::NotApplied, reason)
-            }
+            Err(reason) => self.ready.refuse(asked.origin, Outcome::NotApplied, reason),
         }
+    }
+
+    /// Returns the next step of a membership change, or the reason to refuse it.
+    fn next_step(&self, asked: &ChangeRequest) -> Result<ChangeStep, Reason> {
+        use ChangeStep::{Core, Meet};
+        Ok(match &asked.change {
+            // The core finds the request by its id and ignores the other fields.
+            _ if self.is_known_change(asked.request) => Core(Change::Remove(NodeId(0))),
+            MemberChange::Add(address) => match self.member_at(address) {
+                // The identity of a connected member is certain. At the address of any other one, there
+                // may be a server with a new data directory by now.
+                Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
+                    Core(Change::Add(member.clone()))
+                }
+                Some(_) => Meet(address.clone()),
+                None => Meet(self.checked_address(address)?),
+            },
+            MemberChange::AddLearner(address) if self.member_at(address).is_some() => {
+                return Err(Reason::AddressTaken { address: address.clone() });
+            }
+            MemberChange::AddLearner(address) => Meet(self.checked_address(address)?),
+            MemberChange::Invite { address, is_learner } => {
+                let invited = self.membership().members.values().filter(|it| it.is_invited());
+                if invited.count() >= INVITATIONS_MAX {
+                    return Err(Reason::Invalid(format!(
+                        "{INVITATIONS_MAX} servers are invited already; start or remove one"
+                    )));
+                }
+                Core(Change::Invite(Member::invited(self.checked_address(address)?, *is_learner)))
+            }
+            MemberChange::Remove(name) => Core(Change::Remove(self.member_named(name)?.0)),
+            MemberChange::Demote(name) => Core(Change::Demote(self.member_named(name)?.0)),
+            MemberChange::Replace { old, new } => self.step_to_replace(old, new)?,
+            MemberChange::Update { member, address } => {
+                let (id, member) = self.member_named(member)?;
+                let member = Member { address: self.checked_address(address)?, ..*member };
+                Core(Change::Update { id, member })
+            }
+        })
     }
 
     /// Returns `true` if the change with this request id has begun already, or has ended.
@@ -173,39 +201,6 @@ impl Replica {
         let membership = self.membership();
         membership.outcomes.iter().any(|(id, _)| *id == request)
             || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
-    }
-
-    /// Returns the next step of a change that concerns an existing member, such as its removal.
-    fn step_for_member(&self, name: &MemberName, change: fn(NodeId) -> Change) -> ChangeStep {
-        match self.member_named(name) {
-            Some((id, _)) => ChangeStep::Core(change(id)),
-            None => ChangeStep::Refuse(not_member_reason(name)),
-        }
-    }
-
-    /// Returns the next step to add the server at this address.
-    fn step_to_add(&self, address: &str) -> ChangeStep {
-        match self.member_at(address) {
-            // The identity of a connected member is certain. At the address of any other one, there
-            // may be a server with a new data directory by now.
-            Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
-                ChangeStep::Core(Change::Add(member.clone()))
-            }
-            Some(_) => ChangeStep::Meet(address.to_owned()),
-            None => self.step_to_ask_identity(address),
-        }
-    }
-
-    /// Returns the next step to invite the server at this address.
-    fn step_to_invite(&self, address: &str, is_learner: bool) -> ChangeStep {
-        let invited = self.membership().members.values().filter(|member| member.is_invited());
-        if invited.count() >= INVITATIONS_MAX {
-            let what =
-                format!("{INVITATIONS_MAX} servers are invited already; start or remove one");
-            return ChangeStep::Refuse(Reason::Invalid(what));
-        }
-        let invite = ChangeStep::Core(Change::Invite(Member::invited(address.into(), is_learner)));
-        self.unreachable_from_here(address).map_or(invite, ChangeStep::Refuse)
     }
 
     /// Lets a new server with this incarnation take the place of the invited member `id`, if this member leads.
@@ -224,10 +219,8 @@ impl Replica {
     }
 
     /// Returns the next step to replace a member by the server at the address `new`.
-    fn step_to_replace(&self, old: &MemberName, new: &str) -> ChangeStep {
-        let Some((old, _)) = self.member_named(old) else {
-            return ChangeStep::Refuse(not_member_reason(old));
-        };
+    fn step_to_replace(&self, old: &MemberName, new: &str) -> Result<ChangeStep, Reason> {
+        let (old, _) = self.member_named(old)?;
         let membership = self.membership();
         // A repeated request joins the change in progress.
         if let Some(PendingChange { kind: ChangeKind::Replace { old: leaving, new: id }, .. }) =
@@ -236,59 +229,30 @@ impl Replica {
             && leaving == old
             && member.address == new
         {
-            return ChangeStep::Core(Change::Replace { old, new: member.clone() });
+            return Ok(ChangeStep::Core(Change::Replace { old, new: member.clone() }));
         }
         match self.member_at(new) {
             Some((id, learner)) if id != old && !learner.is_invited() => {
-                ChangeStep::Core(Change::Replace { old, new: learner.clone() })
+                Ok(ChangeStep::Core(Change::Replace { old, new: learner.clone() }))
             }
-            _ => self.step_to_ask_identity(new),
+            _ => self.checked_address(new).map(ChangeStep::Meet),
         }
     }
 
-    /// Returns the next step to change the address of a member.
-    fn step_to_update(&self, name: &MemberName, address: &str) -> ChangeStep {
-        let Some((id, member)) = self.member_named(name) else {
-            return ChangeStep::Refuse(not_member_reason(name));
-        };
-        let member = Member { address: address.to_owned(), ..*member };
-        let update = ChangeStep::Core(Change::Update { id, member });
-        self.unreachable_from_here(address).map_or(update, ChangeStep::Refuse)
-    }
-
-    /// Returns the step that asks the server at this address for its identity, or a refusal if the
-    /// address cannot be used.
-    fn step_to_ask_identity(&self, address: &str) -> ChangeStep {
-        let meet = ChangeStep::Meet(address.to_owned());
-        self.unreachable_from_here(address).map_or(meet, ChangeStep::Refuse)
-    }
-
-    /// Asks the server at an address for its identity, before it is added or replaces a member.
-    fn ask_identity(&mut self, asked: ChangeRequest, address: String) {
-        if self.members.meetings.len() >= MEETINGS_MAX {
-            let what = "many servers are being asked whether they can be added".into();
-            return self.ready.refuse(asked.origin, Outcome::NotApplied, Reason::Busy { what });
-        }
-        let number = self.next_number();
-        self.members.meetings.insert(number, asked);
-        self.ready.identity_requests.push((number, address));
-    }
-
-    /// Returns the reason why an address cannot be used in this cluster. Members with addresses
+    /// Returns the address if it can be used in this cluster. Members with addresses
     /// without a host run on one machine, so a member on another machine could not reach them.
-    fn unreachable_from_here(&self, address: &str) -> Option<Reason> {
+    fn checked_address(&self, address: &str) -> Result<String, Reason> {
         let hostless = |text: &str| text.parse::<Address>().is_ok_and(|a| a.is_hostless());
         let cluster = self.membership().members.values().any(|member| hostless(&member.address));
-        let joiner: Address = match address.parse() {
-            Ok(address) => address,
-            Err(error) => return Some(Reason::Invalid(format!("{error}"))),
-        };
+        let joiner = address.parse::<Address>().map_err(|why| Reason::Invalid(why.to_string()))?;
         // Two spellings of one address would count as two members.
         if joiner.to_string() != address {
-            return Some(Reason::Invalid(format!("'{address}' is written {joiner}")));
+            return Err(Reason::Invalid(format!("'{address}' is written {joiner}")));
         }
-        (cluster && !joiner.is_loopback())
-            .then(|| Reason::HostlessCluster { address: address.to_owned() })
+        if cluster && !joiner.is_loopback() {
+            return Err(Reason::HostlessCluster { address: address.to_owned() });
+        }
+        Ok(address.to_owned())
     }
 
     /// Continues a membership change after a server was asked for its identity: see
@@ -331,7 +295,7 @@ impl Replica {
             },
             MemberChange::AddLearner(address) => Ok(Change::Invite(at(address, met?))),
             MemberChange::Replace { old, new } => {
-                let (id, _) = self.member_named(old).ok_or_else(|| not_member_reason(old))?;
+                let (id, _) = self.member_named(old)?;
                 Ok(Change::Replace { old: id, new: at(new, met?) })
             }
             // These changes ask no server.
@@ -367,10 +331,7 @@ impl Replica {
             Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
             Err(refused) => match self.success_if_already_done(&asked, &refused) {
                 Some(changed) => Answer::Changed(changed),
-                None => {
-                    let reason = self.change_refusal_reason(refused, &asked);
-                    Answer::Refused(Refusal { outcome: Outcome::NotApplied, reason })
-                }
+                None => Refusal::not_applied(self.change_refusal_reason(refused, &asked)).into(),
             },
         };
         for origin in origins {
@@ -391,7 +352,7 @@ impl Replica {
                 Some(Changed::AlreadyMember { id: *id, address: address.clone() })
             }
             (MemberChange::Demote(name), ChangeRefused::NotVoter) => {
-                let (id, member) = self.member_named(name)?;
+                let (id, member) = self.member_named(name).ok()?;
                 Some(Changed::AlreadyLearner { id, address: member.address.clone() })
             }
             _ => None,
@@ -421,21 +382,16 @@ impl Replica {
     /// Handles a client's request for a leadership transfer.
     pub(super) fn transfer_leadership(&mut self, now: Time, origin: Origin, to: Option<String>) {
         let wanted = to.clone();
-        let to = match to {
+        let to = match to.map(|address| (self.member_at(&address), address)) {
             None => None,
-            Some(address) => match self.member_at(&address) {
-                Some((id, _)) if id == self.raft.id() => {
-                    return self.ready.reply(origin, Answer::Transferred { to: address });
-                }
-                Some((id, _)) => Some(id),
-                None => {
-                    return self.ready.refuse(
-                        origin,
-                        Outcome::NotApplied,
-                        Reason::NotMember { address },
-                    );
-                }
-            },
+            Some((Some((id, _)), to)) if id == self.raft.id() => {
+                return self.ready.reply(origin, Answer::Transferred { to });
+            }
+            Some((Some((id, _)), _)) => Some(id),
+            Some((None, address)) => {
+                let reason = Reason::NotMember { address };
+                return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            }
         };
         // A request during a transfer joins it.
         let pause = self.members.transfer_pause;
@@ -501,19 +457,11 @@ impl Replica {
         if self.membership().pending_change.is_some() {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ChangeInProgress);
         }
-        let behind: Vec<String> = self
-            .membership()
-            .members
-            .iter()
-            .filter(|(id, _)| **id != self.raft.id())
-            .filter_map(|(id, member)| {
-                Some(format!(
-                    "{} {}",
-                    member.address,
-                    self.peers.reason_against_upgrade(*id, newest)?
-                ))
-            })
-            .collect();
+        let obstacle = |(id, member): (&NodeId, &Member)| {
+            Some(format!("{} {}", member.address, self.peers.reason_against_upgrade(*id, newest)?))
+        };
+        let others = self.membership().members.iter().filter(|(id, _)| **id != self.raft.id());
+        let behind: Vec<String> = others.filter_map(obstacle).collect();
         if behind.is_empty() {
             self.audit(origin, format!("finish the upgrade to format version {newest}"));
             let (kind, header) = (Kind::FORMAT, EntryHeader::new(None, &[]));
