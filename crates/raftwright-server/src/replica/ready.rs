@@ -106,7 +106,7 @@ pub struct Ready {
     /// The database has all entries up to this index, and nobody needs the snapshot files up to there.
     pub discarded: Option<Index>,
     /// Answer to the leader that sent a snapshot.
-    pub snapshot_answer: Option<(NodeId, SnapshotAnswer)>,
+    pub snapshot_answer: Option<SnapshotAnswer>,
     /// Peers that need compacted entries, so that the newest snapshot must be sent to them, and the
     /// term in which this member sends it as leader. Answered by
     /// [`super::Replica::snapshot_answered`] or [`super::Replica::snapshot_failed`].

@@ -125,20 +125,13 @@ pub(super) struct ReplicaSnapshots {
     /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
     /// log after that index.
     sent: BTreeMap<NodeId, Index>,
-    /// Installed snapshot of a leader whose log reset is not durable yet: the leader, the last
+    /// Installed snapshot of a leader whose log reset is not durable yet: the last
     /// entry, and the write id of the write.
-    installing: Option<(NodeId, LogId, WriteId)>,
+    installing: Option<(LogId, WriteId)>,
     /// Snapshot that the current call delivered.
-    arrived: Option<ReceivedSnapshot>,
+    arrived: Option<Machine>,
     /// State that an installed snapshot has replaced. It is freed with the older snapshots.
     replaced: Option<Box<Machine>>,
-}
-
-/// Snapshot received from a leader.
-#[derive(Debug)]
-struct ReceivedSnapshot {
-    from: NodeId,
-    machine: Machine,
 }
 
 impl Compaction {
@@ -208,7 +201,7 @@ impl ReplicaSnapshots {
 
     /// Records the write that resets the log to an installed snapshot.
     pub(super) const fn note_log_reset(&mut self, write_id: WriteId) {
-        if let Some((_, _, wait)) = &mut self.installing {
+        if let Some((_, wait)) = &mut self.installing {
             *wait = write_id;
         }
     }
@@ -426,18 +419,17 @@ impl Replica {
         if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
             // The operator must decide which history is right.
             let answer = SnapshotAnswer::Useless("its log has another history".into());
-            return self.ready.snapshot_answer = Some((from, answer));
+            return self.ready.snapshot_answer = Some(answer);
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
-        self.snapshots.arrived = Some(ReceivedSnapshot { from, machine });
-        let input = Input::InstallSnapshot { from, term, snapshot };
-        self.step_core(now, input);
+        self.snapshots.arrived = Some(machine);
+        self.step_core(now, Input::InstallSnapshot { from, term, snapshot });
         self.snapshots.arrived = None;
     }
 
     /// Replaces the state machine by the one restored from a leader's snapshot.
     pub(super) fn install_snapshot(&mut self, at: LogId, kept: bool) {
-        let Some(ReceivedSnapshot { from, mut machine }) = self.snapshots.arrived.take() else {
+        let Some(mut machine) = self.snapshots.arrived.take() else {
             return;
         };
         machine.suppress_output_until(self.machine.shown);
@@ -454,35 +446,32 @@ impl Replica {
         (self.snapshots.newest, self.snapshots.size) = (at, self.machine.base_bytes);
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
         if kept {
-            self.report_installed(from, at);
+            self.report_installed(at);
         } else {
-            self.snapshots.installing = Some((from, at, WriteId(u64::MAX)));
+            self.snapshots.installing = Some((at, WriteId(u64::MAX)));
         }
     }
 
     /// Answers the leader once the log's new beginning after an installed snapshot is durable, and
     /// prunes older snapshots (rule R9).
     pub(super) fn reset_persisted(&mut self, through: WriteId) {
-        let done = self.snapshots.installing.take_if(|(_, _, write_id)| *write_id <= through);
-        if let Some((from, at, _)) = done {
-            self.report_installed(from, at);
+        if let Some((at, _)) = self.snapshots.installing.take_if(|(_, write)| *write <= through) {
+            self.report_installed(at);
         }
     }
 
     /// Removes the snapshots before an installed one, and answers the leader.
-    fn report_installed(&mut self, to: NodeId, at: LogId) {
+    fn report_installed(&mut self, at: LogId) {
         (self.ready.pruned, self.ready.replaced) = (Some(at), self.snapshots.replaced.take());
-        self.ready.snapshot_answer = Some((to, SnapshotAnswer::Installed));
+        self.ready.snapshot_answer = Some(SnapshotAnswer::Installed);
     }
 
     /// Answers the leader whose snapshot the Raft core of this member refused to install.
     pub(super) fn snapshot_refused(&mut self, why: SnapshotRefused) {
-        let Some(ReceivedSnapshot { from, .. }) = self.snapshots.arrived.take() else { return };
-        let answer = match why {
+        self.ready.snapshot_answer = Some(match why {
             SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
             SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
             SnapshotRefused::Senseless => SnapshotAnswer::Useless("no leader sends that".into()),
-        };
-        self.ready.snapshot_answer = Some((from, answer));
+        });
     }
 }

@@ -60,7 +60,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         if let Some(frozen) = &ready.frozen {
             world.checkers.check_snapshot_index(index, frozen.at(), replica);
         }
-        if let Some((_, SnapshotAnswer::Installed)) = ready.snapshot_answer {
+        if let Some(SnapshotAnswer::Installed) = ready.snapshot_answer {
             world.checkers.check_reported_snapshot(index);
         }
         for (peer, what) in &ready.alarms {

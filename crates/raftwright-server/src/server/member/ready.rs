@@ -68,7 +68,7 @@ impl Member {
             to_hash.take().map(SnapshotJob::Hash),
         ];
         self.actions.extend(jobs.into_iter().flatten().map(Action::Snapshot));
-        if let Some((_, answer)) = snapshot_answer.take() {
+        if let Some(answer) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
         snapshot_receivers.drain(..).for_each(|(peer, term)| self.send_snapshot(now, peer, term));

@@ -71,7 +71,7 @@ impl Bench {
     }
 
     /// The answer to the sender of a snapshot.
-    fn verdict(&self) -> Option<(NodeId, SnapshotAnswer)> {
+    fn verdict(&self) -> Option<SnapshotAnswer> {
         self.find(|ready| ready.snapshot_answer.clone())
     }
 
@@ -374,7 +374,7 @@ fn a_received_snapshot_replaces_state_and_log() {
     bench.step(vec![persisted(earlier)]);
     assert_eq!((bench.verdict(), bench.pruned()), (None, None));
     bench.step(vec![persisted(reset)]);
-    assert_eq!(bench.verdict(), Some((N2, SnapshotAnswer::Installed)));
+    assert_eq!(bench.verdict(), Some(SnapshotAnswer::Installed));
     assert_eq!(bench.pruned(), Some(NINTH));
     // The log and the state continue after the snapshot.
     bench.follow(NINTH, &[NOOP], 10);
@@ -391,7 +391,7 @@ fn matching_entries_after_a_received_snapshot_are_kept() {
     let writes = bench.writes.len();
     bench.step(vec![came(N2, 2)]);
     assert_eq!(bench.installed(), Some((NINTH, 9)));
-    assert_eq!(bench.verdict(), Some((N2, SnapshotAnswer::Installed)), "the whole log is durable");
+    assert_eq!(bench.verdict(), Some(SnapshotAnswer::Installed), "the whole log is durable");
     assert_eq!(bench.pruned(), Some(NINTH));
     assert!(bench.writes[writes..].iter().all(|(_, write)| write.reset.is_none()));
     assert_eq!(bench.replica.raft().last_log_id(), LogId::new(12, 2));
@@ -414,7 +414,7 @@ fn a_snapshot_that_is_refused_changes_nothing() {
     ] {
         let (applied, last) = (bench.replica.applied_index(), bench.replica.raft().last_log_id());
         bench.step(vec![came(from, 2)]);
-        assert_eq!(bench.verdict(), Some((from, answer)));
+        assert_eq!(bench.verdict(), Some(answer));
         assert_eq!((bench.installed(), bench.pruned()), (None, None));
         assert_eq!(bench.replica.applied_index(), applied);
         assert_eq!(bench.replica.raft().last_log_id(), last);

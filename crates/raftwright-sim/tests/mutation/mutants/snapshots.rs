@@ -71,9 +71,9 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: REPLICA,
             find: "        if kept {
-            self.report_installed(from, at);",
+            self.report_installed(at);",
             replace: "        if kept || MUTATED {
-            self.report_installed(from, at);",
+            self.report_installed(at);",
         }],
     },
     Mutant {
