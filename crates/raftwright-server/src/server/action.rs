@@ -8,7 +8,7 @@ use raftwright_protocol::refused::HelloRefused;
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 
 use crate::notice::Notice;
-use crate::replica::{Compaction, Origin};
+use crate::replica::{Compaction, LogRead, Origin};
 use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
@@ -87,16 +87,7 @@ pub enum Action {
         write: Write,
     },
     /// Read entries back from the log.
-    ReadLog {
-        /// Number that identifies the answer.
-        request: u64,
-        /// Index of the first entry.
-        first: Index,
-        /// Index of the last entry.
-        last: Index,
-        /// Approximate size limit in bytes; at least one entry is returned.
-        bytes_max: u64,
-    },
+    ReadLog(LogRead),
     /// Run a job on snapshots.
     Snapshot(SnapshotJob),
     /// Free the part of the log that is no longer needed, before anything that follows is written.

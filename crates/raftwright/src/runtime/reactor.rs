@@ -19,7 +19,7 @@ use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{MachineResult, Origin};
+use raftwright_server::replica::{LogRead, MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
@@ -495,7 +495,7 @@ impl<'a> Reactor<'a> {
             Action::Write { write_id, write } => {
                 self.with_workers(|workers| workers.wal.submit(write_id, write));
             }
-            Action::ReadLog { request, first, last, bytes_max } => {
+            Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
                 let read = HelperJob::Read(Read { request, first, last, bytes_max });
                 self.with_workers(|workers| workers.helper.submit(read));
             }

@@ -8,8 +8,7 @@ use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, replace_command};
 use crate::replica::{
-    Divergence, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
-    URGENT,
+    Divergence, Forward, InstalledSnapshot, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
 use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
@@ -58,9 +57,7 @@ impl Member {
         if let Some((write_id, write)) = write.take() {
             self.actions.push(Action::Write { write_id: Some(write_id), write });
         }
-        for LogRead { request, first, last, bytes_max } in log_reads.drain(..) {
-            self.actions.push(Action::ReadLog { request, first, last, bytes_max });
-        }
+        self.actions.extend(log_reads.drain(..).map(Action::ReadLog));
         let jobs = [
             frozen.take().map(SnapshotJob::Write),
             pruned.take().map(|at| SnapshotJob::Prune(at, replaced.take())),

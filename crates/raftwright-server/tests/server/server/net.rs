@@ -13,7 +13,7 @@ use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 use raftwright_protocol::{Answer, UserId};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{Limits, Machine, initial_membership};
+use raftwright_server::replica::{Limits, LogRead, Machine, initial_membership};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
@@ -291,7 +291,7 @@ impl Net {
                     self.member_at(address).persisted(now, write_id, ROOM);
                 }
             }
-            Action::ReadLog { request, first, last, bytes_max } => {
+            Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
                 let Some((log, _)) = self.logs.get(address) else { return };
                 let entries = log.reader.read(first, last, bytes_max).expect("entries");
                 self.member_at(address).log_read(now, request, Some(entries.into()));
