@@ -130,7 +130,7 @@ impl FrozenState {
 /// Returns an error if `own` is damaged.
 pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
-    let membership = decode_membership(&own.membership).map_err(|e| invalid_data(e.to_string()))?;
+    let membership = decode_membership(&own.membership).map_err(invalid_data)?;
     Ok((Index(own.membership_index), membership))
 }
 

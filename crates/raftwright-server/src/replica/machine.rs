@@ -301,20 +301,16 @@ impl Machine {
         // The members of the old cluster are out.
         let mut users = Arc::clone(&self.users);
         Arc::make_mut(&mut users).revoke_tokens(at.index);
+        let is = Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) };
         Ok(FrozenState {
-            is: Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) },
-            state_machine: self.name(),
-            state: self.apply.snapshot()?,
-            sessions: self.sessions.clone(),
             last_change: None,
             final_membership: (Index(0), membership),
             // No member of the new cluster runs an older program.
             format: self.newest_format,
             digest: 0,
-            time: self.time,
             awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
             users,
-            supersedes: None,
+            ..self.freeze(is)?
         })
     }
 
@@ -342,10 +338,8 @@ impl Machine {
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
-        let configuration =
-            |bytes| decode_membership(bytes).map_err(|e| invalid_data(e.to_string()));
-        let membership = configuration(&own.membership)?;
-        let final_membership = configuration(&own.final_membership)?;
+        let membership = decode_membership(&own.membership).map_err(invalid_data)?;
+        let final_membership = decode_membership(&own.final_membership).map_err(invalid_data)?;
         let (membership_index, final_membership_index) =
             (Index(own.membership_index), Index(own.final_membership_index));
         if final_membership_index > membership_index || membership_index > at.index {
@@ -517,17 +511,15 @@ impl Machine {
         if let Some((request, outcome)) = membership.outcomes.last()
             && self.last_change.replace(*request) != Some(*request)
         {
-            let text = match outcome {
+            let mut show = |text: String| output.show(|| Show::Text(text.into()));
+            match outcome {
                 ChangeOutcome::Added { address, .. } | ChangeOutcome::Replaced { address, .. } => {
-                    Some(format!("Added new peer {address}"))
+                    show(format!("Added new peer {address}"));
                 }
-                ChangeOutcome::Removed { address, .. } => Some(format!("Removed peer {address}")),
+                ChangeOutcome::Removed { address, .. } => show(format!("Removed peer {address}")),
                 ChangeOutcome::Undone { .. }
                 | ChangeOutcome::Demoted { .. }
-                | ChangeOutcome::Updated { .. } => None,
-            };
-            if let Some(text) = text {
-                output.show(|| Show::Text(Bytes::from(text)));
+                | ChangeOutcome::Updated { .. } => {}
             }
         }
         if !membership.is_joint() {

@@ -141,13 +141,7 @@ impl Replica {
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
         let members = MemberRequests::new(config.election_timeout);
-        let newest = machine.restored_snapshot().map(|base| base.at);
-        let snapshots = ReplicaSnapshots::new(
-            newest,
-            machine.base_bytes,
-            recovered.commit_index,
-            &limits.snapshots,
-        );
+        let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
             commits: machine.database.map(|database| Commits::new(database.at)),

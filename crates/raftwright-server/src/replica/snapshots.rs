@@ -147,17 +147,13 @@ impl Compaction {
 }
 
 impl ReplicaSnapshots {
-    /// Creates the state for a member whose newest snapshot is `newest`, of `size` bytes. Log that is kept below
-    /// that snapshot does not count as new.
-    pub(super) fn new(
-        newest: Option<LogId>,
-        size: u64,
-        replay_end: Index,
-        limits: &SnapshotLimits,
-    ) -> Self {
+    /// Creates the state for a member that starts with this machine. Log that is kept below
+    /// its snapshot does not count as new.
+    pub(super) fn new(machine: &Machine, replay_end: Index, limits: &SnapshotLimits) -> Self {
+        let newest = machine.restored_snapshot().map(|base| base.at);
         let log_bytes_then = if newest.is_some() { limits.keep_bytes } else { 0 };
         let newest = newest.unwrap_or_default();
-        Self { newest, size, replay_end, log_bytes_then, ..Self::default() }
+        Self { newest, size: machine.base_bytes, replay_end, log_bytes_then, ..Self::default() }
     }
 
     /// Records the disk space that the log occupies. This is what a snapshot can free; the sum of

@@ -110,13 +110,8 @@ pub fn read_shown_mark(
 /// Returns the configuration of a new cluster at index 0, in which all initial members are voters.
 #[must_use]
 pub fn initial_membership(me: &MemberIdentity) -> Membership {
-    let initial_members =
-        me.initial_members.iter().enumerate().map(|(position, initial_member)| {
-            let member = Member {
-                address: initial_member.address.clone(),
-                incarnation: initial_member.incarnation,
-            };
-            (NodeId(position as u64 + 1), member)
-        });
-    Membership::bootstrap(initial_members.collect())
+    let members = me.initial_members.iter();
+    let members =
+        members.map(|it| Member { address: it.address.clone(), incarnation: it.incarnation });
+    Membership::bootstrap((1..).map(NodeId).zip(members).collect())
 }

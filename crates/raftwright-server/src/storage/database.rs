@@ -163,20 +163,12 @@ fn newer_snapshot(
 
 /// Checks that the log continues a database that ends with the entry `at`.
 fn check_fit(at: LogId, log: &RecoveredLog) -> Result<(), Misfit> {
-    if at.index > log.last_index {
-        return Err(Misfit::Ahead(at, log.last_index));
-    }
-    if at.index < log.start.index {
-        let is_empty = at.index == Index(0);
-        return Err(if is_empty {
-            Misfit::Empty(log.start)
-        } else {
-            Misfit::Behind(at, log.start)
-        });
-    }
     let run = log.term_starts.iter().rfind(|(first, _)| *first <= at.index);
-    match run.is_none_or(|(_, term)| *term == at.term) {
-        true => Ok(()),
-        false => Err(Misfit::OtherHistory(at)),
+    match at.index {
+        index if index > log.last_index => Err(Misfit::Ahead(at, log.last_index)),
+        Index(0) if at.index < log.start.index => Err(Misfit::Empty(log.start)),
+        index if index < log.start.index => Err(Misfit::Behind(at, log.start)),
+        _ if run.is_some_and(|(_, term)| *term != at.term) => Err(Misfit::OtherHistory(at)),
+        _ => Ok(()),
     }
 }

@@ -259,10 +259,8 @@ pub fn apply_whole_log(
             }
         }
     }
-    match machine.applied() {
-        applied if applied < inspection.last().index => {
-            Err(RecoveryError::Missing { index: applied.next() })
-        }
-        _ => Ok((machine, notices)),
+    if machine.applied() < inspection.last().index {
+        return Err(RecoveryError::Missing { index: machine.applied().next() });
     }
+    Ok((machine, notices))
 }

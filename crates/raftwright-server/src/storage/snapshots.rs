@@ -186,13 +186,11 @@ impl SnapshotWorker {
     /// Writes a copy of the state as a snapshot, and removes old snapshots. The inner error means
     /// that the disk has no room.
     fn write(&self, frozen: &FrozenState) -> Result<Result<SnapshotInfo, String>, SnapshotError> {
-        let written = match write(&self.snapshots, frozen) {
-            Ok(info) => info,
-            Err(error @ SnapshotError::NoSpace { .. }) => return Ok(Err(error.to_string())),
-            Err(error) => return Err(error),
-        };
-        self.snapshots.prune(written.id)?;
-        Ok(Ok(written))
+        match write(&self.snapshots, frozen) {
+            Ok(info) => self.snapshots.prune(info.id).map(|_| Ok(info)),
+            Err(error @ SnapshotError::NoSpace { .. }) => Ok(Err(error.to_string())),
+            Err(error) => Err(error),
+        }
     }
 
     /// Opens the newest readable snapshot for a peer. Unreadable ones affect only this peer, for
@@ -219,11 +217,8 @@ impl SnapshotWorker {
         let Some((_, receiver)) = whole else {
             return Ok(Err(SnapshotAnswer::Useless("it is not all here".into())));
         };
-        let info = match answer_snapshot_error(receiver.finish())? {
-            Ok(info) => info,
-            Err(answer) => return Ok(Err(answer)),
-        };
-        let restored = self.snapshots.open(info.id).and_then(|file| {
+        let restored = receiver.finish().and_then(|info| {
+            let file = self.snapshots.open(info.id)?;
             if !machine.is_on_disk() {
                 return restore_from_reader(&file, &mut machine);
             }
@@ -281,7 +276,7 @@ pub(super) fn restore_first_usable_snapshot(
     let mut faults = Vec::new();
     for id in recovered.snapshot.iter().chain(&recovered.older_snapshots) {
         let mut next = machine.fresh();
-        match restore(snapshots, *id, &mut next) {
+        match snapshots.open(*id).and_then(|file| restore_from_reader(&file, &mut next)) {
             Ok(()) => return Ok((next, notices_of_unusable_snapshots(&faults))),
             Err(fault) => faults.push(fault),
         }
@@ -299,23 +294,11 @@ pub(super) fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Not
     faults.iter().map(|fault| Notice::Warning(format!("{fault}; not used"))).collect()
 }
 
-/// Restores a state machine from the snapshot with this id.
+/// Restores a state machine from a snapshot that is already open.
 ///
 /// # Errors
 /// The snapshot is damaged, has an unknown format or belongs to another state machine, or the disk
 /// failed. The machine must not be used after that.
-pub fn restore(
-    snapshots: &Snapshots,
-    id: LogId,
-    machine: &mut Machine,
-) -> Result<(), SnapshotError> {
-    restore_from_reader(&snapshots.open(id)?, machine)
-}
-
-/// Restores a state machine from a snapshot that is already open.
-///
-/// # Errors
-/// The same as for [`restore`].
 pub fn restore_from_reader(
     reader: &SnapshotReader,
     machine: &mut Machine,
