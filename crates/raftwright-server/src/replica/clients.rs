@@ -233,12 +233,10 @@ impl Replica {
             }
             Err(reason) => return self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
-        if let Some((at, response)) =
-            self.machine.sessions().stored_answer(name.session, name.sequence)
-        {
-            return self
-                .ready
-                .reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
+        let stored = self.machine.sessions().stored_answer(name.session, name.sequence);
+        if let Some((at, response)) = stored {
+            let applied = WriteResult::Applied { at, response };
+            return self.ready.reply(origin, Answer::WriteResult(applied));
         }
         // Anything else is true only from an entry on.
         self.queue_request(QueuedRequest::session_entry(origin, 3, &[name.session, name.sequence]));

@@ -83,18 +83,17 @@ impl Forwards {
         leader: Option<(NodeId, String)>,
         ready: &mut Ready,
     ) {
-        let at = leader.as_ref().map(|(id, _)| *id);
-        let Some((_, address)) = leader else {
+        let Some((leader, address)) = leader else {
             return self.give_up_forwards(|forwarded| forwarded.transfer.is_none(), ready);
         };
         let meant = |wanted: &Option<String>| wanted.as_ref().is_none_or(|to| *to == address);
         let done = self.0.extract_if(.., |_, forwarded| {
-            Some(forwarded.to) != at && forwarded.transfer.as_ref().is_some_and(meant)
+            forwarded.to != leader && forwarded.transfer.as_ref().is_some_and(meant)
         });
         for (_, forwarded) in done {
             ready.reply(forwarded.origin, Answer::Transferred { to: address.clone() });
         }
-        self.give_up_forwards(|forwarded| Some(forwarded.to) != at, ready);
+        self.give_up_forwards(|forwarded| forwarded.to != leader, ready);
     }
 
     fn give_up_forwards(&mut self, lost: impl Fn(&ForwardedRequest) -> bool, ready: &mut Ready) {

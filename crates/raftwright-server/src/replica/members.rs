@@ -75,10 +75,8 @@ impl MemberRequests {
 
     /// Answers a membership change whose outcome is unknown, because this member no longer leads.
     pub(super) fn fail_change(&mut self, request: RequestId, ready: &mut Ready) {
-        let origins = self.changes.remove(&request).map(|(_, origins)| origins);
-        for origin in origins.into_iter().flatten() {
-            ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost);
-        }
+        let Some((_, origins)) = self.changes.remove(&request) else { return };
+        ready.reply_all(origins, &Refusal::unknown(Reason::LeaderLost).into());
     }
 
     /// Answers the clients that asked for a leadership transfer. `to` is the address of the new
@@ -334,9 +332,7 @@ impl Replica {
                 None => Refusal::not_applied(self.change_refusal_reason(refused, &asked)).into(),
             },
         };
-        for origin in origins {
-            self.ready.reply(origin, answer.clone());
-        }
+        self.ready.reply_all(origins, &answer);
     }
 
     /// Returns success if the requested membership change is already in effect, so that a repeated

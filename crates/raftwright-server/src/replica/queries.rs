@@ -317,8 +317,9 @@ impl Queries {
     ) -> Vec<(u64, PendingRead)> {
         let mut taken = Vec::new();
         while taken.len() as u64 * READ_BYTES < answer_bytes_max
-            && let Some((number, read)) = self.next_ready(applied)
+            && let Some(first) = self.ready.first_entry().filter(|first| first.key().0 <= applied)
         {
+            let ((_, number), read) = first.remove_entry();
             let connection = read.origin.connection;
             if self.unread.contains(&connection) {
                 self.held.insert((connection, number), read);
@@ -338,13 +339,6 @@ impl Queries {
                 false => drop(self.ready.insert((Index(0), number), read)),
             }
         }
-    }
-
-    /// Removes and returns the next client read that can be answered once `applied` is applied.
-    fn next_ready(&mut self, applied: Index) -> Option<(u64, PendingRead)> {
-        let first = self.ready.first_entry().filter(|first| first.key().0 <= applied)?;
-        let ((_, number), read) = first.remove_entry();
-        Some((number, read))
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
@@ -386,8 +380,7 @@ impl Queries {
         let confirmed = std::mem::take(&mut self.ready).into_values();
         let held = std::mem::take(&mut self.held).into_values();
         let asked = std::mem::take(&mut self.asked).into_values();
-        let all: Vec<PendingRead> = waiting.chain(confirmed).chain(held).chain(asked).collect();
-        for read in all {
+        for read in waiting.chain(confirmed).chain(held).chain(asked) {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, reason.clone());
         }

@@ -199,6 +199,11 @@ impl Ready {
         self.replies.push((origin, Reply { answer, forwarded_to: None }));
     }
 
+    /// Adds the same answer to several requests.
+    pub(super) fn reply_all(&mut self, origins: Vec<Origin>, answer: &Answer) {
+        origins.into_iter().for_each(|origin| self.reply(origin, answer.clone()));
+    }
+
     /// Refuses a request.
     pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
         self.reply(origin, Answer::Refused(Refusal { outcome, reason }));

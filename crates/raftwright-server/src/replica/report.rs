@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raftwright_core::{
-    Index, Member, Membership, NodeId, PeerStatus, RepeatedRefusal, RoleKind, SameKind, Time,
+    Index, Member, Membership, NodeId, PeerStatus, Refused, RoleKind, SameKind, Time,
 };
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
@@ -109,13 +109,8 @@ impl Replica {
         takes
     }
 
-    /// Records that a connection was refused whose server claims to be the member `from`.
-    pub(crate) fn note_refused_connection(&mut self, now: Time, from: NodeId, why: String) {
-        self.note_refusal(now, RefusedItem::Hello { from, why });
-    }
-
     /// Records a refusal by this member, for diagnosis.
-    fn note_refusal(&mut self, now: Time, thing: RefusedItem) {
+    pub(crate) fn note_refusal(&mut self, now: Time, thing: RefusedItem) {
         let knew = fill!(StateAtRefusal {
             term: self.raft.term(),
             last_log_id: self.raft.last_log_id(),
@@ -185,26 +180,15 @@ impl Replica {
 
     /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
-        let past =
-            |what: RefusedItem, knew: StateAtRefusal, count: u64, first: Time, last: Time| {
-                fill!(PastRefusal {
-                    count,
-                    first_ms: now - first,
-                    last_ms: now - last,
-                    ..PastRefusal::of(what, knew)
-                })
-            };
-        let core =
-            self.raft.refusals().iter().map(|kept: &RepeatedRefusal<raftwright_core::Refused>| {
-                let refused = kept.what;
-                let knew = fill!(StateAtRefusal {
-                    term: refused.term,
-                    last_log_id: refused.last_log_id,
-                    leader: refused.leader,
-                });
-                let thing = RefusedItem::Peer { from: refused.from, request: refused.what };
-                past(thing, knew, kept.count, kept.first, kept.last)
-            });
+        let past = |what, knew, count, first: Time, last: Time| {
+            let (first_ms, last_ms) = (now - first, now - last);
+            fill!(PastRefusal { count, first_ms, last_ms, ..PastRefusal::of(what, knew) })
+        };
+        let core = self.raft.refusals().iter().map(|kept| {
+            let Refused { from, what: request, term, last_log_id, leader, .. } = kept.what;
+            let knew = fill!(StateAtRefusal { term, last_log_id, leader });
+            past(RefusedItem::Peer { from, request }, knew, kept.count, kept.first, kept.last)
+        });
         let own = self.refusals.iter().map(|kept| {
             let ReplicaRefusal { thing, knew } = kept.what.clone();
             past(thing, knew, kept.count, kept.first, kept.last)

@@ -8,7 +8,7 @@ use raftwright_core::{
 };
 use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Outcome, Reason};
+use raftwright_protocol::{Answer, Reason, Refusal};
 
 use super::commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
@@ -255,7 +255,7 @@ impl Replica {
         if is_file && applied == self.snapshots.newest.index && !self.snapshots.wanted {
             let asked = std::mem::take(&mut self.snapshots.asked);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
-            self.answer_all(asked, &answer);
+            self.ready.reply_all(asked, &answer);
             return None;
         }
         self.applied_position()
@@ -300,7 +300,7 @@ impl Replica {
                         false => commits.backup_until = until,
                     }
                 }
-                self.answer_all(waiting, &Answer::Snapshot { at, bytes });
+                self.ready.reply_all(waiting, &Answer::Snapshot { at, bytes });
                 self.compact_log();
             }
             Err(_) => {
@@ -311,9 +311,7 @@ impl Replica {
                 };
                 (self.snapshots.not_before, self.snapshots.wanted) = (now + pause, wanted);
                 self.refuse_refills();
-                for origin in waiting {
-                    self.ready.refuse(origin, Outcome::NotApplied, Reason::DiskFull);
-                }
+                self.ready.reply_all(waiting, &Refusal::not_applied(Reason::DiskFull).into());
             }
         }
     }

@@ -265,8 +265,8 @@ impl Replica {
         let index = result.index;
         self.verifier.last = now;
         let round = self.verifier.round.take_if(|round| round.index == index);
-        let clients = round.into_iter().flat_map(|round| round.clients);
-        self.answer_all(clients, &Answer::Verified(Box::new(result.clone())));
+        let clients = round.map(|round| round.clients).unwrap_or_default();
+        self.ready.reply_all(clients, &Answer::Verified(Box::new(result.clone())));
         let own = result.members.iter().find(|member| member.id == self.raft.id());
         match own.map(|member| member.verdict) {
             Some(Verdict::Agrees) => self.verifier.differs_at = None,
@@ -285,15 +285,7 @@ impl Replica {
         let mut clients = std::mem::take(asked);
         clients.extend(round.take().into_iter().flat_map(|round| round.clients));
         clients.extend(std::mem::take(refills).into_values().flat_map(|refill| refill.clients));
-        self.answer_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
-    }
-
-    pub(super) fn answer_all(
-        &mut self,
-        clients: impl IntoIterator<Item = Origin>,
-        answer: &Answer,
-    ) {
-        clients.into_iter().for_each(|origin| self.ready.reply(origin, answer.clone()));
+        self.ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
     }
 
     // ---- the refill -----------------------------------------------------------------------------
@@ -352,14 +344,14 @@ impl Replica {
                 Refusal::unknown(Reason::Unreachable { address, error }).into()
             }
         };
-        self.answer_all(refill.clients, &answer);
+        self.ready.reply_all(refill.clients, &answer);
     }
 
     /// Refuses the refills that wait for a snapshot, for which there is no room.
     pub(super) fn refuse_refills(&mut self) {
         let waiting = self.verifier.refills.extract_if(.., |_, refill| !refill.is_sent);
         let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();
-        self.answer_all(clients, &Refusal::not_applied(Reason::DiskFull).into());
+        self.ready.reply_all(clients, &Refusal::not_applied(Reason::DiskFull).into());
     }
 }
 

@@ -4,6 +4,7 @@ use raftwright_core::{Direction, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::{Credential, is_restored};
+use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::hello::{
     Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
@@ -139,7 +140,7 @@ impl Member {
     fn note_refused_connection(&mut self, now: Time, refused: &HelloRefused) {
         let is_member = |id: &NodeId| self.members().members.contains_key(id);
         if let Some(peer) = refused.refused.id.filter(is_member) {
-            self.replica.note_refused_connection(now, peer, refused.why());
+            self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
         }
     }
 
