@@ -100,7 +100,7 @@ struct SessionClass {
 }
 
 /// The session of one client, with the answers to its recent writes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct ClientSession {
     /// Id of the client that registered the session.
     owner: ClientId,
@@ -176,9 +176,14 @@ impl Sessions {
     /// Stores the state machine's answer to a client's write, so that the write can be answered
     /// again if it is repeated.
     pub fn record_answer(&mut self, session: u64, sequence: u64, at: LogId, response: Bytes) {
-        if let Err(response) = self.clients.record_answer(session, sequence, at, response) {
-            // The session exists, because the write was found to be fresh.
-            let _recorded = self.one_shots.record_answer(session, sequence, at, response);
+        for class in [&mut self.clients, &mut self.one_shots] {
+            if let Some(session) = class.sessions.get_mut(&session) {
+                let bytes = counted_answer_bytes(&response);
+                Arc::make_mut(&mut session.answers).insert(sequence, at, response);
+                session.answer_bytes += bytes;
+                class.answer_bytes += bytes;
+                return class.expire_large_sessions();
+            }
         }
     }
 
@@ -220,15 +225,7 @@ impl SessionClass {
 
     fn register(&mut self, at: Index) {
         while self.sessions.len() >= self.limits.sessions_max && self.expire_oldest() {}
-        let session = ClientSession {
-            owner: ClientId::default(),
-            last_use: at,
-            listed_at: at,
-            lowest_unacknowledged: 0,
-            answers: Arc::default(),
-            withdrawn: BTreeMap::new(),
-            answer_bytes: 0,
-        };
+        let session = ClientSession { last_use: at, listed_at: at, ..ClientSession::default() };
         self.sessions.insert(at.0, session);
         self.by_use.insert(at, at.0);
     }
@@ -256,26 +253,6 @@ impl SessionClass {
             Some((at, response)) => Admission::Duplicate { at, response },
             None => Admission::Fresh,
         }
-    }
-
-    /// Stores the answer to a client's write. Returns the response as error if the session is not
-    /// in this class.
-    fn record_answer(
-        &mut self,
-        id: u64,
-        sequence: u64,
-        at: LogId,
-        response: Bytes,
-    ) -> Result<(), Bytes> {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return Err(response);
-        };
-        let bytes = counted_answer_bytes(&response);
-        Arc::make_mut(&mut session.answers).insert(sequence, at, response);
-        session.answer_bytes += bytes;
-        self.answer_bytes += bytes;
-        self.expire_large_sessions();
-        Ok(())
     }
 
     /// Removes sessions until the answers are within their limit. Small sessions stay, so that a client with large
@@ -356,15 +333,9 @@ impl PartialEq for ClientSession {
             withdrawn,
             answer_bytes,
         } = self;
-        (owner, last_use, lowest_unacknowledged, answers, withdrawn, answer_bytes)
-            == (
-                &other.owner,
-                &other.last_use,
-                &other.lowest_unacknowledged,
-                &other.answers,
-                &other.withdrawn,
-                &other.answer_bytes,
-            )
+        (owner, last_use, answer_bytes) == (&other.owner, &other.last_use, &other.answer_bytes)
+            && *lowest_unacknowledged == other.lowest_unacknowledged
+            && (answers, withdrawn) == (&other.answers, &other.withdrawn)
     }
 }
 

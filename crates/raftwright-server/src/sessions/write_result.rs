@@ -10,7 +10,7 @@
 use raftwright_core::LogId;
 use raftwright_protocol::{RequestName, WriteResult};
 
-use super::{ANSWER_OVERHEAD_BYTES, SessionClass, Sessions};
+use super::{ANSWER_OVERHEAD_BYTES, Sessions};
 
 impl Sessions {
     /// Decides the outcome of a client's earlier write, and returns it: if the write is not applied
@@ -27,17 +27,9 @@ impl Sessions {
         if request.session >= at.index.0 {
             return Err("no session of that number has been opened yet");
         }
-        match self.class_of(request.session) {
-            Some(class) => class.withdraw(at, request),
-            None => Ok(WriteResult::Expired),
-        }
-    }
-}
-
-impl SessionClass {
-    fn withdraw(&mut self, at: LogId, request: RequestName) -> Result<WriteResult, &'static str> {
         let RequestName { session: id, sequence } = request;
-        let Some(session) = self.sessions.get_mut(&id) else { return Ok(WriteResult::Expired) };
+        let Some(class) = self.class_of(id) else { return Ok(WriteResult::Expired) };
+        let Some(session) = class.sessions.get_mut(&id) else { return Ok(WriteResult::Expired) };
         if sequence == 0 {
             return Err("requests are counted from 1 on");
         }
@@ -53,8 +45,8 @@ impl SessionClass {
         // It may be beyond the window: the write that would have moved the window may be the lost one.
         session.withdrawn.insert(sequence, at);
         session.answer_bytes += ANSWER_OVERHEAD_BYTES;
-        self.answer_bytes += ANSWER_OVERHEAD_BYTES;
-        self.expire_large_sessions();
+        class.answer_bytes += ANSWER_OVERHEAD_BYTES;
+        class.expire_large_sessions();
         Ok(WriteResult::Withdrawn { at })
     }
 }
