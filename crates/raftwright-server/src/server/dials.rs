@@ -96,10 +96,8 @@ struct DialHandshake {
 pub(super) enum DialOutcome {
     /// A lasting connection got its welcome, and belongs to the caller from now on.
     Welcomed { number: u64, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
-    /// The connection was refused: no process listens at the address.
-    Refused { number: u64 },
-    /// The server at the address has another secret, and says that it is a member of this cluster.
-    Denied { number: u64, cluster: u128 },
+    /// A lasting connection could not be opened.
+    Failed { number: u64, why: NoConnection },
     /// The server at the address refused the hello.
     Unwelcome { number: u64, refused: Box<HelloRefused> },
     /// A member accepts a snapshot on this connection, which belongs to the caller from now on.
@@ -193,16 +191,11 @@ impl Dials {
 
     /// Starts an attempt to connect to another server.
     pub(super) fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
-        let (address, incarnation) = match &purpose {
-            DialPurpose::Keep(number) => {
-                let Some(kept) = self.kept.get_mut(number) else { return };
-                kept.state = DialState::Dialling;
-                (kept.to.address.clone(), kept.to.incarnation)
-            }
-            DialPurpose::Meet { address, .. } => (address.clone(), None),
-            DialPurpose::Admit(_, admit) => (admit.address.clone(), Some(admit.incarnation)),
-            DialPurpose::SendSnapshot(_, to) => (to.address.clone(), to.incarnation),
-        };
+        if let DialPurpose::Keep(number) = &purpose {
+            let Some(kept) = self.kept.get_mut(number) else { return };
+            kept.state = DialState::Dialling;
+        }
+        let ExpectedIdentity { address, incarnation, .. } = self.create_hello(&purpose).to;
         self.last += 1;
         let dial = DialId(self.last);
         self.under_way.insert(dial, (purpose, now + self.time_limit));
@@ -273,13 +266,15 @@ impl Dials {
             return None;
         }
         let DialHandshake { purpose, credential, hello, .. } = self.talks.remove(&connection)?;
-        if let Frame::Welcome(Welcome { from, .. }) = &frame
-            && !credential.allows(from.incarnation)
-        {
-            let (refuser, refused) = (self.own.clone(), from.clone());
-            let refused = Box::new(HelloRefused { reason: HelloReason::NoKey, refuser, refused });
+        let frame = match frame {
+            Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
+                let (reason, refuser) = (HelloReason::NoKey, self.own.clone());
+                Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
+            }
+            frame => frame,
+        };
+        if !matches!(frame, Frame::Welcome(_)) {
             out.push(Action::Close(connection));
-            return self.handle_refused_dial(now, purpose, Frame::Refused(refused));
         }
         match (purpose, frame) {
             (DialPurpose::Keep(number), Frame::Welcome(welcome)) => {
@@ -305,21 +300,6 @@ impl Dials {
             (DialPurpose::Meet { request, address }, Frame::Welcome(welcome)) => {
                 Some(DialOutcome::Met { request, address, answer: Ok((connection, welcome)) })
             }
-            (purpose, frame) => {
-                out.push(Action::Close(connection));
-                self.handle_refused_dial(now, purpose, frame)
-            }
-        }
-    }
-
-    /// Handles a server's refusal of this server's hello.
-    fn handle_refused_dial(
-        &mut self,
-        now: Time,
-        purpose: DialPurpose,
-        frame: Frame,
-    ) -> Option<DialOutcome> {
-        match (purpose, frame) {
             (DialPurpose::Keep(number), Frame::Refused(refused)) => {
                 self.pause_before_dial(now, number);
                 Some(DialOutcome::Unwelcome { number, refused })
@@ -345,13 +325,7 @@ impl Dials {
         match (purpose, why) {
             (DialPurpose::Keep(number), why) => {
                 self.pause_before_dial(now, number);
-                match why {
-                    NoConnection::Refused => Some(DialOutcome::Refused { number }),
-                    NoConnection::Denied { cluster } => {
-                        Some(DialOutcome::Denied { number, cluster })
-                    }
-                    NoConnection::Failed(_) => None,
-                }
+                Some(DialOutcome::Failed { number, why })
             }
             (DialPurpose::Meet { request, address }, why) => {
                 let error = match why {
@@ -455,10 +429,8 @@ impl Dials {
             late.push(talk.purpose);
         }
         let timed_out = || NoConnection::Failed("timed out".into());
-        let outcomes = late
-            .into_iter()
-            .filter_map(|purpose| self.handle_failed_dial(now, purpose, timed_out()));
-        let outcomes = outcomes.collect();
+        let fail = |purpose| self.handle_failed_dial(now, purpose, timed_out());
+        let outcomes = late.into_iter().filter_map(fail).collect();
         let is_due = |state| matches!(state, DialState::Pausing { until } if until <= now);
         let due =
             self.kept.iter().filter(|(_, kept)| is_due(kept.state)).map(|(number, _)| *number);

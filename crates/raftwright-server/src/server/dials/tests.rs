@@ -7,6 +7,12 @@ use raftwright_protocol::credential::incarnation_of_key;
 const PEER: u64 = 2;
 const THERE: ConnectionId = ConnectionId(1);
 
+fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
+    let from = PeerIdentity { incarnation, ..PeerIdentity::default() };
+    let (protocol, frame_bytes_max) = (Protocols::OURS.max, 1 << 20);
+    Frame::Welcome(Welcome { protocol, from, membership_state, frame_bytes_max, has_start: None })
+}
+
 /// Returns dials with a connection to a peer, established at time zero.
 fn connected() -> Dials {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
@@ -16,14 +22,7 @@ fn connected() -> Dials {
         dials.handle_dial_result(now, DialId(1), Ok((THERE, Credential::default())), &mut out),
         None
     );
-    let welcome = Welcome {
-        protocol: Protocols::OURS.max,
-        from: PeerIdentity::default(),
-        membership_state: MembershipState::Member,
-        frame_bytes_max: 1 << 20,
-        has_start: None,
-    };
-    let outcome = dials.handle_frame(now, THERE, Frame::Welcome(welcome), &mut out);
+    let outcome = dials.handle_frame(now, THERE, welcome(0, MembershipState::Member), &mut out);
     assert!(matches!(outcome, Some(DialOutcome::Welcomed { number: PEER, .. })));
     assert!(!dials.is_in_handshake(THERE));
     dials
@@ -68,20 +67,10 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
         let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
         let (mut out, now) = (Vec::new(), Time(0));
         dials.dial(now, DialPurpose::Meet { request: 1, address: ":1".into() }, &mut out);
-        dials.handle_dial_result(
-            now,
-            DialId(1),
-            Ok((THERE, Credential { key, ..Credential::default() })),
-            &mut out,
-        );
-        let welcome = Welcome {
-            protocol: Protocols::OURS.max,
-            from: PeerIdentity { incarnation, ..PeerIdentity::default() },
-            membership_state: MembershipState::New,
-            frame_bytes_max: 1 << 20,
-            has_start: None,
-        };
-        let outcome = dials.handle_frame(now, THERE, Frame::Welcome(welcome), &mut out);
+        let credential = Credential { key, ..Credential::default() };
+        dials.handle_dial_result(now, DialId(1), Ok((THERE, credential)), &mut out);
+        let frame = welcome(incarnation, MembershipState::New);
+        let outcome = dials.handle_frame(now, THERE, frame, &mut out);
         let Some(DialOutcome::Met { answer, .. }) = outcome else { panic!("{outcome:?}") };
         assert_eq!(answer.is_ok(), accepted, "{key:?}");
     }

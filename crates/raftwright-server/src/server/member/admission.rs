@@ -8,7 +8,7 @@ use raftwright_protocol::{MembershipState, Reason, hello};
 
 use super::moves::{OWN, is_same_address};
 use super::{Action, Member};
-use crate::server::action::{DialId, DialResult};
+use crate::server::action::{DialId, DialResult, NoConnection};
 use crate::server::dials::{DialOutcome, DialPurpose};
 
 impl Member {
@@ -25,10 +25,11 @@ impl Member {
             DialOutcome::Welcomed { number, connection, hello, welcome } => {
                 self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
             }
-            DialOutcome::Refused { number } => {
+            DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
+            DialOutcome::Failed { number, why: NoConnection::Refused } => {
                 self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
             }
-            DialOutcome::Denied { number, cluster } => {
+            DialOutcome::Failed { number, why: NoConnection::Denied { cluster } } => {
                 self.note_cluster_at_peer(now, NodeId(number), cluster);
             }
             DialOutcome::Unwelcome { number, refused } => {
