@@ -271,12 +271,8 @@ impl Peer {
         direction: Direction,
         out: &mut Vec<Output>,
     ) {
-        let replaced: Vec<_> =
-            self.live.iter().filter(|(_, l)| **l == direction).map(|(id, _)| *id).collect();
-        for old in replaced {
-            self.live.remove(&old);
-            out.push(Output::Close(old));
-        }
+        let replaced = self.live.extract_if(.., |_, other| *other == direction);
+        out.extend(replaced.map(|(old, _)| Output::Close(old)));
         self.live.insert(connection, direction);
         out.push(Output::Accept(connection));
     }

@@ -173,18 +173,11 @@ impl Bootstrap {
     /// Returns the addresses of the initial members without a connection to this server; if all
     /// have one, of those that do not agree on the list yet.
     fn unfinished_initial_members(&self) -> Vec<&str> {
-        let lacks = |wanted: &dyn Fn(&BootstrapConnection) -> bool| -> Vec<&str> {
-            self.addresses_to_dial()
-                .filter(|address| {
-                    !self
-                        .links
-                        .values()
-                        .any(|link| link.initial_member.address == *address && wanted(link))
-                })
-                .collect()
-        };
-        let absent = lacks(&|_| true);
-        if absent.is_empty() { lacks(&|link| link.agrees) } else { absent }
+        let links = |at| self.links.values().filter(move |link| link.initial_member.address == at);
+        let absent: Vec<_> =
+            self.addresses_to_dial().filter(|at| links(*at).count() == 0).collect();
+        let unsure = self.addresses_to_dial().filter(|at| !links(*at).any(|link| link.agrees));
+        if absent.is_empty() { unsure.collect() } else { absent }
     }
 
     /// Returns a notice about what this server waits for: other initial members, or to be added to
@@ -227,18 +220,11 @@ impl Bootstrap {
             self.report_obstacle(Obstacle::AddressClash { address: peer.address }, out);
             return;
         }
-        let wait = match self.list.get_mut(&peer.address) {
-            Some(met) if *met != Some(peer.incarnation) && self.formed.is_none() => {
-                *met = Some(peer.incarnation);
-                true
-            }
-            _ => false,
-        };
-        self.links.insert(
-            connection,
-            BootstrapConnection { initial_member: peer, seen: 0, agrees: false },
-        );
-        if wait {
+        let met = self.list.get_mut(&peer.address).filter(|_| self.formed.is_none());
+        let is_new = met.is_some_and(|met| met.replace(peer.incarnation) != Some(peer.incarnation));
+        let link = BootstrapConnection { initial_member: peer, seen: 0, agrees: false };
+        self.links.insert(connection, link);
+        if is_new {
             self.revision += 1;
             self.links.values_mut().for_each(|link| link.agrees = false);
             self.send_report_to_all(out);
@@ -318,28 +304,19 @@ impl Bootstrap {
     /// Forms the cluster if every initial member reports, on a live connection, the same list as
     /// this server and has seen that this server holds it.
     fn form_if_agreed(&mut self, out: &mut Vec<Output>) {
-        let initial_members: Option<Vec<InitialMember>> = self
-            .list
-            .iter()
-            .map(|(address, incarnation)| {
-                let initial_member =
-                    InitialMember { address: address.clone(), incarnation: (*incarnation)? };
-                let agrees = initial_member == self.own
-                    || self
-                        .links
-                        .values()
-                        .any(|link| link.agrees && link.initial_member == initial_member);
-                agrees.then_some(initial_member)
-            })
-            .collect();
-        if let Some(initial_members) = initial_members
-            && initial_members.contains(&self.own)
-            && self.formed.is_none()
-        {
-            self.form_cluster(
-                Formed { cluster: cluster_id(&initial_members), initial_members },
-                out,
-            );
+        let mut initial_members = Vec::new();
+        for (address, incarnation) in &self.list {
+            let Some(incarnation) = *incarnation else { return };
+            let member = InitialMember { address: address.clone(), incarnation };
+            let agrees = |link: &BootstrapConnection| link.agrees && link.initial_member == member;
+            if member != self.own && !self.links.values().any(agrees) {
+                return;
+            }
+            initial_members.push(member);
+        }
+        if initial_members.contains(&self.own) && self.formed.is_none() {
+            let cluster = cluster_id(&initial_members);
+            self.form_cluster(Formed { cluster, initial_members }, out);
         }
     }
 

@@ -74,10 +74,8 @@ impl Claims {
 
     /// Records that a member of this cluster answers at the address of a peer.
     pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
-        self.record(
-            now,
-            fill!(AddressClaim { by: address.clone(), address, cluster, member: None }),
-        );
+        let by = address.clone();
+        self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
     }
 
     fn record(&mut self, now: Time, claim: AddressClaim) {

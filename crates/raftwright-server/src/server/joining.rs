@@ -288,30 +288,24 @@ impl Joining {
     /// Answers a client's request for the status or for a new cluster, and refuses any other,
     /// because this server is no member.
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
-        let answer = match (request, self.membership_state) {
+        let reason = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
             (Request::Report(sections), _) => {
                 // A removed server still has keys, but cannot tell who is an administrator.
                 let sections = fill!(Sections { top_seconds: 0, ..*sections });
-                Answer::Report(Box::new(ServerReport::of(self.status(), sections)))
+                let answer = Answer::Report(Box::new(ServerReport::of(self.status(), sections)));
+                let reply = Box::new(Reply { answer, forwarded_to: None });
+                return self.actions.push(Action::Report { origin, reply });
             }
-            (_, MembershipState::Removed { at }) => {
-                Refusal::not_applied(Reason::Removed { at }).into()
-            }
-            _ => Refusal::not_applied(Reason::NotReady).into(),
+            (_, MembershipState::Removed { at }) => Reason::Removed { at },
+            _ => Reason::NotReady,
         };
-        self.answer(origin, answer);
+        self.answer(origin, Refusal::not_applied(reason).into());
     }
 
     /// Sends the answer to a request.
     fn answer(&mut self, origin: Origin, answer: Answer) {
-        let is_report = matches!(answer, Answer::Report(_));
-        let reply = Reply { answer, forwarded_to: None };
-        if is_report {
-            self.actions.push(Action::Report { origin, reply: Box::new(reply) });
-            return;
-        }
-        self.send(Action::reply(origin, reply));
+        self.send(Action::reply(origin, Reply { answer, forwarded_to: None }));
     }
 
     /// Returns the status of this server, which is no member of a cluster.
@@ -411,19 +405,14 @@ impl Joining {
             match output {
                 Output::Formed(formed) => self.join_formed_cluster(formed),
                 Output::Send(id, report) => self.push(id, &Frame::Bootstrap(report)),
-                Output::Obstacle(obstacle) => self.handle_obstacle(now, &obstacle),
+                Output::Obstacle(
+                    misfit @ (Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }),
+                ) => {
+                    self.end.get_or_insert(End::Misfit(misfit.to_string()));
+                    self.leave_at = Some(now + self.settings.election_timeout / 2);
+                }
+                Output::Obstacle(other) => self.actions.push(Action::Tell(other.operator_notice())),
             }
-        }
-    }
-
-    /// Handles an obstacle to the bootstrap. If the lists of initial members differ, or another
-    /// server has the same address, this server ends; otherwise the operator is told.
-    fn handle_obstacle(&mut self, now: Time, obstacle: &Obstacle) {
-        if matches!(obstacle, Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }) {
-            self.end.get_or_insert(End::Misfit(obstacle.to_string()));
-            self.leave_at = Some(now + self.settings.election_timeout / 2);
-        } else {
-            self.actions.push(Action::Tell(obstacle.operator_notice()));
         }
     }
 

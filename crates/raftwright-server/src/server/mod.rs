@@ -151,9 +151,8 @@ impl Settings {
 
     /// Returns the milliseconds after which an inbound connection is closed if it belongs to
     /// neither a client nor a member. Such sockets must not pile up.
-    const fn idle_connection_timeout(&self) -> u64 {
-        let time_limit = self.election_timeout * TEMPORARY_TIMEOUTS;
-        if time_limit < TEMPORARY_TIMEOUT_MIN { TEMPORARY_TIMEOUT_MIN } else { time_limit }
+    fn idle_connection_timeout(&self) -> u64 {
+        (self.election_timeout * TEMPORARY_TIMEOUTS).max(TEMPORARY_TIMEOUT_MIN)
     }
 
     /// Returns `true` if the member of a data directory may start at this server's address: the
@@ -351,10 +350,7 @@ impl Server {
     /// Returns `true` if [`Self::step`] should be called at once.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        match self {
-            Self::Joining(_) => false,
-            Self::Member(member) => member.has_work(),
-        }
+        self.member().is_some_and(Member::has_work)
     }
 
     /// Returns the reason why this run of the server ended, once it has ended and its last actions
