@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{
-    ChangeKind, Membership, Message, NodeId, RoleKind, Term, VoteRefusal, VoteResponse,
+    ChangeKind, LogId, Membership, Message, NodeId, RoleKind, Term, VoteRefusal, VoteResponse,
 };
 
 use super::Action;
@@ -117,11 +117,8 @@ fn describe_vote_refusal(voter: NodeId, candidate: NodeId, why: VoteRefusal) -> 
             "it is a candidate itself".into()
         }
         VoteRefusal::AlreadyVoted { candidate: other } => format!("it voted for {other}"),
-        VoteRefusal::LogBehind { last_log_id: last } => {
-            format!(
-                "the log of {candidate} lacks entries up to {} of term {}",
-                last.index, last.term
-            )
+        VoteRefusal::LogBehind { last_log_id: LogId { index, term } } => {
+            format!("the log of {candidate} lacks entries up to {index} of term {term}")
         }
         VoteRefusal::LeaderAlive { leader } => format!("{leader} leads, as far as it knows"),
     }
@@ -133,12 +130,10 @@ pub(super) fn describe_membership(membership: &Membership) -> String {
     let Some(pending) = &membership.pending_change else {
         let learners = membership.members.keys().filter(|id| !membership.is_voter(**id));
         let learners: BTreeSet<NodeId> = learners.copied().collect();
-        return match learners.is_empty() {
-            true => format!("the members are {voters}"),
-            false => {
-                format!("the members are {voters}, and without a vote {}", list_ids(&learners))
-            }
-        };
+        if learners.is_empty() {
+            return format!("the members are {voters}");
+        }
+        return format!("the members are {voters}, and without a vote {}", list_ids(&learners));
     };
     let named = |id| describe_member(id, membership);
     let change = match pending.kind {
@@ -171,7 +166,7 @@ fn list_ids(ids: &BTreeSet<NodeId>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftwright_core::{LogId, PendingChange, RequestId};
+    use raftwright_core::{PendingChange, RequestId};
 
     use super::*;
 

@@ -318,9 +318,8 @@ impl Member {
                 }
             }
             ConnectionKind::Client => self.drop_requests_of_connection(now, id),
-            ConnectionKind::SnapshotTo(_) | ConnectionKind::SnapshotFrom(_) => {
-                self.transfer_ended(now, id, kind)
-            }
+            ConnectionKind::SnapshotTo(peer) => self.sending_ended(now, id, peer),
+            ConnectionKind::SnapshotFrom(_) => self.receiving_ended(id),
             ConnectionKind::Unbound(..)
             | ConnectionKind::UnknownPeer(_)
             | ConnectionKind::Passing

@@ -250,7 +250,6 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_step(now, &mut ready);
         self.end_step(now, ready, watch);
-        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
         while let Some(idle) = self.connections.next_idle(now) {
             self.drop_connection(now, idle);
         }
@@ -259,12 +258,13 @@ impl Member {
         self.continue_stop(now);
     }
 
-    /// Carries out the results of a step of the replica.
+    /// Carries out the results of a step of the replica, and gives waiting clients their turns.
     fn end_step(&mut self, now: Time, mut ready: Ready, watch: &mut impl ReplicaHooks) {
         self.dials.formats.min = self.replica.machine().format();
         watch.stepped(&self.replica, &ready);
         self.execute_ready(now, &mut ready);
         self.ready = ready;
+        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
     }
 
     /// Returns work for the state machine, if there is any. The runtime must run it, on any thread,
@@ -278,7 +278,6 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_job(now, result, &mut ready);
         self.end_step(now, ready, watch);
-        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
         self.continue_stop(now);
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use raftwright_core::{NodeId, RequestId, Time};
 use raftwright_protocol::hello::{Role, Welcome};
 use raftwright_protocol::{
-    Address, Answer, Changed, MemberChange, MemberName, Reason, Reply, Request,
+    Address, Answer, Changed, MemberChange, MemberName, Reason, Refusal, Reply, Request,
 };
 
 use super::{Action, Member};
@@ -100,14 +100,15 @@ impl Member {
             Answer::Changed(changed @ Changed::Updated { .. }) => {
                 self.actions.push(Action::Tell(Notice::Fact(changed.to_string())));
             }
-            Answer::Refused(refusal) => match &refusal.reason {
-                Reason::HostlessCluster { .. } | Reason::AddressTaken { .. } => {
-                    let why = &refusal.reason;
-                    let text = format!("the new address of a member cannot be entered: {why}");
-                    self.actions.push(Action::WarnProtocolError(text));
-                }
-                _ => {}
-            },
+            Answer::Refused(Refusal { reason, .. })
+                if matches!(
+                    reason,
+                    Reason::HostlessCluster { .. } | Reason::AddressTaken { .. }
+                ) =>
+            {
+                let text = format!("the new address of a member cannot be entered: {reason}");
+                self.actions.push(Action::WarnProtocolError(text));
+            }
             _ => {}
         }
     }

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Term, Time};
 use raftwright_log::SnapshotInfo;
-use raftwright_protocol::hello::{Hello, Welcome};
+use raftwright_protocol::hello::{Hello, Welcome, check_welcome};
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
-use raftwright_protocol::{SnapshotTransfer, fill, hello};
+use raftwright_protocol::{SnapshotTransfer, fill};
 
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
@@ -177,9 +177,8 @@ impl Member {
         hello: &Hello,
         welcome: &Welcome,
     ) {
-        let is_right = self
-            .with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
-            .is_ok();
+        let is_right =
+            self.with_handshake_context(|known| check_welcome(known, hello, welcome)).is_ok();
         let outgoing = self.transfers.to.get_mut(&peer).filter(|_| is_right);
         let offer = outgoing.and_then(|outgoing| {
             outgoing.connection = Some(id);
@@ -359,50 +358,35 @@ impl Member {
         self.give_up_transfer(now, peer);
     }
 
-    /// Handles the end of a snapshot connection.
-    pub(super) fn transfer_ended(&mut self, now: Time, id: ConnectionId, kind: ConnectionKind) {
-        match kind {
-            ConnectionKind::SnapshotTo(peer) => {
-                let outgoing = self.transfers.to.get(&peer);
-                if outgoing.is_some_and(|outgoing| outgoing.connection == Some(id)) {
-                    self.give_up_transfer(now, peer);
-                }
+    /// Handles the end of a connection on which a snapshot was sent to a peer.
+    pub(super) fn sending_ended(&mut self, now: Time, id: ConnectionId, peer: NodeId) {
+        if self.transfers.to.get(&peer).is_some_and(|outgoing| outgoing.connection == Some(id)) {
+            self.give_up_transfer(now, peer);
+        }
+    }
+
+    /// Handles the end of a connection on which a snapshot was received.
+    pub(super) fn receiving_ended(&mut self, id: ConnectionId) {
+        match self.transfers.from.as_mut().filter(|incoming| incoming.connection == Some(id)) {
+            Some(incoming) if incoming.finishing => incoming.connection = None,
+            Some(_) => {
+                self.transfers.from = None;
+                self.actions.push(Action::Snapshot(SnapshotJob::Abandon));
             }
-            ConnectionKind::SnapshotFrom(_) => {
-                let incoming = self.transfers.from.as_mut();
-                match incoming.filter(|incoming| incoming.connection == Some(id)) {
-                    Some(incoming) if incoming.finishing => incoming.connection = None,
-                    Some(_) => {
-                        self.transfers.from = None;
-                        self.actions.push(Action::Snapshot(SnapshotJob::Abandon));
-                    }
-                    None => {}
-                }
-            }
-            _ => {}
+            None => {}
         }
     }
 
     /// Returns the progress of all snapshot transfers.
     pub(super) fn transfers(&self) -> Vec<SnapshotTransfer> {
-        let to = self.transfers.to.iter().filter_map(|(peer, outgoing)| {
-            let (done, bytes) = (outgoing.wanted.unwrap_or(0), outgoing.info?.bytes);
-            Some(fill!(SnapshotTransfer {
-                peer: self.address_or_id(*peer),
-                outgoing: true,
-                done,
-                bytes
-            }))
+        let progress = |peer, outgoing, done, bytes| {
+            fill!(SnapshotTransfer { peer: self.address_or_id(peer), outgoing, done, bytes })
+        };
+        let SnapshotTransfers { to, from, .. } = &self.transfers;
+        let to = to.iter().filter_map(|(peer, outgoing)| {
+            Some(progress(*peer, true, outgoing.wanted.unwrap_or(0), outgoing.info?.bytes))
         });
-        let from = self.transfers.from.iter().map(|incoming| {
-            fill!(SnapshotTransfer {
-                peer: self.address_or_id(incoming.from),
-                outgoing: false,
-                done: incoming.have,
-                bytes: incoming.info.bytes,
-            })
-        });
-        to.chain(from).collect()
+        to.chain(from.iter().map(|it| progress(it.from, false, it.have, it.info.bytes))).collect()
     }
 
     // ---- the snapshot from a leader -------------------------------------------------------------
@@ -417,14 +401,11 @@ impl Member {
         info: SnapshotInfo,
     ) {
         let raft = self.replica.raft();
-        let refusal = if term < raft.term() {
-            Some(SnapshotAnswer::StaleTerm { term: raft.term() })
+        if term < raft.term() {
+            let answer = SnapshotAnswer::StaleTerm { term: raft.term() };
+            return self.push(connection, &Frame::SnapshotAnswer(answer));
         } else if info.id.index <= raft.commit_index() {
-            Some(SnapshotAnswer::NotNewer { commit_index: raft.commit_index() })
-        } else {
-            None
-        };
-        if let Some(answer) = refusal {
+            let answer = SnapshotAnswer::NotNewer { commit_index: raft.commit_index() };
             return self.push(connection, &Frame::SnapshotAnswer(answer));
         }
         if let Some(incoming) = self.transfers.from.as_mut().filter(|incoming| incoming.finishing) {

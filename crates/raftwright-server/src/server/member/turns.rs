@@ -74,7 +74,7 @@ pub(super) struct ClientAccount {
 
 /// Decides which of a member's busy clients is served next, so that one client cannot delay the
 /// others.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ClientScheduler {
     limits: ClientLimits,
     /// Units under way, of all clients.
@@ -166,19 +166,8 @@ impl ClientAccount {
 }
 
 impl ClientScheduler {
-    pub(super) const fn new(limits: ClientLimits) -> Self {
-        Self {
-            limits,
-            all: 0,
-            busy: 0,
-            round: None,
-            rest_until: None,
-            light_until: Time(0),
-            light: None,
-            others_until: Time(0),
-            queue: VecDeque::new(),
-            forwarded: 0,
-        }
+    pub(super) fn new(limits: ClientLimits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
     /// Takes a client's request, and carries it out at once if it need not wait. Returns `false` if it would have to
