@@ -27,11 +27,6 @@ impl Budget {
         Self { bytes, fresh: true }
     }
 
-    /// Prevents any further addition to the answer.
-    const fn exhaust(&mut self) {
-        (self.bytes, self.fresh) = (0, false);
-    }
-
     /// Takes `bytes` from the budget if they fit. The first record always fits, so that every query
     /// makes progress.
     fn take(&mut self, bytes: u64) -> bool {
@@ -44,27 +39,19 @@ impl Budget {
     }
 }
 
-/// Collects records within the limits of a query.
-struct Collector<'a> {
-    range: &'a Range,
-    budget: &'a mut Budget,
-    found: Found,
-}
-
-impl Collector<'_> {
-    /// Adds a record. Returns `false` if no more records are wanted or fit.
-    fn take(&mut self, record: &Record) -> bool {
-        if self.found.more || self.range.only == Only::Count {
+impl Found {
+    /// Adds a record within the limits of a query. Returns `false` if no more records are wanted or fit.
+    fn take(&mut self, record: &Record, range: &Range, budget: &mut Budget) -> bool {
+        if self.more || range.only == Only::Count {
             return false;
         }
-        let full = self.range.limit != 0 && self.found.records.len() as u64 >= self.range.limit;
-        let record =
-            if self.range.only == Only::Keys { record.without_value() } else { record.clone() };
-        if full || !self.budget.take(record.size() + 4) {
-            self.found.more = true;
+        let full = range.limit != 0 && self.records.len() as u64 >= range.limit;
+        let record = if range.only == Only::Keys { record.without_value() } else { record.clone() };
+        if full || !budget.take(record.size() + 4) {
+            self.more = true;
             return false;
         }
-        self.found.records.push(record);
+        self.records.push(record);
         true
     }
 }
@@ -112,52 +99,31 @@ impl VersionedMap {
         }
     }
 
-    /// Reads a range at a revision that was checked.
-    pub(super) fn read_range(&self, range: &Range, budget: &mut Budget) -> Found {
-        match range.revision {
-            0 => self.read_current_range(range, budget),
-            revision if revision == self.revision && !self.has_changed() => {
-                self.read_current_range(range, budget)
-            }
-            revision => self.read_older_range(range, revision, budget),
-        }
-    }
-
-    /// Reads a range of keys at the newest revision.
-    fn read_current_range(&self, range: &Range, budget: &mut Budget) -> Found {
-        if let Keys::One(key) = &range.keys {
-            return self.read_current_key(key, range, budget);
-        }
-        let count = self.current.count(&range.keys) as u64;
-        let found = Found { count, ..Found::default() };
-        let mut collector = Collector { range, budget, found };
-        for record in self.current_records(&range.keys) {
-            if !collector.take(record) {
-                break;
-            }
-        }
-        collector.found
-    }
-
-    /// Reads a single key at the newest revision.
-    fn read_current_key(&self, key: &[u8], range: &Range, budget: &mut Budget) -> Found {
-        let mut collector = Collector { range, budget, found: Found::default() };
-        if let Some(record) = self.current.get(key) {
-            collector.found.count = 1;
-            collector.take(record);
-        }
-        collector.found
-    }
-
-    /// Reads a range of keys at an older revision within the history. Takes time for the keys in the range,
+    /// Reads a range at a revision that was checked. At an older one, this takes time for the keys in the range,
     /// and for their changes since then.
-    fn read_older_range(&self, range: &Range, revision: u64, budget: &mut Budget) -> Found {
-        let mut collector = Collector { range, budget, found: Found::default() };
-        for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten() {
-            collector.found.count += 1;
-            collector.take(record);
+    pub(super) fn read_range(&self, range: &Range, budget: &mut Budget) -> Found {
+        let (mut found, revision) = (Found::default(), range.revision);
+        let is_current = revision == 0 || revision == self.revision && !self.has_changed();
+        if !is_current {
+            for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten()
+            {
+                found.count += 1;
+                found.take(record, range, budget);
+            }
+        } else if let Keys::One(key) = &range.keys {
+            if let Some(record) = self.current.get(key) {
+                found.count = 1;
+                found.take(record, range, budget);
+            }
+        } else {
+            found.count = self.current.count(&range.keys) as u64;
+            for record in self.current_records(&range.keys) {
+                if !found.take(record, range, budget) {
+                    break;
+                }
+            }
         }
-        collector.found
+        found
     }
 
     /// Returns `true` if some of the keys changed after both revisions, if the history no longer
@@ -195,7 +161,7 @@ impl VersionedMap {
                     return Ok((changes, through));
                 }
                 // The first revision is returned whole, however large it is.
-                budget.exhaust();
+                budget = Budget { bytes: 0, fresh: false };
             }
             changes.push(change.clone());
         }
