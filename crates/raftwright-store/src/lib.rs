@@ -178,7 +178,7 @@ impl Store {
     /// Returns the newest revision of the map.
     #[must_use]
     pub const fn revision(&self) -> u64 {
-        self.map.revision()
+        self.map.revision
     }
 
     /// Returns the present state of the map. Its records are shared, not copied.
@@ -202,7 +202,7 @@ impl Store {
     /// Returns the revision after which the history has all changes.
     #[must_use]
     pub const fn oldest_revision(&self) -> u64 {
-        self.map.oldest()
+        self.map.oldest
     }
 
     /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
@@ -234,19 +234,19 @@ impl Store {
     /// Returns a lease.
     #[must_use]
     pub fn lease(&self, id: u64) -> Option<&Lease> {
-        self.map.leases().get(id)
+        self.map.leases.get(id)
     }
 
     /// Returns the number of leases.
     #[must_use]
     pub fn lease_count(&self) -> usize {
-        self.map.leases().iter().len()
+        self.map.leases.iter().len()
     }
 
     /// Returns the ids of all leases.
     #[must_use]
     pub fn lease_ids(&self) -> Vec<u64> {
-        self.map.leases().iter().map(|(id, _)| id).collect()
+        self.map.leases.iter().map(|(id, _)| id).collect()
     }
 
     /// Returns the members for which a client has set an alarm.
@@ -268,7 +268,7 @@ impl Store {
             Query::Count => Answer::Count(self.messages.count()),
             Query::Standby => Answer::Standby(self.standby.clone().map(Box::new)),
             Query::Leases => {
-                Answer::Leases(self.map.leases().iter().map(|(id, it)| [id, it.ttl_ms]).collect())
+                Answer::Leases(self.map.leases.iter().map(|(id, it)| [id, it.ttl_ms]).collect())
             }
         }
     }
@@ -327,8 +327,8 @@ impl Store {
 
     /// Returns the size of the key-value map with a history of `history` bytes, and its limit.
     fn map_usage(&self, history: u64) -> StoreUsage {
-        let leases = self.map.leases().iter().len() as u64;
-        (Self::MAP, self.map.bytes() + history + leases * LEASE_BYTES, self.limits.map_bytes_max)
+        let leases = self.map.leases.iter().len() as u64;
+        (Self::MAP, self.map.bytes + history + leases * LEASE_BYTES, self.limits.map_bytes_max)
     }
 
     /// Returns the size of text log and map together and its limit, if there is one.
@@ -349,13 +349,13 @@ impl Store {
         let unawaited = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
         (
             Usage::HISTORY,
-            self.map.history_bytes(),
+            self.map.history.bytes(),
             self.limits.history.bytes_max(room).min(unawaited),
         )
     }
 
     fn record_time(&mut self, time_ms: u64) {
-        self.revision_times.record(self.limits.history, time_ms, self.map.revision());
+        self.revision_times.record(self.limits.history, time_ms, self.map.revision);
     }
 
     /// Appends a message to the text log. The response to `count` is the number as decimal text;
@@ -462,7 +462,7 @@ impl StateMachine for Store {
         };
         let (times, bytes_max) = (&self.revision_times, self.history_usage().2);
         let oldest = self.limits.history.oldest_kept(&self.map, times, time_ms, bytes_max);
-        (oldest > self.map.oldest()).then(|| compact(oldest).encode())
+        (oldest > self.map.oldest).then(|| compact(oldest).encode())
     }
 
     fn tidy(&mut self) -> bool {
@@ -470,7 +470,7 @@ impl StateMachine for Store {
     }
 
     fn next_wake(&self) -> Option<u64> {
-        self.map.leases().next_end().filter(|_| self.closed().is_none())
+        self.map.leases.next_end().filter(|_| self.closed().is_none())
     }
 
     /// Deletes the keys of leases that have ended.
@@ -510,7 +510,7 @@ impl StateMachine for Store {
 
     /// Returns the number of changes of the text log and the map.
     fn version(&self, _: Index) -> u64 {
-        self.map.revision() + self.messages.count()
+        self.map.revision + self.messages.count()
     }
 
     /// Returns `true` if the answer to the query may have changed. A query for the events of some
@@ -524,7 +524,7 @@ impl StateMachine for Store {
             // Each step of the version is a revision or a message, so at most this many were
             // revisions.
             Ok(Query::Events { keys, after, skip: 0 }) => {
-                let oldest = self.map.revision().saturating_sub(version - since);
+                let oldest = self.map.revision.saturating_sub(version - since);
                 self.map.has_events(&keys, after, oldest)
             }
             _ => true,
@@ -558,7 +558,7 @@ impl StateMachine for Store {
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
             }
         };
-        let usage = self.nearer_limit(is_text, self.map.history_bytes());
+        let usage = self.nearer_limit(is_text, self.map.history.bytes());
         let ahead = ahead.saturating_mul(growth);
         let fits = |more: u64| more <= room(usage);
         let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
@@ -608,7 +608,7 @@ impl StateMachine for Store {
             bytes,
             bytes_max,
         };
-        let history = self.map.history_bytes();
+        let history = self.map.history.bytes();
         let fences = (Self::FENCES, 8 * self.fences.0.len() as u64, 8 * ALARMS_MAX as u64);
         let staged = (Self::STAGED, self.staged.bytes, self.limits.map_bytes_max);
         [self.text_log_usage(), self.map_usage(history), self.history_usage()]

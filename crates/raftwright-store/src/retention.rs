@@ -58,12 +58,13 @@ impl Retention {
         now: u64,
         bytes_max: u64,
     ) -> u64 {
-        let by_count = map.revision().saturating_sub(self.revisions);
+        let by_count = map.revision.saturating_sub(self.revisions);
         let by_count = by_count - by_count % (self.revisions / STEPS).max(1);
         let expired = times.0.iter().take_while(|(time, _)| self.has_expired(*time, now));
         let by_age = expired.last().map_or(0, |(_, revision)| *revision);
-        let is_large = map.history_bytes() > bytes_max;
-        let by_size = is_large.then(|| map.oldest_within(bytes_max - bytes_max / (2 * STEPS)));
+        let is_large = map.history.bytes() > bytes_max;
+        let kept = bytes_max - bytes_max / (2 * STEPS);
+        let by_size = is_large.then(|| map.history.oldest_within(kept).unwrap_or(map.revision));
         // The changes of a revision can be watched only if the one before it is kept.
         by_count.min(by_age).saturating_sub(1).max(by_size.unwrap_or(0))
     }

@@ -161,7 +161,7 @@ impl VersionedMap {
             Range { revision: 0, limit, .. } => present.min(*limit),
             Range { revision, .. } => {
                 let revision = (*revision).clamp(self.oldest, self.revision);
-                let keys = present + self.history.deleted().count(&range.keys) as u64;
+                let keys = present + self.history.deleted.count(&range.keys) as u64;
                 let changes = keys.saturating_mul(self.revision - revision);
                 keys + changes.min(self.history.count_after(revision))
             }

@@ -73,7 +73,7 @@ pub(crate) struct ChangeHistory {
     /// Number of chunks that were added since some were last freed.
     new_chunks: usize,
     /// Keys that do not exist any more, with their deletions.
-    deleted: Tree,
+    pub(super) deleted: Tree,
 }
 
 impl ChangeHistory {
@@ -193,11 +193,6 @@ impl ChangeHistory {
                 note.revision > after && only.is_none_or(|hash| hash == note.hash)
             });
         likely.map(|(_, change)| change).filter(|change| keys.contains(change.record.key()))
-    }
-
-    /// Returns the keys that were deleted within the history and do not exist now.
-    pub(crate) const fn deleted(&self) -> &Tree {
-        &self.deleted
     }
 
     /// Returns the id of the first change after a revision, which must be within the history.

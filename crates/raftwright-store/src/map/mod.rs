@@ -41,9 +41,9 @@ pub use view::ReadView;
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.
 #[derive(Debug)]
 pub(crate) struct VersionedMap {
-    revision: u64,
+    pub(crate) revision: u64,
     /// Revision after which the history has all changes.
-    oldest: u64,
+    pub(crate) oldest: u64,
     /// Highest revision of a compaction that removed nothing, because the first change has revision 2.
     pub(crate) marked: u64,
     /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held`.
@@ -52,9 +52,9 @@ pub(crate) struct VersionedMap {
     pub(crate) held: AtomicU64,
     current: Tree,
     /// Bytes of the records in `current`.
-    bytes: u64,
-    history: ChangeHistory,
-    leases: Leases,
+    pub(crate) bytes: u64,
+    pub(crate) history: ChangeHistory,
+    pub(crate) leases: Leases,
     /// Buffer for building records.
     scratch: Vec<u8>,
 }
@@ -107,34 +107,6 @@ impl Default for VersionedMap {
 }
 
 impl VersionedMap {
-    pub(crate) const fn revision(&self) -> u64 {
-        self.revision
-    }
-
-    /// Returns the bytes of the present records.
-    pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// Returns the bytes of the records that only the history has.
-    pub(crate) const fn history_bytes(&self) -> u64 {
-        self.history.bytes()
-    }
-
-    /// Returns the revision at which a compaction leaves at most `bytes_max` bytes of a larger history.
-    pub(crate) fn oldest_within(&self, bytes_max: u64) -> u64 {
-        self.history.oldest_within(bytes_max).unwrap_or(self.revision)
-    }
-
-    pub(crate) const fn leases(&self) -> &Leases {
-        &self.leases
-    }
-
-    /// Returns the revision after which the history has all changes.
-    pub(crate) const fn oldest(&self) -> u64 {
-        self.oldest
-    }
-
     /// Returns the first revision whose changes were not compacted; 0 before the first compaction.
     pub(crate) const fn compacted(&self) -> u64 {
         if self.oldest == 1 { self.marked } else { self.oldest + 1 }
@@ -146,17 +118,14 @@ impl VersionedMap {
     }
 
     pub(crate) fn view(&self) -> MapView {
+        let leases = self.leases.iter().map(|(id, lease)| [id, lease.ttl_ms, lease.ends_at]);
         MapView {
             revision: self.revision,
             oldest: self.oldest,
             marked: self.marked,
             current: self.current.clone(),
             history: self.history.copy_after(self.oldest),
-            leases: self
-                .leases
-                .iter()
-                .map(|(id, lease)| [id, lease.ttl_ms, lease.ends_at])
-                .collect(),
+            leases: leases.collect(),
         }
     }
 

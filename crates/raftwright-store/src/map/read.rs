@@ -66,7 +66,7 @@ pub(super) fn scan_older<'a>(
 ) -> impl Iterator<Item = Option<&'a Record>> + use<'a> {
     let since = history.first_after(revision);
     let [mut present, mut deleted] =
-        [current, history.deleted()].map(|tree| tree.select(keys).peekable());
+        [current, &history.deleted].map(|tree| tree.select(keys).peekable());
     let merged = iter::from_fn(move || match (present.peek(), deleted.peek()) {
         (Some(one), Some(other)) if one.record.key() < other.record.key() => present.next(),
         (_, Some(_)) => deleted.next(),

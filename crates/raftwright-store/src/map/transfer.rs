@@ -105,13 +105,13 @@ impl MapImport {
         let (map, revision) = (&mut self.store.map, record.mod_revision());
         let before = map.current.get(record.key());
         check_change(&record, before, map.revision, self.compacted)?;
-        let deletion = map.history.deleted().get(record.key());
+        let deletion = map.history.deleted.get(record.key());
         if before.or(deletion).is_some_and(|last| last.mod_revision() == revision) {
             // Nested transactions of etcd can change a key twice. The history has no form for that.
             self.oldest = self.oldest.max(revision);
         }
         map.copy_change(record, revision > self.oldest);
-        if self.store.map_usage(self.store.map.history_bytes()).1 > self.quota {
+        if self.store.map_usage(self.store.map.history.bytes()).1 > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }

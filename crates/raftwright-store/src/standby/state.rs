@@ -295,12 +295,12 @@ impl Store {
     }
 
     fn is_unused(&self) -> bool {
-        self.standby.is_none() && self.revision() == 1 && self.map.leases().is_empty()
+        self.standby.is_none() && self.revision() == 1 && self.map.leases.is_empty()
     }
 
     /// Applies a step at this cluster time and date.
     pub(crate) fn apply_step(&mut self, step: Step, time_ms: u64, date_ms: u64) -> Answer {
-        let has_unknown_lease = || self.map.leases().iter().any(|(_, lease)| lease.ttl_ms == 0);
+        let has_unknown_lease = || self.map.leases.iter().any(|(_, lease)| lease.ttl_ms == 0);
         let mut standby = match &self.standby {
             None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
             Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
@@ -406,7 +406,7 @@ impl Store {
     /// Builds the map of a snapshot. The leases keep their times.
     fn read_import(&self, staged: Staged, compacted: u64) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
-        for (id, lease) in self.map.leases().iter() {
+        for (id, lease) in self.map.leases.iter() {
             import.add_lease(id, lease.ttl_ms, 0)?;
         }
         staged.visit(|record| import.add_copy(record))?;
