@@ -76,6 +76,13 @@ impl Record {
         }
     }
 
+    /// Returns `true` if a put or a deletion can have replaced `before` by this record.
+    pub(crate) fn follows(&self, before: Option<&Self>) -> bool {
+        let first = (self.mod_revision(), 1);
+        let next = before.map_or(first, |old| (old.create_revision(), old.version() + 1));
+        (self.create_revision(), self.version()) == next || self.is_deleted() && before.is_some()
+    }
+
     /// Returns the encoded record.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

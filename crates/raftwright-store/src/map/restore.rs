@@ -11,9 +11,7 @@
 
 use std::io::{self, Read, Write};
 
-use bytes::Bytes;
-
-use crate::command::txn::{KEY_BYTES_MAX, Keys};
+use crate::command::txn::KEY_BYTES_MAX;
 use crate::snapshot::{SnapshotReader, damage_error, write_piece};
 
 use super::bump::BUMP_MIN;
@@ -31,16 +29,13 @@ impl MapView {
         to.write_all(&(self.current.len() as u64).to_le_bytes())?;
         self.records().try_for_each(|record| write_piece(to, record.as_bytes()))?;
         to.write_all(&self.history.count_after(self.oldest).to_le_bytes())?;
-        let all = Keys::From(Bytes::new());
-        self.history.of(&all, self.oldest, u64::MAX).try_for_each(
-            |KeyChange { record, before }| {
-                to.write_all(&record.mod_revision().to_le_bytes())?;
-                match before {
-                    Some(before) => write_piece(to, before.as_bytes()),
-                    None => write_piece(to, Record::missing_key(record.key()).as_bytes()),
-                }
-            },
-        )?;
+        for KeyChange { record, before } in self.changes() {
+            to.write_all(&record.mod_revision().to_le_bytes())?;
+            match before {
+                Some(before) => write_piece(to, before.as_bytes())?,
+                None => write_piece(to, Record::missing_key(record.key()).as_bytes())?,
+            }
+        }
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
         let mut numbers = self.leases.iter().flatten();
         numbers.try_for_each(|number| to.write_all(&number.to_le_bytes()))
@@ -166,22 +161,14 @@ impl VersionedMap {
         &self,
         (revision, change, previous): ReadChange,
     ) -> io::Result<(KeyChange, ChangeId)> {
-        if !is_possible_change(revision, &change) {
+        let KeyChange { record, before } = &change;
+        if record.mod_revision() != revision || !record.follows(before.as_ref()) {
             return Err(damage_error("a change of the map cannot be"));
         }
-        let first_replaced = change.before.as_ref().filter(|_| previous == ChangeId::default());
+        let first_replaced = before.as_ref().filter(|_| previous == ChangeId::default());
         if first_replaced.is_some_and(|record| record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
         }
         Ok((change, previous))
     }
-}
-
-/// Returns `true` if a transaction of this revision could have made the change.
-fn is_possible_change(revision: u64, KeyChange { record, before }: &KeyChange) -> bool {
-    let before = before.as_ref();
-    let numbers = before.map_or((revision, 1), |old| (old.create_revision(), old.version() + 1));
-    let is_put = (record.create_revision(), record.version()) == numbers;
-    let is_deletion = record.is_deleted() && before.is_some();
-    record.mod_revision() == revision && (is_put || is_deletion)
 }

@@ -10,9 +10,7 @@ use crate::command::txn::Keys;
 use crate::standby::Phase;
 
 use super::VersionedMap;
-use super::history::ChangeId;
 use super::read::scan_older;
-use super::tree::LeafRecord;
 
 impl Store {
     /// Returns the revisions that [`Self::rewind`] accepts: those that can be read.
@@ -46,9 +44,7 @@ impl Store {
                 left_out += 1;
                 continue;
             }
-            map.current.put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
-            map.leases.move_key(record.key(), 0, record.lease());
-            map.bytes += record.size();
+            map.copy_change(record.clone(), false);
         }
         self.map = map;
         if let Some(mut standby) = self.standby.take_if(|it| it.phase != Phase::Promoted) {

@@ -21,9 +21,14 @@ const SHOWN_BYTES: usize = 200;
 static ALL: Keys = Keys::From(Bytes::new());
 
 impl MapView {
+    /// Returns all changes in the history.
+    pub(super) fn changes(&self) -> impl Iterator<Item = &KeyChange> {
+        self.history.of(&ALL, self.oldest, u64::MAX)
+    }
+
     /// Returns the records that only the history keeps: replaced ones, and deletions.
     pub fn history_records(&self) -> impl Iterator<Item = &Record> {
-        self.history.of(&ALL, self.oldest, u64::MAX).flat_map(|KeyChange { record, before }| {
+        self.changes().flat_map(|KeyChange { record, before }| {
             before.iter().chain(Some(record).filter(|record| record.is_deleted()))
         })
     }
@@ -31,11 +36,10 @@ impl MapView {
     /// Returns the records of the oldest revision and of all later changes, in the order of their revisions.
     #[must_use]
     pub fn all_records(&self) -> Vec<&Record> {
-        let changes = || self.history.of(&ALL, self.oldest, u64::MAX);
-        let records = self.records().chain(changes().filter_map(|change| change.before.as_ref()));
+        let records = self.records().chain(self.changes().filter_map(|it| it.before.as_ref()));
         let mut records: Vec<_> = records.filter(|old| old.mod_revision() <= self.oldest).collect();
         records.sort_by_cached_key(|record| record.mod_revision());
-        records.extend(changes().map(|change| &change.record));
+        records.extend(self.changes().map(|change| &change.record));
         records
     }
 }
@@ -146,14 +150,11 @@ fn check_change(
     compacted: u64,
 ) -> io::Result<()> {
     let revision = record.mod_revision();
-    let next = before.map_or((revision, 1), |old| (old.create_revision(), old.version() + 1));
-    let is_put = (record.create_revision(), record.version()) == next;
-    let follows = is_put || (record.is_deleted() && before.is_some());
     let (kind, what) = if !record.is_plausible() {
         (ErrorKind::InvalidData, "is empty, or has an impossible version")
     } else if revision > newest + 1 {
         (ErrorKind::InvalidData, "follows a revision that is missing")
-    } else if revision > compacted && (!follows || revision < newest) {
+    } else if revision > compacted && (!record.follows(before) || revision < newest) {
         (ErrorKind::InvalidData, "does not follow from its change before")
     } else if record.key().len() > KEY_BYTES_MAX || record.size() > CHANGE_BYTES_MAX as u64 {
         (ErrorKind::InvalidInput, "is longer than 2 MiB, or takes more than 16 MiB")
@@ -172,11 +173,8 @@ impl VersionedMap {
             let before = earlier.or_else(|| self.current.get(record.key()));
             check_change(record, before.filter(|old| !old.is_deleted()), self.revision + 1, 0)?;
             if record.mod_revision() != self.revision + 1 {
-                return Err(key_error(
-                    ErrorKind::InvalidData,
-                    record,
-                    "is not of the next revision",
-                ));
+                let what = "is not of the next revision";
+                return Err(key_error(ErrorKind::InvalidData, record, what));
             }
         }
         for record in records {
@@ -191,7 +189,7 @@ impl VersionedMap {
     }
 
     /// Adds a change that was checked.
-    fn copy_change(&mut self, record: Record, is_history: bool) {
+    pub(super) fn copy_change(&mut self, record: Record, is_history: bool) {
         let change = if is_history { self.history.next_id() } else { ChangeId::default() };
         let before = match record.is_deleted() {
             true => self.current.remove(record.key()),

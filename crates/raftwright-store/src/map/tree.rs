@@ -252,7 +252,7 @@ impl TreeNode {
                 let below = branches.get_mut(at_branch)?;
                 let removed = Arc::make_mut(&mut below.node).remove(key)?;
                 below.len -= 1;
-                if below.node.is_small() {
+                if below.node.items() < LIST_MAX / 4 {
                     merge_with_neighbour(branches, at_branch);
                 }
                 Some(removed)
@@ -265,10 +265,6 @@ impl TreeNode {
             Self::Leaf(records) => records.len(),
             Self::Inner(branches) => branches.len(),
         }
-    }
-
-    fn is_small(&self) -> bool {
-        self.items() < LIST_MAX / 4
     }
 }
 
