@@ -603,11 +603,6 @@ impl StateMachine for Store {
     }
 
     fn usage(&self) -> Vec<Usage> {
-        let fill = |(what, bytes, bytes_max): StoreUsage| Usage {
-            what: what.to_owned(),
-            bytes,
-            bytes_max,
-        };
         let history = self.map.history.bytes();
         let fences = (Self::FENCES, 8 * self.fences.0.len() as u64, 8 * ALARMS_MAX as u64);
         let staged = (Self::STAGED, self.staged.bytes, self.limits.map_bytes_max);
@@ -616,7 +611,7 @@ impl StateMachine for Store {
             .chain(self.memory_usage(history))
             .chain(self.is_following().then_some(staged))
             .chain(Some(fences).filter(|(_, bytes, _)| *bytes > 0))
-            .map(fill)
+            .map(|(what, bytes, bytes_max)| Usage { what: what.to_owned(), bytes, bytes_max })
             .collect()
     }
 

@@ -233,7 +233,7 @@ impl Answer {
             0 => Self::Txn {
                 revision: from.u64()?,
                 succeeded: from.flag()?,
-                done: from.list(COMMAND_OPS_MAX, Done::decode)?,
+                done: from.list(COMMAND_OPS_MAX, |from| Done::decode(from, NESTING_MAX))?,
             },
             1 => Self::Range { revision: from.u64()?, found: Found::decode(from)? },
             2 => Self::Events {
@@ -287,17 +287,13 @@ impl Done {
         }
     }
 
-    fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        Self::decode_within(from, NESTING_MAX)
-    }
-
-    fn decode_within(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+    fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
         match from.u8()? {
             0 => Ok(Self::Put),
             1 => Ok(Self::Deleted(from.u64()?)),
             2 => Ok(Self::Got(Found::decode(from)?)),
             3 if nesting > 0 => {
-                let inner = |from: &mut Reader| Self::decode_within(from, nesting - 1);
+                let inner = |from: &mut Reader| Self::decode(from, nesting - 1);
                 Ok(Self::Txn { succeeded: from.flag()?, done: from.list(COMMAND_OPS_MAX, inner)? })
             }
             _ => Err(Refusal::Malformed),

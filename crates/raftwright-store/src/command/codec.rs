@@ -52,11 +52,12 @@ impl Reader {
 
     /// Decodes a `bool`; any other byte than 0 and 1 is an error.
     pub(crate) fn flag(&mut self) -> Result<bool, Refusal> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(Refusal::Malformed),
-        }
+        self.one_of(&[false, true])
+    }
+
+    /// Decodes a byte that is the position of a value in this list.
+    pub(crate) fn one_of<T: Copy>(&mut self, values: &[T]) -> Result<T, Refusal> {
+        values.get(usize::from(self.u8()?)).copied().ok_or(Refusal::Malformed)
     }
 
     /// Decodes a value that may be absent; a byte before it tells.

@@ -128,12 +128,6 @@ impl Is {
     }
 
     fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        match from.u8()? {
-            0 => Ok(Self::Equal),
-            1 => Ok(Self::NotEqual),
-            2 => Ok(Self::Less),
-            3 => Ok(Self::Greater),
-            _ => Err(Refusal::Malformed),
-        }
+        from.one_of(&[Self::Equal, Self::NotEqual, Self::Less, Self::Greater])
     }
 }

@@ -65,10 +65,6 @@ impl fmt::Display for Keys {
 
 impl fmt::Display for Compare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Test::Range { test, .. } = &self.test {
-            let each = Self { key: self.key.clone(), test: (**test).clone() };
-            return write!(f, "for {}: {each}", self.keys());
-        }
         let key = quote_bytes(&self.key);
         match &self.test {
             Test::Exists(true) => write!(f, "{key} exists"),
@@ -78,7 +74,10 @@ impl fmt::Display for Compare {
             Test::Created(is, number) => write!(f, "create_revision of {key} {is} {number}"),
             Test::Modified(is, number) => write!(f, "mod_revision of {key} {is} {number}"),
             Test::Lease(is, lease) => write!(f, "lease of {key} {is} {lease:x}"),
-            Test::Range { .. } => Ok(()),
+            Test::Range { test, .. } => {
+                let each = Self { key: self.key.clone(), test: (**test).clone() };
+                write!(f, "for {}: {each}", self.keys())
+            }
         }
     }
 }

@@ -77,10 +77,7 @@ pub enum Command {
 /// Encodes the command that appends this message.
 #[must_use]
 pub fn message(text: &[u8]) -> Bytes {
-    let mut bytes = Vec::with_capacity(1 + text.len());
-    bytes.push(MESSAGE_FORMAT);
-    bytes.extend_from_slice(text);
-    bytes.into()
+    [&[MESSAGE_FORMAT], text].concat().into()
 }
 
 impl Command {
@@ -111,18 +108,16 @@ impl Command {
     /// # Errors
     /// Returns a [`Refusal`] if the command is malformed or breaks a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
-        if bytes.first() == Some(&MESSAGE_FORMAT) {
-            return Ok(Self::Message(bytes.slice(1..)));
+        match bytes.first() {
+            Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
+            Some(&LEASE_FORMAT) => Self::decode_numbers(bytes),
+            Some(&STANDBY_FORMAT) => Step::decode(bytes).map(Self::Standby),
+            _ => {
+                let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
+                let txn = Txn::decode(&mut reader)?;
+                reader.end().map(|()| Self::Txn(txn))
+            }
         }
-        if bytes.first() == Some(&LEASE_FORMAT) {
-            return Self::decode_numbers(bytes);
-        }
-        if bytes.first() == Some(&STANDBY_FORMAT) {
-            return Step::decode(bytes).map(Self::Standby);
-        }
-        let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
-        let txn = Txn::decode(&mut reader)?;
-        reader.end().map(|()| Self::Txn(txn))
     }
 
     fn decode_numbers(bytes: &Bytes) -> Result<Self, Refusal> {

@@ -214,12 +214,7 @@ impl Range {
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         let (keys, revision, limit) = (Keys::decode(from)?, from.u64()?, from.u64()?);
-        let only = match from.u8()? {
-            0 => Only::All,
-            1 => Only::Keys,
-            2 => Only::Count,
-            _ => return Err(Refusal::Malformed),
-        };
+        let only = from.one_of(&[Only::All, Only::Keys, Only::Count])?;
         Ok(Self { keys, revision, limit, only })
     }
 }

@@ -228,7 +228,7 @@ impl Standby {
         let old =
             |from: &mut Reader| Ok(OldAddress { address: from.text()?, is_held: from.flag()? });
         Ok(Self {
-            phase: *Phase::ALL.get(usize::from(from.u8()?)).ok_or(Refusal::Malformed)?,
+            phase: from.one_of(&Phase::ALL)?,
             has_diverged: from.flag()?,
             may_be_fenced: from.flag()?,
             users: if from.flag()? { Ok(from.u64()?) } else { Err(from.text()?) },
