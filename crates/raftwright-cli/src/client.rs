@@ -5,6 +5,7 @@ use std::process;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raftwright::Pending;
 use raftwright::client::{Client, ClientOptions, Served};
 use raftwright_protocol::client_core::{ClientError, ClientNotice};
 use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, fill};
@@ -88,7 +89,12 @@ impl ClientConfig {
     /// Returns the cluster's members, before a membership change. If there is no leader, this fails
     /// after the short timeout, and the change is not sent.
     pub(crate) fn members_before_change(&self, output: &Printer) -> Result<MembersView, Problem> {
-        self.client(output)?.members().wait().map_err(|error| self.problem(&error, READ))
+        self.wait(self.client(output)?.members(), READ)
+    }
+
+    /// Waits for the answer to a request. `action` is as for [`Self::problem`].
+    pub fn wait<T>(&self, request: Pending<T>, action: &str) -> Result<T, Problem> {
+        request.wait().map_err(|error| self.problem(&error, action))
     }
 
     /// Describes a failed client request. `action` is the effect that it may have had.

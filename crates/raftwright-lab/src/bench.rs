@@ -92,8 +92,7 @@ impl BenchArgs {
 fn ask_members_when_ready(config: &ClientConfig, local: bool) -> Result<MembersView, Problem> {
     let timeout = if local { config.timeout.or(Some(READY_MAX)) } else { config.timeout };
     let client = ClientConfig { timeout, ..config.clone() }.client_without_notices()?;
-    let view = client.members().wait();
-    view.map_err(|error| config.problem(&error, READ))
+    config.wait(client.members(), READ)
 }
 
 fn addresses_leader_first(view: &MembersView) -> Vec<Address> {

@@ -60,8 +60,7 @@ fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result
     let client = config.store_client(output)?;
     client::exit_on_interrupt("interrupted: the message may have been appended", output)?;
     let command = raftwright_store::message(&message);
-    let written =
-        client.write(command).wait().map_err(|error| config.problem(&error, "appended"))?;
+    let written = config.wait(client.write(command), "appended")?;
     client::note_forwarded(&written.served, output);
     let at = written.at;
     output.write_line(

@@ -20,8 +20,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
         return Err(Problem::usage("raft init needs the address of exactly one server")
             .hint("start the first server, and name it: raft init --endpoints HOST:PORT"));
     };
-    let created = config.client(output)?.init().wait();
-    let cluster = created.map_err(|error| config.problem(&error, "created"))?;
+    let cluster = config.wait(config.client(output)?.init(), "created")?;
     let options = secret::client_options();
     let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
     let mut text = format!("created cluster {cluster:032x} at {server}");

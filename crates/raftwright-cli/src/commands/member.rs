@@ -116,8 +116,7 @@ impl MemberCommand {
 }
 
 fn list_members(config: &ClientConfig, output: &Printer) -> Result<(), Problem> {
-    let view =
-        config.client(output)?.members().wait().map_err(|error| config.problem(&error, READ))?;
+    let view = config.wait(config.client(output)?.members(), READ)?;
     let mut table = Table::new(&["id", "address", "role", "match", "connected"]);
     for row in &view.members {
         table.add_row(vec![

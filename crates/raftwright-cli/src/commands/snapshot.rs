@@ -67,8 +67,7 @@ impl SnapshotCommand {
 
 /// Asks a server to take a snapshot now.
 fn take_snapshot(config: &ClientConfig, output: &Printer) -> Result<(), Problem> {
-    let asked = config.client(output)?.snapshot().wait();
-    let (at, bytes, served) = asked.map_err(|error| config.problem(&error, READ))?;
+    let (at, bytes, served) = config.wait(config.client(output)?.snapshot(), READ)?;
     let object = json!({
         "index": at.index.0,
         "term": at.term.0,

@@ -84,8 +84,7 @@ impl FenceArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (&self.client.load(context)?, &context.output);
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
-        let written = config.store_client(output)?.write(command).wait();
-        let written = written.map_err(|error| config.problem(&error, "applied"))?;
+        let written = config.wait(config.store_client(output)?.write(command), "applied")?;
         let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
             return Err(Problem::new(Exit::Refused, "the server has refused the fence"));
         };
@@ -101,8 +100,9 @@ pub(super) fn read_standby(
     output: &Printer,
     consistency: Consistency,
 ) -> Result<Option<Standby>, Problem> {
-    let read = config.store_client(output)?.read(Query::Standby.encode(), consistency).wait();
-    match Answer::decode(&read.map_err(|error| config.problem(&error, READ))?.0.response) {
+    let client = config.store_client(output)?;
+    let (answer, _) = config.wait(client.read(Query::Standby.encode(), consistency), READ)?;
+    match Answer::decode(&answer.response) {
         Ok(Answer::Standby(standby)) => Ok(standby.map(|standby| *standby)),
         _ => Ok(None),
     }
@@ -115,11 +115,7 @@ fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Pro
     }
     // This changes nothing. A new leader with a source holds it back until its store is a standby.
     let barrier = Command::RenewLeases(Vec::new()).encode();
-    config
-        .store_client(output)?
-        .write(barrier)
-        .wait()
-        .map_err(|error| config.problem(&error, READ))?;
+    config.wait(config.store_client(output)?.write(barrier), READ)?;
     read()?.ok_or_else(|| problem(Error::NoStandby))
 }
 

@@ -39,10 +39,7 @@ impl TransferArgs {
             "interrupted: the leadership transfer may still complete",
             output,
         )?;
-        let (leader, served) = client
-            .transfer(to.as_ref())
-            .wait()
-            .map_err(|error| config.problem(&error, "handed over"))?;
+        let (leader, served) = config.wait(client.transfer(to.as_ref()), "handed over")?;
         client::note_forwarded(&served, output);
         let object = json!({
             "leader": leader,

@@ -20,8 +20,7 @@ impl UpgradeCommand {
         let Self::Finish(client) = self;
         let (config, output) = (&client.load(context)?, &context.output);
         let client = config.client(output)?;
-        let (format, served) =
-            client.finish_upgrade().wait().map_err(|error| config.problem(&error, "upgraded"))?;
+        let (format, served) = config.wait(client.finish_upgrade(), "upgraded")?;
         client::note_forwarded(&served, output);
         let object = json!({
             "format": format,

@@ -187,18 +187,13 @@ pub(super) fn view(
     audit_records: u32,
     output: &Printer,
 ) -> Result<UsersView, Problem> {
-    config
-        .client(output)?
-        .list_users(audit_records)
-        .wait()
-        .map_err(|error| config.problem(&error, READ))
+    config.wait(config.client(output)?.list_users(audit_records), READ)
 }
 
 fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
     let (text, next) = (command.to_string(), next_step(&command));
     let client = config.client(output)?;
-    let (result, served) =
-        client.administer(command).wait().map_err(|error| config.problem(&error, "changed"))?;
+    let (result, served) = config.wait(client.administer(command), "changed")?;
     client::note_forwarded(&served, output);
     result.map_err(|why| {
         Problem::new(Exit::Refused, format!("nothing was changed: {why}"))

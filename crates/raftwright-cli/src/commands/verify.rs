@@ -13,8 +13,7 @@ use crate::values::{address, join_addresses};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let (config, output) = (&client.load(context)?, &context.output);
-    let result = config.client(output)?.verify().wait();
-    let result = result.map_err(|error| config.problem(&error, READ))?;
+    let result = config.wait(config.client(output)?.verify(), READ)?;
     let mut table = Table::new(&["id", "address", "verdict", "hash", "program"]);
     for member in &result.members {
         let state = member.state.clone().map(|state| [state.hash, state.program]);
@@ -72,7 +71,7 @@ pub(crate) fn refill(
     let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
     let client = config.client(output)?;
     client::exit_on_interrupt("interrupted: the refill goes on", output)?;
-    let at = client.refill(&parsed).wait().map_err(|error| config.problem(&error, "refilled"))?;
+    let at = config.wait(client.refill(&parsed), "refilled")?;
     let text = format!("{member} has the leader's state at index {}, and serves again", at.index);
     output.write_line(&text, json!({ "address": member, "index": at.index }))
 }

@@ -453,22 +453,19 @@ fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), 
 /// Waits until all servers in `all` that are members know the leader, and returns the members.
 fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
     let config = |endpoints| ClientConfig { endpoints, timeout: Some(READY_MAX) };
-    let problem = |config: &ClientConfig, error| config.problem(&error, READ);
     let any = config(all.to_vec());
-    let first =
-        any.client_without_notices()?.members().wait().map_err(|error| problem(&any, error))?;
+    let first = any.wait(any.client_without_notices()?.members(), READ)?;
     let mut asked = Vec::new();
     for member in first.members.iter().filter_map(|row| address(&row.address).ok()) {
         if all.contains(&member) {
             let one = config(vec![member]);
             let client = one.client_without_notices()?;
-            let pending = client.members();
-            asked.push((one, client, pending));
+            asked.push((one, client.members(), client));
         }
     }
     let mut last = first;
-    for (one, _client, pending) in asked {
-        last = pending.wait().map_err(|error| problem(&one, error))?;
+    for (one, pending, _client) in asked {
+        last = one.wait(pending, READ)?;
     }
     Ok(last)
 }
@@ -476,11 +473,9 @@ fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
 /// Waits until the new server answers, then adds it to the cluster. Returns its id.
 fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> {
     let itself = ClientConfig { endpoints: vec![new.clone()], timeout: Some(READY_MAX) };
-    let answered = itself.client_without_notices()?.status().wait();
-    answered.map_err(|error| itself.problem(&error, READ))?;
+    itself.wait(itself.client_without_notices()?.status(), READ)?;
     let config = ClientConfig { endpoints, timeout: Some(ADD_MAX) };
-    let added = config.client_without_notices()?.add_member(new).wait();
-    match added.map_err(|error| config.problem(&error, "added"))?.0 {
+    match config.wait(config.client_without_notices()?.add_member(new), "added")?.0 {
         Changed::Added { id, .. } | Changed::AlreadyMember { id, .. } => Ok(id.0),
         // Any other answer means that the server is not a member.
         _ => {

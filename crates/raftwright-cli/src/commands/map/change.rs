@@ -219,8 +219,7 @@ fn submit_transaction(
 ) -> Result<TxnOutcome, Problem> {
     let client = config.store_client(output)?;
     client::exit_on_interrupt("interrupted: the change may have been applied", output)?;
-    let written = client.write(Command::Txn(txn).encode()).wait();
-    let written = written.map_err(|error| config.problem(&error, action))?;
+    let written = config.wait(client.write(Command::Txn(txn).encode()), action)?;
     client::note_forwarded(&written.served, output);
     decode_transaction_outcome(written)
 }

@@ -132,8 +132,7 @@ fn get(
 impl RangeReader<'_> {
     fn request_range(&self, range: &Range) -> Result<(ReadAnswer, Served), Problem> {
         let query = Query::Range(range.clone()).encode();
-        let asked = self.client.read(query, self.consistency).wait();
-        asked.map_err(|error| self.config.problem(&error, READ))
+        self.config.wait(self.client.read(query, self.consistency), READ)
     }
 
     /// Updates the remaining key range and the progress line after an answer.

@@ -47,14 +47,10 @@ impl WatchArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (keys, from) = (key_or_prefix(self.key, self.prefix)?, self.from);
         let (config, output) = (&self.client.load(context)?, &context.output);
-        let failed = |error| config.problem(&error, READ);
         // A linearizable read returns a revision that includes all earlier writes.
         let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
-        let (answer, _) = config
-            .store_client(output)?
-            .read(now, Consistency::Linearizable)
-            .wait()
-            .map_err(failed)?;
+        let (answer, _) =
+            config.wait(config.store_client(output)?.read(now, Consistency::Linearizable), READ)?;
         let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
             return Err(unexpected_answer_problem("no revision"));
         };
@@ -66,9 +62,10 @@ impl WatchArgs {
         let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));
         loop {
             let wait = WaitCondition { after: watch.version(), within: WITHIN };
-            let asked = client.read_changes(watch.query(), wait).wait();
-            let go_on = |problem| hint_to_continue(problem, watch.after());
-            let (answer, _) = asked.map_err(failed).map_err(go_on)?;
+            let asked = config.wait(client.read_changes(watch.query(), wait), READ);
+            let (answer, _) = asked.map_err(|problem| {
+                problem.hint(format!("to continue from here: --from {}", watch.after() + 1))
+            })?;
             let events = watch.take(decode_answer(&answer.response)?, answer.version);
             let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
             if !write_events(&events, output)? {
@@ -76,10 +73,6 @@ impl WatchArgs {
             }
         }
     }
-}
-
-fn hint_to_continue(problem: Problem, after: u64) -> Problem {
-    problem.hint(format!("to continue from here: --from {}", after + 1))
 }
 
 /// Writes changes of watched keys. Returns `false` if standard output is closed.
