@@ -9,6 +9,7 @@ use raftwright::Pending;
 use raftwright::client::{Client, ClientOptions, Served};
 use raftwright_protocol::client_core::{ClientError, ClientNotice};
 use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, fill};
+use serde_json::Value;
 
 use crate::context::Context;
 use crate::errors::{Problem, READ};
@@ -143,6 +144,13 @@ pub(crate) fn note_forwarded(served: &Served, output: &Printer) {
     if let Some(to) = forwarded_to.as_ref().filter(|_| !output.format.is_json()) {
         output.write_note(&format!("{contacted} is not the leader, forwarded to {to}"));
     }
+}
+
+/// Adds the servers that handled a request to the JSON object of its result.
+pub(crate) fn with_servers(served: &Served, mut object: Value) -> Value {
+    object["contacted"] = served.contacted.clone().into();
+    object["forwarded_to"] = served.forwarded_to.clone().into();
+    object
 }
 
 /// Ends the program on an interrupt, after a note about the work that continues without it.

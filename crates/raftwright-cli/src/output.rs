@@ -19,7 +19,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::ValueEnum;
 use raftwright_server::notice::escaped;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -107,22 +107,15 @@ impl Printer {
         objects: Vec<Value>,
         mut document: Value,
     ) -> Result<(), Problem> {
-        let mut text = String::new();
-        match self.format {
-            Format::Table => text = table.format_aligned(),
-            Format::Plain => text = table.format_plain(),
-            Format::Jsonl => {
-                let lines = objects
-                    .into_iter()
-                    .map(|object| with_format_version(object).to_string() + "\n");
-                text.extend(lines);
-            }
+        self.write_text(&match self.format {
+            Format::Table => table.format_aligned(),
+            Format::Plain => table.format_plain(),
+            Format::Jsonl => objects.into_iter().map(json_line).collect(),
             Format::Json => {
                 document[name] = objects.into();
-                text = with_format_version(document).to_string() + "\n";
+                json_line(document)
             }
-        }
-        self.write_text(&text)
+        })
     }
 
     /// Writes text that is already formatted, line feeds included.
@@ -268,14 +261,19 @@ fn is_quantity(cell: &str) -> bool {
 }
 
 /// Adds bytes to a JSON object twice: as text, with invalid UTF-8 replaced, and exactly, in base64.
-pub fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
-    object.insert(name.into(), String::from_utf8_lossy(bytes).into());
+pub fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Value) {
+    object[name] = String::from_utf8_lossy(bytes).into();
     insert_base64(name, bytes, object);
 }
 
 /// Adds bytes to a JSON object, in base64.
-pub(crate) fn insert_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
-    object.insert(format!("{name}_base64"), BASE64_STANDARD.encode(bytes).into());
+pub(crate) fn insert_base64(name: &str, bytes: &[u8], object: &mut Value) {
+    object[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into();
+}
+
+/// Returns a JSON object as a line, with the version of the output format.
+pub(crate) fn json_line(object: Value) -> String {
+    with_format_version(object).to_string() + "\n"
 }
 
 /// Adds the version of the output format (`"v": 1`) to a JSON object.

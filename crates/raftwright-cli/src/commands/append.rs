@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftwright::client::Written;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::client::{self, ClientArgs};
 use crate::context::Context;
@@ -70,11 +70,7 @@ fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result
 }
 
 pub(crate) fn append_result_json(written: &Written) -> Value {
-    let mut object = Map::new();
-    object.insert("index".into(), written.at.index.0.into());
-    object.insert("term".into(), written.at.term.0.into());
-    object.insert("contacted".into(), written.served.contacted.clone().into());
-    object.insert("forwarded_to".into(), written.served.forwarded_to.clone().into());
+    let mut object = json!({ "index": written.at.index.0, "term": written.at.term.0 });
     output::insert_text_and_base64("response", &written.response, &mut object);
-    object.into()
+    client::with_servers(&written.served, object)
 }

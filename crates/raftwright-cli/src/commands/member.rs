@@ -236,18 +236,12 @@ fn show_changed_members(
     client::note_forwarded(served, output);
     let (word, text) = describe_outcome(changed)?;
     let (id, address) = changed.member();
-    let mut object = json!({
-        "outcome": word,
-        "id": id.0,
-        "address": address,
-        "contacted": served.contacted,
-        "forwarded_to": served.forwarded_to,
-    });
+    let mut object = json!({ "outcome": word, "id": id.0, "address": address });
     if let Changed::Replaced { old, old_address, .. } = changed {
         object["old_id"] = old.0.into();
         object["old_address"] = old_address.as_str().into();
     }
-    output.write_line(&text, object)?;
+    output.write_line(&text, client::with_servers(served, object))?;
     if let Changed::Removed { address, .. } | Changed::Replaced { old_address: address, .. } =
         changed
     {

@@ -7,7 +7,7 @@
 use clap::Args;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{RequestName, RequestToken, WriteResult};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
@@ -98,21 +98,19 @@ fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
 }
 
 fn write_result_object(request: RequestName, write_result: &WriteResult) -> Value {
-    let mut object = Map::new();
-    object.insert("request".into(), request.to_string().into());
     let (outcome, at) = match write_result {
         WriteResult::Applied { at, .. } => ("applied", Some(at)),
         WriteResult::Withdrawn { at } => ("never_applied", Some(at)),
         WriteResult::Forgotten => ("forgotten", None),
         WriteResult::Expired => ("session_gone", None),
     };
-    object.insert("outcome".into(), outcome.into());
-    object.insert("index".into(), at.map(|at| at.index.0).into());
-    object.insert("term".into(), at.map(|at| at.term.0).into());
+    let (index, term) = at.map(|at| (at.index.0, at.term.0)).unzip();
+    let mut object =
+        json!({ "request": request.to_string(), "outcome": outcome, "index": index, "term": term });
     if let WriteResult::Applied { response, .. } = write_result {
         output::insert_text_and_base64("response", response, &mut object);
     }
-    object.into()
+    object
 }
 
 #[cfg(test)]

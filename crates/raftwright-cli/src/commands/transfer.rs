@@ -41,11 +41,7 @@ impl TransferArgs {
         )?;
         let (leader, served) = config.wait(client.transfer(to.as_ref()), "handed over")?;
         client::note_forwarded(&served, output);
-        let object = json!({
-            "leader": leader,
-            "contacted": served.contacted,
-            "forwarded_to": served.forwarded_to,
-        });
+        let object = client::with_servers(&served, json!({ "leader": leader }));
         output.write_line(&format!("{leader} is the leader now"), object)
     }
 }

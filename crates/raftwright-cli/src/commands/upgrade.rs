@@ -22,11 +22,7 @@ impl UpgradeCommand {
         let client = config.client(output)?;
         let (format, served) = config.wait(client.finish_upgrade(), "upgraded")?;
         client::note_forwarded(&served, output);
-        let object = json!({
-            "format": format,
-            "contacted": served.contacted,
-            "forwarded_to": served.forwarded_to,
-        });
+        let object = client::with_servers(&served, json!({ "format": format }));
         let text = format!("the cluster uses format version {format}; older programs are refused");
         output.write_line(&text, object)
     }

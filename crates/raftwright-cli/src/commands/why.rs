@@ -22,7 +22,7 @@ pub use super::status::survey::{NoAnswer, SurveyedServer};
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::{Format, with_format_version};
+use crate::output::{Format, json_line};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load(context)?;
@@ -62,12 +62,11 @@ fn explain_with(
     format: Format,
 ) -> (String, Option<Problem>) {
     let verdict = findings::find_problems(heard, store, top);
-    let line = |finding| with_format_version(json!(finding)).to_string() + "\n";
     let text = match format {
         Format::Table => view::format_findings(&verdict),
         Format::Plain => view::format_findings_plain(&verdict),
         Format::Json => view::findings_json_line(&verdict, heard),
-        Format::Jsonl => verdict.findings.iter().map(line).collect(),
+        Format::Jsonl => verdict.findings.iter().map(|it| json_line(json!(it))).collect(),
     };
     (text, verdict.problem)
 }

@@ -8,7 +8,7 @@ use raftwright_cli::exit::Exit;
 use raftwright_cli::local_cluster::{remove_socket_and_endpoints, write_endpoints_file};
 use raftwright_cli::output::{Format, Table, insert_text_and_base64};
 use raftwright_cli::values::addresses;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 #[test]
 fn a_table_is_aligned() {
@@ -31,9 +31,9 @@ fn a_table_is_aligned() {
 
 #[test]
 fn bytes_come_exactly_and_readable() {
-    let mut object = Map::new();
+    let mut object = json!({});
     insert_text_and_base64("text", b"a\xff", &mut object);
-    assert_eq!(Value::from(object), json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
+    assert_eq!(object, json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
 }
 
 #[test]

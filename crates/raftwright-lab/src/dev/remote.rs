@@ -11,7 +11,7 @@ use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::local_cluster;
 use raftwright_cli::output::{self, Printer, Table, with_format_version};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::cluster_dir;
 use super::control::ServerName;
@@ -202,16 +202,10 @@ fn show_server_log(path: &Path, output: &Printer) -> Result<(), Problem> {
         if !output.format.is_json() {
             return io::copy(&mut file, to).map(drop);
         }
-        let mut line = Vec::new();
-        while file.read_until(b'\n', &mut line)? > 0 {
-            let mut object = Map::new();
-            output::insert_text_and_base64(
-                "line",
-                line.strip_suffix(b"\n").unwrap_or(&line),
-                &mut object,
-            );
-            writeln!(to, "{}", with_format_version(object.into()))?;
-            line.clear();
+        for line in file.split(b'\n') {
+            let mut object = json!({});
+            output::insert_text_and_base64("line", &line?, &mut object);
+            writeln!(to, "{}", with_format_version(object))?;
         }
         Ok(())
     })

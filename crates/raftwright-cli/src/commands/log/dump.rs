@@ -12,7 +12,7 @@ use raftwright_protocol::payload::{EntryTime, Payload};
 use raftwright_protocol::{LogId, UserId};
 use raftwright_server::StateMachine;
 use raftwright_store::{Command, Store};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::stat;
 use crate::errors::Problem;
@@ -165,15 +165,15 @@ impl LogDumper<'_> {
                 writeln!(self.to, "{}", entry_columns(entry, is_store).join("\t"))
             }),
             Format::Jsonl => {
-                let place = |mut object: Map<String, Value>, kind: &str| {
-                    object.insert("type".into(), kind.into());
-                    object.insert("file".into(), file.clone().into());
-                    with_format_version(object.into())
+                let place = |mut object: Value, kind: &str| {
+                    object["type"] = kind.into();
+                    object["file"] = file.clone().into();
+                    with_format_version(object)
                 };
                 writeln!(self.to, "{}", place(block_object(block), "block"))?;
                 entries.iter().try_for_each(|entry| {
                     let mut object = entry_object(entry, is_store);
-                    object.insert("block".into(), block.number.into());
+                    object["block"] = block.number.into();
                     writeln!(self.to, "{}", place(object, "entry"))
                 })
             }
@@ -181,7 +181,7 @@ impl LogDumper<'_> {
                 begin_json_list(self.to, is_first, block_object(block), "entries")?;
                 for (number, entry) in entries.iter().enumerate() {
                     let comma = if number == 0 { "" } else { "," };
-                    write!(self.to, "{comma}{}", Value::from(entry_object(entry, is_store)))?;
+                    write!(self.to, "{comma}{}", entry_object(entry, is_store))?;
                 }
                 write!(self.to, "]}}")
             }
@@ -193,10 +193,10 @@ impl LogDumper<'_> {
 fn begin_json_list(
     to: &mut dyn Write,
     is_first: bool,
-    object: impl Into<Value>,
+    object: Value,
     name: &str,
 ) -> io::Result<()> {
-    let text = object.into().to_string();
+    let text = object.to_string();
     let comma = if is_first { "" } else { "," };
     write!(to, "{comma}{},\"{name}\":[", text.strip_suffix('}').unwrap_or(&text))
 }
@@ -270,24 +270,24 @@ fn block_columns(block: &InspectedBlock) -> Vec<String> {
     ]
 }
 
-fn block_object(block: &InspectedBlock) -> Map<String, Value> {
-    let mut object = Map::new();
-    let mut put = |name: &str, value: Value| drop(object.insert(name.into(), value));
-    put("number", block.number.into());
-    put("offset", block.offset.into());
-    put("bytes", block.bytes.into());
-    put("kinds", block.kinds.clone().into());
-    put("first_index", block.first.0.into());
-    put("count", block.count.into());
-    put("synced", block.synced.into());
-    put("commit_hint", block.commit_hint.0.into());
-    put("durable", block.durable.into());
+fn block_object(block: &InspectedBlock) -> Value {
+    let mut object = json!({
+        "number": block.number,
+        "offset": block.offset,
+        "bytes": block.bytes,
+        "kinds": block.kinds,
+        "first_index": block.first.0,
+        "count": block.count,
+        "synced": block.synced,
+        "commit_hint": block.commit_hint.0,
+        "durable": block.durable,
+    });
     if let Some(hard_state) = block.hard_state {
-        put("term", hard_state.term.0.into());
-        put("voted_for", hard_state.voted_for.map(|id| id.0).into());
+        object["term"] = hard_state.term.0.into();
+        object["voted_for"] = hard_state.voted_for.map(|id| id.0).into();
     }
     if let Some(from) = block.truncate_from {
-        put("truncate_from", from.0.into());
+        object["truncate_from"] = from.0.into();
     }
     object
 }
@@ -366,10 +366,10 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
-fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
+fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     let (kind, _, _) = describe_entry(entry, is_store);
-    let mut object = Map::new();
-    let mut put = |name: &str, value: Value| drop(object.insert(name.into(), value));
+    let mut object = json!({});
+    let mut put = |name: &str, value: Value| object[name] = value;
     let payload = &entry.entry.payload;
     put("index", entry.entry.index.0.into());
     put("term", entry.entry.term.0.into());
@@ -391,10 +391,8 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
                 Some(Command::Message(text)) => {
                     output::insert_text_and_base64("text", &text, &mut object)
                 }
-                Some(txn @ Command::Txn(_)) => {
-                    drop(object.insert("transaction".into(), txn.to_string().into()));
-                }
-                Some(other) => drop(object.insert("change".into(), other.to_string().into())),
+                Some(txn @ Command::Txn(_)) => put("transaction", txn.to_string().into()),
+                Some(other) => put("change", other.to_string().into()),
                 None => output::insert_base64("command", &bytes, &mut object),
             }
         }

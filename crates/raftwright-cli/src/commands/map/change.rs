@@ -52,9 +52,7 @@ impl TxnOutcome {
         fields["revision"] = self.revision.into();
         fields["index"] = self.written.at.index.0.into();
         fields["term"] = self.written.at.term.0.into();
-        fields["contacted"] = self.written.served.contacted.clone().into();
-        fields["forwarded_to"] = self.written.served.forwarded_to.clone().into();
-        fields
+        client::with_servers(&self.written.served, fields)
     }
 }
 

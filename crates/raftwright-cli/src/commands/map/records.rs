@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use raftwright_store::{Keys, Record};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::errors::Problem;
 use crate::output;
@@ -44,13 +44,14 @@ pub(super) fn record_cells(record: &Record, keys_only: bool, value_max: usize) -
 }
 
 pub(super) fn record_object(record: &Record, keys_only: bool) -> Value {
-    let mut object = Map::new();
+    let mut object = json!({
+        "create_revision": record.create_revision(),
+        "mod_revision": record.mod_revision(),
+        "version": record.version(),
+    });
     output::insert_text_and_base64("key", record.key(), &mut object);
     if !keys_only {
         output::insert_text_and_base64("value", record.value(), &mut object);
     }
-    object.insert("create_revision".into(), record.create_revision().into());
-    object.insert("mod_revision".into(), record.mod_revision().into());
-    object.insert("version".into(), record.version().into());
-    object.into()
+    object
 }

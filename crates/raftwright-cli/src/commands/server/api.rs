@@ -29,7 +29,7 @@ use crate::commands::status::survey::{SurveyedServer, survey_others};
 use crate::commands::top::{self, ClusterTop};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
-use crate::output::with_format_version;
+use crate::output::json_line;
 use crate::values::join_addresses;
 
 /// Maximum time for a read.
@@ -191,8 +191,7 @@ async fn read_message_body(body: Body) -> Result<bytes::Bytes, Box<Response>> {
 
 /// Returns an HTTP response with a JSON object and the version of its format.
 pub fn json_response(status: StatusCode, object: Value) -> Response {
-    let text = with_format_version(object).to_string() + "\n";
-    (status, [(header::CONTENT_TYPE, "application/json")], text).into_response()
+    (status, [(header::CONTENT_TYPE, "application/json")], json_line(object)).into_response()
 }
 
 /// Returns the HTTP response to a request that the server did not attempt.

@@ -94,7 +94,7 @@ mod tests {
 
     use raftwright_protocol::Index;
     use raftwright_server::Render;
-    use serde_json::{Map, Value};
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::output;
@@ -114,12 +114,9 @@ mod tests {
 
     /// Returns the same object, created at once.
     fn expected_json(bytes: &[u8]) -> String {
-        let mut object = Map::new();
-        object.insert("v".into(), 1.into());
-        object.insert("index".into(), 7.into());
-        object.insert("time".into(), Timestamp::UNIX_EPOCH.to_string().into());
+        let mut object = json!({ "v": 1, "index": 7, "time": Timestamp::UNIX_EPOCH.to_string() });
         output::insert_text_and_base64("line", bytes, &mut object);
-        Value::from(object).to_string() + "\n"
+        object.to_string() + "\n"
     }
 
     #[test]

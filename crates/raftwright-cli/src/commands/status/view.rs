@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::report::{IssueKind, ServerRow, StatusReport};
 use crate::output::text::{format_duration, format_size_or_dash};
-use crate::output::{Table, with_format_version};
+use crate::output::{Table, json_line};
 
 const HEADINGS: [&str; 13] = [
     "id",
@@ -119,10 +119,6 @@ fn role_colour(cell: &str) -> Style {
 
 /// Returns the report of `raft status` as one line of JSON.
 pub(super) fn report_json_line(report: &StatusReport) -> String {
-    with_format_version(report_object(report)).to_string() + "\n"
-}
-
-fn report_object(report: &StatusReport) -> Value {
     let leader = report.leader.as_ref();
     let mut object = json!({
         "healthy": report.has_no_problem(),
@@ -136,7 +132,7 @@ fn report_object(report: &StatusReport) -> Value {
     if let Some(standby) = report.store.object() {
         object["standby"] = standby;
     }
-    object
+    json_line(object)
 }
 
 /// Returns one server's row of the status report as a JSON object. All keys are always present;

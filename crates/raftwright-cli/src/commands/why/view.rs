@@ -9,7 +9,7 @@ use super::findings::{ClusterFindings, Evidence, Finding};
 use super::wording;
 use crate::commands::status::survey::SurveyedServer;
 use crate::commands::status::view::status_object;
-use crate::output::with_format_version;
+use crate::output::json_line;
 
 /// Formats the findings of `raft why` for people. The evidence has aligned columns: server, age,
 /// count, text.
@@ -57,12 +57,11 @@ pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
 
 /// Returns the findings of `raft why` and the servers' answers as one line of JSON.
 pub(super) fn findings_json_line(verdict: &ClusterFindings, heard: &[SurveyedServer]) -> String {
-    let document = json!({
+    json_line(json!({
         "healthy": verdict.problem.is_none(),
         "findings": verdict.findings,
         "servers": heard.iter().map(server_answer_object).collect::<Vec<_>>(),
-    });
-    with_format_version(document).to_string() + "\n"
+    }))
 }
 
 /// Returns a server's answer as a JSON object.
