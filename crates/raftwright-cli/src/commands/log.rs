@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::offline::open::{inspect_log, open_dir_read_only};
+use crate::offline::open::inspect_log;
 use crate::offline::snapshots::check_snapshots;
 
 #[derive(Debug, PartialEq, Subcommand)]
@@ -39,10 +39,9 @@ pub(crate) struct LogArgs {
 impl LogCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let output = &context.output;
-        let inspect = |dir| inspect_log(dir, &open_dir_read_only(dir)?);
         match &self {
             Self::Stat(LogArgs { dir }) => {
-                let inspection = inspect(dir)?;
+                let inspection = inspect_log(dir)?;
                 stat::show_log_stat(&inspection, dir, output)?;
                 // The JSON document contains this fact.
                 if !output.format.is_json() {
@@ -54,13 +53,13 @@ impl LogCommand {
                 Err(Problem::usage(format!("--from {from} is greater than --to {to}")))
             }
             Self::Dump { log, selection } => {
-                let inspection = inspect(&log.dir)?;
+                let inspection = inspect_log(&log.dir)?;
                 dump::dump_log(&inspection, selection, output)?;
                 verify::note_incomplete_write(&inspection, output);
                 verify::check_log_intact(&inspection, false, output)
             }
             Self::Verify(LogArgs { dir }) => {
-                let mut inspection = inspect(dir)?;
+                let mut inspection = inspect_log(dir)?;
                 check_snapshots(&mut inspection, dir)?;
                 verify::verify_log(&inspection, output)
             }

@@ -24,7 +24,7 @@ use crate::output::progress_line::ProgressLine;
 use crate::output::text;
 
 /// Opens a data directory read-only.
-pub(crate) fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
+fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
     let disk = RealDisk::open_read_only(dir).map_err(|error| {
         let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };
@@ -34,7 +34,8 @@ pub(crate) fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
 }
 
 /// Reads the whole log in a data directory.
-pub(crate) fn inspect_log(dir: &Path, disk: &Arc<dyn Disk>) -> Result<Inspection, Problem> {
+pub(crate) fn inspect_log(dir: &Path) -> Result<Inspection, Problem> {
+    let disk = &open_dir_read_only(dir)?;
     let mut meter = ProgressLine::new("reading");
     let inspected = inspect(disk, &mut |progress| meter.show(progress));
     meter.clear();
@@ -127,8 +128,7 @@ pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Pro
 
 /// Returns the state at the end of a directory's log, as `raft recover` would find it.
 pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
-    let (mut inspection, snapshots) =
-        (inspect_log(dir, &open_dir_read_only(dir)?)?, open_snapshots(dir)?);
+    let (mut inspection, snapshots) = (inspect_log(dir)?, open_snapshots(dir)?);
     OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), Store::NAME)
         .map_err(|other| snapshot_problem(other.into()))?;
     if let Some(damage) = inspection.damages.drain(..).next() {

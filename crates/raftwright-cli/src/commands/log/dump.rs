@@ -44,26 +44,13 @@ pub(super) fn dump_log(
     let mut problem = None;
     output.write_stream(|to| {
         let is_store = inspection.state_machine.as_deref() == Some(Store::NAME);
-        let mut dump = LogDumper {
-            choice: *choice,
-            format: output.format,
-            is_store,
-            to,
-            problem: &mut problem,
-        };
-        dump.write_segments(inspection)
+        let (choice, format) = (*choice, output.format);
+        LogDumper { choice, format, is_store, to, problem: &mut problem }.write_segments(inspection)
     })?;
-    match problem {
-        None => Ok(()),
-        Some(error) => Err(Problem::of_log(&error)),
-    }
+    problem.map_or(Ok(()), |error| Err(Problem::of_log(&error)))
 }
 
 impl EntrySelection {
-    const fn contains_entry(&self, index: u64) -> bool {
-        self.from <= index && index <= self.to
-    }
-
     /// Returns `true` if all log entries are selected. Segments and blocks without entries are
     /// shown only then.
     const fn is_all(&self) -> bool {
@@ -131,7 +118,7 @@ impl LogDumper<'_> {
                     Err(error) => *self.problem = Some(error),
                 }
             }
-            entries.retain(|entry| choice.contains_entry(entry.entry.index.0));
+            entries.retain(|entry| (choice.from..=choice.to).contains(&entry.entry.index.0));
             self.write_block(segment, block, &entries, number == 0)?;
             if self.problem.is_some() {
                 break;
@@ -159,11 +146,11 @@ impl LogDumper<'_> {
                     .try_for_each(|entry| writeln!(self.to, "    {}", entry_line(entry, is_store)))
             }
             Format::Plain if self.choice.blocks => {
-                writeln!(self.to, "{file}\t{}", block_columns(block).join("\t"))
+                writeln!(self.to, "{file}\t{}", block_columns(block))
             }
-            Format::Plain => entries.iter().try_for_each(|entry| {
-                writeln!(self.to, "{}", entry_columns(entry, is_store).join("\t"))
-            }),
+            Format::Plain => entries
+                .iter()
+                .try_for_each(|entry| writeln!(self.to, "{}", entry_columns(entry, is_store))),
             Format::Jsonl => {
                 let place = |mut object: Value, kind: &str| {
                     object["type"] = kind.into();
@@ -202,27 +189,14 @@ fn begin_json_list(
 }
 
 fn segment_line(segment: &InspectedSegment) -> String {
-    format!(
-        "{}: segment {}, start {}, {} of {} used, blocks from {} on",
-        stat::segment_file_name(segment),
-        segment.order,
-        segment.boot.epoch,
-        text::format_size(segment.bytes_used),
-        text::format_size(segment.bytes),
-        segment.base
-    )
+    let InspectedSegment { order, base, .. } = segment;
+    let (file, start) = (stat::segment_file_name(segment), segment.boot.epoch);
+    let [used, all] = [segment.bytes_used, segment.bytes].map(text::format_size);
+    format!("{file}: segment {order}, start {start}, {used} of {all} used, blocks from {base} on")
 }
 
 fn segment_object(segment: &InspectedSegment) -> Value {
-    json!({
-        "type": "segment",
-        "file": stat::segment_file_name(segment),
-        "order": segment.order,
-        "start": segment.boot.epoch,
-        "bytes": segment.bytes,
-        "bytes_used": segment.bytes_used,
-        "first_block": segment.base,
-    })
+    stat::with_segment(segment, json!({ "type": "segment" }))
 }
 
 fn block_line(block: &InspectedBlock) -> String {
@@ -234,40 +208,27 @@ fn block_line(block: &InspectedBlock) -> String {
     if let Some(from) = block.truncate_from {
         parts.push(format!("truncate from {from}"));
     }
-    if block.count > 0 {
-        parts.push(format!("entries {}", describe_index_range(block)));
+    match u64::from(block.count) {
+        0 => {}
+        1 => parts.push(format!("entries {}", block.first.0)),
+        count => parts.push(format!("entries {} to {}", block.first, block.first.0 + count - 1)),
     }
     let told = ["hard state", "truncate", "entries"];
     parts.extend(block.kinds.iter().filter(|kind| !told.contains(kind)).map(ToString::to_string));
     let durable = if block.durable { "" } else { ", not proven durable" };
+    let InspectedBlock { number, offset, synced, commit_hint, .. } = block;
+    let (size, parts) = (text::format_size(block.bytes), parts.join(", "));
     format!(
-        "block {} at {}, {}: {}; synced {}, commit {}{durable}",
-        block.number,
-        block.offset,
-        text::format_size(block.bytes),
-        parts.join(", "),
-        block.synced,
-        block.commit_hint
+        "block {number} at {offset}, {size}: {parts}; synced {synced}, commit {commit_hint}{durable}"
     )
 }
 
-fn describe_index_range(block: &InspectedBlock) -> String {
-    let last = block.first.0 + u64::from(block.count) - 1;
-    if block.count == 1 { last.to_string() } else { format!("{} to {last}", block.first) }
-}
-
-fn block_columns(block: &InspectedBlock) -> Vec<String> {
-    vec![
-        block.number.to_string(),
-        block.offset.to_string(),
-        block.bytes.to_string(),
-        block.kinds.join(","),
-        block.first.to_string(),
-        block.count.to_string(),
-        block.synced.to_string(),
-        block.commit_hint.to_string(),
-        if block.durable { "durable" } else { "-" }.into(),
-    ]
+fn block_columns(block: &InspectedBlock) -> String {
+    let InspectedBlock { number, offset, bytes, first, count, synced, commit_hint, .. } = block;
+    let (kinds, durable) = (block.kinds.join(","), if block.durable { "durable" } else { "-" });
+    format!(
+        "{number}\t{offset}\t{bytes}\t{kinds}\t{first}\t{count}\t{synced}\t{commit_hint}\t{durable}"
+    )
 }
 
 fn block_object(block: &InspectedBlock) -> Value {
@@ -348,17 +309,11 @@ fn entry_line(entry: &InspectedEntry, is_store: bool) -> String {
     line.trim_end().to_owned()
 }
 
-fn entry_columns(entry: &InspectedEntry, is_store: bool) -> Vec<String> {
+fn entry_columns(entry: &InspectedEntry, is_store: bool) -> String {
     let (kind, session, text) = describe_entry(entry, is_store);
-    vec![
-        entry.entry.index.to_string(),
-        entry.entry.term.to_string(),
-        kind.into(),
-        if entry.void { "void" } else { "-" }.into(),
-        entry.entry.payload.len().to_string(),
-        session,
-        text,
-    ]
+    let (index, term, size) = (entry.entry.index, entry.entry.term, entry.entry.payload.len());
+    let void = if entry.void { "void" } else { "-" };
+    format!("{index}\t{term}\t{kind}\t{void}\t{size}\t{session}\t{text}")
 }
 
 fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {

@@ -36,11 +36,8 @@ pub(super) fn show_log_stat(
                 let _ = write!(text, "\n{}", table.format_aligned());
             }
             if !inspection.snapshots.is_empty() {
-                let _ = write!(
-                    text,
-                    "\n{}",
-                    snapshots::snapshot_table(&inspection.snapshots).format_aligned()
-                );
+                let table = snapshots::snapshot_table(&inspection.snapshots);
+                let _ = write!(text, "\n{}", table.format_aligned());
             }
             output.write_line(text.trim_end(), Value::Null)
         }
@@ -62,7 +59,15 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
     let all: u64 = inspection.segments.iter().map(|segment| segment.bytes).sum();
     let spare: u64 = inspection.spares.iter().map(|(_, bytes)| bytes).sum();
     let blocks: usize = inspection.segments.iter().map(|segment| segment.blocks.len()).sum();
-    let peers: Vec<String> = log.peers.iter().map(describe_peer_start).collect();
+    let [used, all, spare] = [used, all, spare].map(text::format_size);
+    let blocks = text::format_count(blocks, "block");
+    let segments = text::format_count(inspection.segments.len(), "segment");
+    let peers: Vec<_> =
+        log.peers.iter().map(|peer| format!("{} in start {}", peer.id, peer.epoch)).collect();
+    let begins = match log.start.index.0 {
+        0 => "with the first entry".into(),
+        _ => format!("after entry {}", log.start),
+    };
     vec![
         ("directory", dir.display().to_string()),
         ("node", format!("{}, {}, {membership_state}", identity.id, identity.address)),
@@ -73,40 +78,13 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
         ("members", describe_members(inspection).join(", ")),
         ("peers", if peers.is_empty() { "none".into() } else { peers.join(", ") }),
         ("term", format!("{}, {vote}", log.hard_state.term)),
-        ("begins", describe_log_start(inspection)),
+        ("begins", begins),
         ("last entry", inspection.last().to_string()),
         ("committed", format!("at least up to index {}", log.commit_hint)),
         ("printed", shown),
-        (
-            "log",
-            format!(
-                "{} in {}, {} of {} in total",
-                text::format_size(used),
-                text::format_count(blocks, "block"),
-                text::format_count(inspection.segments.len(), "segment"),
-                text::format_size(all)
-            ),
-        ),
-        (
-            "spare",
-            format!(
-                "{}, {}",
-                text::format_count(inspection.spares.len(), "segment"),
-                text::format_size(spare)
-            ),
-        ),
+        ("log", format!("{used} in {blocks}, {segments} of {all} in total")),
+        ("spare", format!("{}, {spare}", text::format_count(inspection.spares.len(), "segment"))),
     ]
-}
-
-fn describe_log_start(inspection: &Inspection) -> String {
-    match inspection.log.start {
-        start if start.index.0 > 0 => format!("after entry {start}"),
-        _ => "with the first entry".into(),
-    }
-}
-
-fn describe_peer_start(peer: &PeerBoot) -> String {
-    format!("{} in start {}", peer.id, peer.epoch)
 }
 
 /// Returns the members in the log's newest configuration. Before the first change, these are the
@@ -125,12 +103,10 @@ fn describe_members(inspection: &Inspection) -> Vec<String> {
     match of_log.or(base) {
         Some(Ok((_, membership))) => text::format_members(&membership),
         Some(Err(why)) => vec![why],
-        None => {
-            let initial_members = (1..).zip(&inspection.identity.initial_members);
-            initial_members
-                .map(|(id, initial_member)| format!("n{id} {}", initial_member.address))
-                .collect()
-        }
+        None => (1..)
+            .zip(&inspection.identity.initial_members)
+            .map(|(id, member)| format!("n{id} {}", member.address))
+            .collect(),
     }
 }
 
@@ -186,23 +162,30 @@ fn segment_term_range(segment: &InspectedSegment) -> Option<(u64, u64)> {
     Some((first, terms().map(|(_, last)| last.0).max()?))
 }
 
+/// Adds the place and the size of a segment to a JSON object.
+pub(super) fn with_segment(segment: &InspectedSegment, mut object: Value) -> Value {
+    object["file"] = segment_file_name(segment).into();
+    object["order"] = segment.order.into();
+    object["start"] = segment.boot.epoch.into();
+    object["bytes"] = segment.bytes.into();
+    object["bytes_used"] = segment.bytes_used.into();
+    object["first_block"] = segment.base.into();
+    object
+}
+
 fn log_stat_object(inspection: &Inspection, dir: &Path) -> Value {
     let Inspection { identity, log, .. } = inspection;
     let segment = |segment: &InspectedSegment| {
-        let (indexes, terms) = (segment_index_range(segment), segment_term_range(segment));
-        json!({
-            "file": segment_file_name(segment),
-            "bytes": segment.bytes,
-            "bytes_used": segment.bytes_used,
-            "order": segment.order,
-            "start": segment.boot.epoch,
-            "first_block": segment.base,
+        let (first_index, last_index) = segment_index_range(segment).unzip();
+        let (first_term, last_term) = segment_term_range(segment).unzip();
+        let contents = json!({
             "blocks": segment.blocks.len(),
-            "first_index": indexes.map(|(first, _)| first),
-            "last_index": indexes.map(|(_, last)| last),
-            "first_term": terms.map(|(first, _)| first),
-            "last_term": terms.map(|(_, last)| last),
-        })
+            "first_index": first_index,
+            "last_index": last_index,
+            "first_term": first_term,
+            "last_term": last_term,
+        });
+        with_segment(segment, contents)
     };
     let peer = |peer: &PeerBoot| {
         json!({

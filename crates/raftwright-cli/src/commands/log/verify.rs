@@ -14,11 +14,9 @@ pub(super) fn verify_log(inspection: &Inspection, output: &Printer) -> Result<()
     write_verify_result(inspection, output)?;
     if !output.format.is_json() {
         note_incomplete_write(inspection, output);
-        let (log, snapshots) = (
-            describe_harmless_damage(inspection),
-            snapshots::describe_damaged_snapshots(inspection),
-        );
-        log.iter().chain(&snapshots).for_each(|fact| output.write_note(fact));
+        let mut facts = describe_harmless_damage(inspection);
+        facts.extend(snapshots::describe_damaged_snapshots(inspection));
+        facts.iter().for_each(|fact| output.write_note(fact));
     }
     check_log_intact(inspection, true, output)
 }
@@ -37,6 +35,8 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
         ),
         damages => damages.iter().map(describe_damage).collect::<Vec<_>>().join("\n"),
     };
+    let copies = damaged_copies(inspection)
+        .map(|(file, offset)| json!({ "file": file.display().to_string(), "offset": offset }));
     let object = json!({
         "intact": inspection.damages.is_empty(),
         "log_start": inspection.log.start.index.0,
@@ -45,7 +45,7 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
         "snapshots": snapshots::snapshot_objects(inspection),
         "shown": shown_index(inspection),
         "torn_end": incomplete_write_object(inspection),
-        "damaged_copies": damaged_copy_objects(inspection),
+        "damaged_copies": copies.collect::<Value>(),
         "damages": damage_objects(inspection),
     });
     output.write_line(&text, object)
@@ -156,16 +156,6 @@ pub(super) fn damage_objects(inspection: &Inspection) -> Vec<Value> {
         })
     };
     inspection.damages.iter().map(object).collect()
-}
-
-fn damaged_copy_objects(inspection: &Inspection) -> Vec<Value> {
-    let object = |(file, offset): (&Path, u64)| {
-        json!({
-            "file": file.display().to_string(),
-            "offset": offset,
-        })
-    };
-    damaged_copies(inspection).map(object).collect()
 }
 
 pub(super) fn shown_index(inspection: &Inspection) -> Option<u64> {
