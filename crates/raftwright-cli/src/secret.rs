@@ -56,11 +56,7 @@ pub(crate) fn set_login(
 
 /// Returns the certificate of this user, if it stands in the place of the secret.
 fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Problem> {
-    let named = file_from_environment(file);
-    if named.is_none() && env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty()) {
-        return Ok(None);
-    }
-    let Some(file) = named.or_else(default_file) else { return Ok(None) };
+    let Some(file) = file_to_read(file) else { return Ok(None) };
     match fs::read_to_string(&file) {
         Ok(text) if ClientCertificate::is_in(&text) => {
             refuse_shared_file(&file)?;
@@ -101,9 +97,13 @@ pub(crate) fn is_set(named: Option<&Path>) -> bool {
 
 /// Returns the file from which the secret of this process was read, if there is one.
 pub(crate) fn file_in_use(named: Option<&Path>) -> Option<PathBuf> {
+    file_to_read(named).filter(|_| !cluster_secret().is_empty())
+}
+
+/// Returns the named file, or else the default one, unless the secret is in `RAFT_SECRET`.
+fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
     let is_in_variable = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
-    let file = file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable));
-    file.filter(|_| !cluster_secret().is_empty())
+    file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable))
 }
 
 /// Returns the path at which to create the file with the secret.
@@ -123,8 +123,7 @@ pub(crate) fn creation_problem(file: &Path, error: &io::Error) -> Problem {
 
 /// Returns the file of the secret, if it was named.
 fn file_from_environment(named: Option<&Path>) -> Option<PathBuf> {
-    let variable = || env::var_os("RAFT_SECRET_FILE").filter(|file| !file.is_empty());
-    named.map(Path::to_owned).or_else(|| variable().map(PathBuf::from))
+    environment::or_path_variable(named.map(Path::to_owned), "RAFT_SECRET_FILE")
 }
 
 /// Returns the path of the secret in the home directory, if there is such a directory.

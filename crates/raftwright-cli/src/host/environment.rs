@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::env;
+use std::path::PathBuf;
 
 use clap::Command;
 use strsim::levenshtein;
@@ -64,4 +65,9 @@ pub(crate) fn or_variable<T>(
     let text = text.to_string_lossy();
     let problem = |why| Problem::usage(format!("{name}='{text}' in the environment: {why}"));
     parse(&text).map(Some).map_err(problem)
+}
+
+/// Returns `given`, or else the path in an environment variable, unless that is unset or empty.
+pub(crate) fn or_path_variable(given: Option<PathBuf>, name: &str) -> Option<PathBuf> {
+    given.or_else(|| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from))
 }

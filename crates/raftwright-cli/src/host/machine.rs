@@ -2,9 +2,12 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::errors::Problem;
 
 /// Location of a host: this machine, another one, or unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +28,12 @@ pub(crate) fn hostname() -> String {
 pub fn processor_time() -> Duration {
     let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     spent.try_into().unwrap_or_default()
+}
+
+/// Starts a thread for which nobody waits.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
+    let spawned = thread::Builder::new().name(name.into()).spawn(work);
+    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
 }
 
 /// Raises the limit on open files to the maximum that is allowed, because each client connection

@@ -1,15 +1,16 @@
 //! Running local cluster: its servers and their events.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
-use std::{mem, thread};
 
 use jiff::Zoned;
 use raftwright_cli::client::ClientConfig;
 use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
+use raftwright_cli::host::machine::spawn_thread;
 use raftwright_cli::local_cluster::{LeaderNotice, write_endpoints_file};
 use raftwright_cli::output::Printer;
 use raftwright_cli::values::address;
@@ -443,11 +444,6 @@ impl DevCluster {
                 .hint(format!("to start it: raft dev restart {address}"))
         })
     }
-}
-
-fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
-    let spawned = thread::Builder::new().name(name.into()).spawn(work);
-    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
 }
 
 /// Waits until all servers in `all` that are members know the leader, and returns the members.

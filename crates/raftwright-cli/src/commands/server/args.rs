@@ -1,6 +1,5 @@
 //! Arguments of `raft server`, and the environment variables that stand for them.
 
-use std::env;
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use raftwright_store::Retention;
 use super::peers::PeerArgs;
 use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
-use crate::host::environment::{is_on, or_variable};
+use crate::host::environment::{is_on, or_path_variable, or_variable};
 use crate::host::select::{FlagNames, MODERN};
 use crate::source::SourceArgs;
 use crate::values::{
@@ -232,14 +231,13 @@ fn interval_or_off(text: &str) -> Result<Duration, String> {
 impl Tuning {
     /// Sets the options that are missing on the command line from environment variables.
     pub(super) fn or_variables(self) -> Result<Self, Problem> {
-        let path = |name| env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
         Ok(Self {
-            data_dir: self.data_dir.or_else(|| path("RAFT_DATA_DIR")),
-            backup_dir: self.backup_dir.or_else(|| path("RAFT_BACKUP_DIR")),
-            cert: self.cert.or_else(|| path("RAFT_CERT")),
-            key: self.key.or_else(|| path("RAFT_KEY")),
-            client_ca: self.client_ca.or_else(|| path("RAFT_CLIENT_CA")),
-            client_crl: self.client_crl.or_else(|| path("RAFT_CLIENT_CRL")),
+            data_dir: or_path_variable(self.data_dir, "RAFT_DATA_DIR"),
+            backup_dir: or_path_variable(self.backup_dir, "RAFT_BACKUP_DIR"),
+            cert: or_path_variable(self.cert, "RAFT_CERT"),
+            key: or_path_variable(self.key, "RAFT_KEY"),
+            client_ca: or_path_variable(self.client_ca, "RAFT_CLIENT_CA"),
+            client_crl: or_path_variable(self.client_crl, "RAFT_CLIENT_CRL"),
             election_timeout: or_variable(
                 self.election_timeout,
                 "RAFT_ELECTION_TIMEOUT",

@@ -14,6 +14,7 @@ use super::args::EtcdOptions;
 use super::notices::Notices;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::machine::spawn_thread;
 use crate::source::is_at_source;
 
 /// Pause before the next attempt of a server that is not a member yet.
@@ -70,14 +71,12 @@ pub(super) fn make_private(dir: &Path) {
 
 /// Logs the line for which programs that start etcd wait, once this server can answer a read.
 pub(super) fn note_when_ready(node: Node<Store>, notices: Notices) -> Result<(), Problem> {
-    let wait = move || {
+    spawn_thread("ready", move || {
         while !node.has_ended() {
             if block_on(node.ready()).is_ok() {
                 return notices.note("ready to serve client requests");
             }
             thread::sleep(READY_RETRY);
         }
-    };
-    let spawned = thread::Builder::new().name("ready".into()).spawn(wait);
-    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
+    })
 }

@@ -6,7 +6,6 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
-use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -16,6 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::commands::server::log::{Log, LogLevel, LogLine};
 use crate::errors::Problem;
+use crate::host::machine::spawn_thread;
 
 /// Notices that may wait to be written. Further ones are counted, but not kept.
 const WAITING_MAX: usize = 1024;
@@ -46,9 +46,7 @@ impl Notices {
         let (queue, items) = mpsc::sync_channel(WAITING_MAX);
         let dropped = Arc::<AtomicU64>::default();
         let notices = Self { queue, dropped: Arc::clone(&dropped), level: log.level };
-        let write = move || write_notices(&items, &dropped, |line| log.write(line));
-        let spawned = thread::Builder::new().name("notices".into()).spawn(write);
-        spawned.map_err(|error| Problem::of_thread(&error))?;
+        spawn_thread("notices", move || write_notices(&items, &dropped, |line| log.write(line)))?;
         Ok(notices)
     }
 

@@ -1,6 +1,5 @@
 //! Options of `raft server` for members that recognise each other as in etcd, without the secret.
 
-use std::env;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -10,7 +9,7 @@ use raftwright::{
 use raftwright_protocol::fill;
 
 use crate::errors::Problem;
-use crate::host::environment::is_on;
+use crate::host::environment::{is_on, or_path_variable};
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct PeerArgs {
@@ -51,13 +50,10 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
 impl PeerArgs {
     /// Returns how the server at `own` recognises the other members.
     pub(super) fn trust(&self, own: &Address) -> Result<PeerTrust, Problem> {
-        let file = |given: &Option<PathBuf>, name| {
-            given.clone().or_else(|| env::var_os(name).filter(|it| !it.is_empty()).map(Into::into))
-        };
         let files = (
-            file(&self.peer_cert, "RAFT_PEER_CERT"),
-            file(&self.peer_key, "RAFT_PEER_KEY"),
-            file(&self.peer_ca, "RAFT_PEER_CA"),
+            or_path_variable(self.peer_cert.clone(), "RAFT_PEER_CERT"),
+            or_path_variable(self.peer_key.clone(), "RAFT_PEER_KEY"),
+            or_path_variable(self.peer_ca.clone(), "RAFT_PEER_CA"),
         );
         let is_plaintext = self.peer_plaintext || is_on("RAFT_PEER_PLAINTEXT")?;
         let (common_names, hosts) =
@@ -67,13 +63,7 @@ impl PeerArgs {
                 Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })
             }
             (Some(certificate), Some(key), client_ca @ Some(_)) if !is_plaintext => {
-                let files = fill!(CertificateFiles {
-                    certificate,
-                    key,
-                    client_ca,
-                    client_crl: None,
-                    tls12_suites: None,
-                });
+                let files = fill!(CertificateFiles { certificate, key, client_ca });
                 let loaded =
                     PeerCertificates::load(files, fill!(AllowedPeers { common_names, hosts }), own);
                 loaded.map(PeerTrust::Certificates).map_err(|why| {

@@ -2,13 +2,14 @@
 //! of the input ends the process. That happens however the parent process ends.
 
 use std::io::{self, Read};
+use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::{process, thread};
 
 use raftwright::{Faults, Node};
 use raftwright_store::Store;
 
 use crate::errors::Problem;
+use crate::host::machine::spawn_thread;
 use crate::local_cluster::decode_faults;
 
 /// The faults that the parent wants, and the node once it has started.
@@ -18,16 +19,15 @@ pub(super) type WantedFaults = Arc<Mutex<(Faults, Option<Node<Store>>)>>;
 pub(super) fn follow_parent() -> Result<WantedFaults, Problem> {
     let wanted = WantedFaults::default();
     let shared = Arc::clone(&wanted);
-    let read = move || {
+    spawn_thread("parent", move || {
         for faults in io::stdin().lock().bytes().map_while(Result::ok).filter_map(decode_faults) {
             let mut wanted = shared.lock().unwrap_or_else(PoisonError::into_inner);
             wanted.0 = faults;
             wanted.1.iter().for_each(|node| node.set_faults(faults));
         }
         process::exit(0)
-    };
-    let spawned = thread::Builder::new().name("parent".into()).spawn(read);
-    spawned.map(|_| wanted).map_err(|error| Problem::of_thread(&error))
+    })?;
+    Ok(wanted)
 }
 
 /// Gives a node the faults that are wanted now, and all later ones.
