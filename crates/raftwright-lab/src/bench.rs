@@ -26,12 +26,13 @@ use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
 use raftwright_cli::host::machine;
+use raftwright_cli::host::signals::stop_on_signal;
 use raftwright_cli::output::Printer;
 use raftwright_cli::values::address;
 use raftwright_protocol::{Address, MembersView};
 
 use crate::dev::BackgroundCluster;
-use crate::terminal::{show_progress, stop_on_signal};
+use crate::terminal::show_progress;
 use cost::{ServerStatus, server_costs};
 use load::Generator;
 use load_args::Load;

@@ -33,13 +33,13 @@ use raftwright_cli::api;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
+use raftwright_cli::host::signals::stop_on_signal;
 use raftwright_cli::output::Printer;
 use raftwright_cli::output::terminal::Interactive;
 use raftwright_cli::values::election_timeout;
 use raftwright_http as http;
 use raftwright_protocol::Address;
 
-use crate::terminal::stop_on_signal;
 use cluster::DevCluster;
 use cluster_dir::ClusterDir;
 use control::ControlSocket;

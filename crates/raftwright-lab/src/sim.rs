@@ -20,11 +20,11 @@ use raftwright_cli::Context;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::machine;
+use raftwright_cli::host::signals::stop_on_signal;
 use raftwright_cli::output::Printer;
 use raftwright_sim::Plan;
 use serde_json::Map;
 
-use crate::terminal::stop_on_signal;
 use args::{Seeds, SimArgs};
 use seed_runner::SeedRunner;
 use shrunk_failure::ShrunkFailure;

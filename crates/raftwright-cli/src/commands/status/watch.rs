@@ -1,9 +1,9 @@
 //! Repeated reports of `raft status` and `raft top`: in place on a terminal, otherwise one document after the other.
 
+use std::env;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
-use std::{env, process};
 
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
@@ -11,7 +11,7 @@ use anstream::{AutoStream, ColorChoice};
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::signals;
-use crate::output::terminal::{self, Interactive};
+use crate::output::terminal::Interactive;
 use crate::output::{Format, Printer};
 
 /// Repeats a report until the user stops it. Returns the last one. `text` formats it for a terminal, and `document` for
@@ -26,7 +26,7 @@ pub(in crate::commands) fn run<T>(
     let (stop, stopped) = mpsc::channel();
     let in_place = draws_in_place(output);
     let screen = in_place.then(|| Interactive::full_screen(stop_on_key(stop.clone())));
-    stop_on_signal(stop)?;
+    signals::stop_on_signal(move || stop.send(()).is_ok())?;
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
     let draw = |report: &T| {
         let picture = match in_place {
@@ -95,18 +95,6 @@ fn write_unless_closed(text: &str, to: &mut impl Write) -> Result<bool, Problem>
 pub(in crate::commands) fn draws_in_place(output: &Printer) -> bool {
     let is_capable = env::var_os("TERM").is_none_or(|term| term != "dumb");
     output.format == Format::Table && io::stdout().is_terminal() && is_capable
-}
-
-/// Ends the repeated report on the first signal, after the current one, and the program on
-/// the second.
-fn stop_on_signal(stop: Sender<()>) -> Result<(), Problem> {
-    let on_signal = move |number| {
-        if number > 1 || stop.send(()).is_err() {
-            terminal::restore_terminal();
-            process::exit(Exit::Interrupted.code().into());
-        }
-    };
-    signals::watch_signals(on_signal)
 }
 
 /// Ends the repeated report on q, on Ctrl-D and at the end of the input.
