@@ -284,6 +284,16 @@ pub fn with_format_version(mut object: Value) -> Value {
     object
 }
 
+/// Returns `false` if a write to standard output has found it closed.
+pub(crate) fn is_still_open(written: io::Result<()>) -> Result<bool, Problem> {
+    match written {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(Problem::new(Exit::Io, format!("standard output cannot be written: {error}")))
+        }
+        _ => Ok(written.is_ok()),
+    }
+}
+
 /// Ignores a closed pipe, because its reader has read enough; returns any other write error.
 fn ignore_closed_pipe(result: io::Result<()>) -> Result<(), Problem> {
     match result {

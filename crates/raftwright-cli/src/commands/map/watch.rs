@@ -3,7 +3,7 @@
 //! shown, so that none is missing or shown twice.
 
 use std::ffi::OsString;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
@@ -15,7 +15,6 @@ use super::records::{format_bytes, key_or_prefix, record_object};
 use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
-use crate::exit::Exit;
 use crate::output::{self, Printer};
 
 /// Revision of an empty map, before any change.
@@ -68,29 +67,20 @@ impl WatchArgs {
             })?;
             let events = watch.take(decode_answer(&answer.response)?, answer.version);
             let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
-            if !write_events(&events, output)? {
+            if !output::is_still_open(write_events(&events, output))? {
                 return Ok(());
             }
         }
     }
 }
 
-/// Writes changes of watched keys. Returns `false` if standard output is closed.
-fn write_events(events: &[Record], output: &Printer) -> Result<bool, Problem> {
+/// Writes changes of watched keys.
+fn write_events(events: &[Record], output: &Printer) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
-    let mut write = || {
-        for event in events {
-            writeln!(stdout, "{}", format_event(event, output))?;
-        }
-        stdout.flush()
-    };
-    match write() {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => {
-            Err(Problem::new(Exit::Io, format!("standard output cannot be written: {error}")))
-        }
+    for event in events {
+        writeln!(stdout, "{}", format_event(event, output))?;
     }
+    stdout.flush()
 }
 
 fn format_event(event: &Record, output: &Printer) -> String {

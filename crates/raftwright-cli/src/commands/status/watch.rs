@@ -1,7 +1,7 @@
 //! Repeated reports of `raft status` and `raft top`: in place on a terminal, otherwise one document after the other.
 
 use std::env;
-use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
@@ -9,10 +9,9 @@ use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
 
 use crate::errors::Problem;
-use crate::exit::Exit;
 use crate::host::signals;
 use crate::output::terminal::Interactive;
-use crate::output::{Format, Printer};
+use crate::output::{Format, Printer, is_still_open};
 
 /// Repeats a report until the user stops it. Returns the last one. `text` formats it for a terminal, and `document` for
 /// other outputs.
@@ -33,7 +32,10 @@ pub(in crate::commands) fn run<T>(
             true => full_screen_text(&strip_unwanted_colours(text(report)), &footer),
             false => document(report),
         };
-        write_unless_closed(&picture, &mut io::stdout())
+        is_still_open(
+            io::stdout().write_all(picture.as_bytes()).and_then(|()| io::stdout().flush()),
+        )
+        .map_err(|problem| problem.hint("check the file or terminal that it is connected to"))
     };
     let last = repeat_report(look, draw, &stopped, interval);
     drop(screen);
@@ -76,18 +78,6 @@ fn strip_unwanted_colours(text: String) -> String {
     match AutoStream::choice(&io::stdout()) {
         ColorChoice::Never => strip_str(&text).to_string(),
         _ => text,
-    }
-}
-
-/// Writes a text. Returns `false` if the output is closed.
-fn write_unless_closed(text: &str, to: &mut impl Write) -> Result<bool, Problem> {
-    match to.write_all(text.as_bytes()).and_then(|()| to.flush()) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => {
-            Err(Problem::new(Exit::Io, format!("standard output cannot be written: {error}"))
-                .hint("check the file or terminal that it is connected to"))
-        }
-        Ok(()) => Ok(true),
     }
 }
 
