@@ -2,9 +2,9 @@
 //! revision. With exit code 0 the result is complete.
 
 use std::ffi::OsString;
-use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
+use std::{fs, iter};
 
 use clap::{Args, value_parser};
 use raftwright::client::{Client, Served};
@@ -60,7 +60,51 @@ impl GetArgs {
             limit: self.limit.unwrap_or(0),
             only: if self.keys_only { Only::Keys } else { Only::All },
         };
-        get(&self.client.load(context)?, range, self.consistency, self.file, &context.output)
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let Self { consistency, file, keys_only, .. } = self;
+        let streams = !matches!(range.keys, Keys::One(_))
+            && matches!(output.format, Format::Plain | Format::Jsonl);
+        // Rows that appear on the same terminal show the progress themselves.
+        let meter =
+            ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
+        let client = config.store_client(output)?;
+        let mut pages =
+            RangeReader { config, client, consistency, rest: None, meter, got: 0, wanted: 0 };
+        let (answer, served) = pages.request_range(&range)?;
+        let (revision, first) = decode_range_answer(&answer)?;
+        pages.record_answer(&range, revision, &first);
+        // The JSON document contains these facts, the other formats do not.
+        let is_told = output.format == Format::Json;
+        if answer.stale && !is_told {
+            let Served { contacted, .. } = &served;
+            let applied = answer.applied;
+            output.write_note(&format!(
+                "state of {contacted} at index {applied}; others may have newer data"
+            ));
+        }
+        if first.records.is_empty() {
+            return Err(no_such_key_problem(&range));
+        }
+        if pages.wanted < first.count && !is_told {
+            output.write_note(&format!("{} of {} keys", pages.wanted, first.count));
+        }
+        match &range.keys {
+            Keys::One(_) if file.is_some() || !output.format.is_json() => {
+                write_value(&first, keys_only, file.as_deref(), output)
+            }
+            _ if streams => write_piece_by_piece(pages.beginning_with(first), keys_only, output),
+            _ => {
+                let document = json!({
+                    "revision": revision,
+                    "count": first.count,
+                    "more": pages.wanted < first.count,
+                    "applied_index": answer.applied.0,
+                    "stale": answer.stale,
+                    "contacted": served.contacted,
+                });
+                write_all_at_once(pages.beginning_with(first), keys_only, document, output)
+            }
+        }
     }
 }
 
@@ -75,58 +119,6 @@ struct RangeReader<'a> {
     got: u64,
     /// Total number of keys to read.
     wanted: u64,
-}
-
-fn get(
-    config: &ClientConfig,
-    range: Range,
-    consistency: Consistency,
-    file: Option<PathBuf>,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let streams = !matches!(range.keys, Keys::One(_))
-        && matches!(output.format, Format::Plain | Format::Jsonl);
-    // Rows that appear on the same terminal show the progress themselves.
-    let meter = ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
-    let client = config.store_client(output)?;
-    let mut pages =
-        RangeReader { config, client, consistency, rest: None, meter, got: 0, wanted: 0 };
-    let (answer, served) = pages.request_range(&range)?;
-    let (revision, first) = decode_range_answer(&answer)?;
-    pages.record_answer(&range, revision, &first);
-    // The JSON document contains these facts, the other formats do not.
-    let is_told = output.format == Format::Json;
-    if answer.stale && !is_told {
-        let Served { contacted, .. } = &served;
-        let applied = answer.applied;
-        output.write_note(&format!(
-            "state of {contacted} at index {applied}; others may have newer data"
-        ));
-    }
-    if first.records.is_empty() {
-        return Err(no_such_key_problem(&range));
-    }
-    if pages.wanted < first.count && !is_told {
-        output.write_note(&format!("{} of {} keys", pages.wanted, first.count));
-    }
-    let keys_only = range.only == Only::Keys;
-    match &range.keys {
-        Keys::One(_) if file.is_some() || !output.format.is_json() => {
-            write_value(&first, keys_only, file.as_deref(), output)
-        }
-        _ if streams => write_piece_by_piece(first, pages, keys_only, output),
-        _ => {
-            let document = json!({
-                "revision": revision,
-                "count": first.count,
-                "more": pages.wanted < first.count,
-                "applied_index": answer.applied.0,
-                "stale": answer.stale,
-                "contacted": served.contacted,
-            });
-            write_all_at_once(first, pages, keys_only, document, output)
-        }
-    }
 }
 
 impl RangeReader<'_> {
@@ -144,6 +136,10 @@ impl RangeReader<'_> {
         self.rest = asked.rest(revision, found);
         self.got += found.records.len() as u64;
         self.meter.show_count(self.got, self.wanted, &format!("{} keys", self.wanted));
+    }
+
+    fn beginning_with(mut self, first: Found) -> impl Iterator<Item = Result<Found, Problem>> {
+        iter::once(Ok(first)).chain(iter::from_fn(move || self.next().transpose()))
     }
 
     /// Returns the next records of the key range, or `None` at the end.
@@ -210,16 +206,14 @@ fn write_value(
 /// Writes each part of a key range when it arrives, because the map may be larger than this
 /// machine's memory.
 fn write_piece_by_piece(
-    first: Found,
-    mut pages: RangeReader<'_>,
+    pages: impl Iterator<Item = Result<Found, Problem>>,
     keys_only: bool,
     output: &Printer,
 ) -> Result<(), Problem> {
     let mut failed = None;
     output.write_raw(|stdout| {
         let to = &mut BufWriter::with_capacity(64 * 1024, stdout);
-        let mut page = Some(first);
-        while let Some(found) = page {
+        for found in pages.map_while(|page| page.map_err(|problem| failed = Some(problem)).ok()) {
             for record in &found.records {
                 let line = if output.format.is_json() {
                     with_format_version(record_object(record, keys_only)).to_string()
@@ -228,10 +222,6 @@ fn write_piece_by_piece(
                 };
                 writeln!(to, "{line}")?;
             }
-            page = pages.next().unwrap_or_else(|problem| {
-                failed = Some(problem);
-                None
-            });
         }
         to.flush()
     })?;
@@ -240,8 +230,7 @@ fn write_piece_by_piece(
 
 /// Writes a key range as a table or one JSON document, after all records have arrived.
 fn write_all_at_once(
-    first: Found,
-    mut pages: RangeReader<'_>,
+    pages: impl Iterator<Item = Result<Found, Problem>>,
     keys_only: bool,
     document: Value,
     output: &Printer,
@@ -250,16 +239,14 @@ fn write_all_at_once(
     const VALUE_CHARACTERS_MAX: usize = 256;
 
     let (mut table, mut objects) = (Table::new(record_headings(keys_only)), Vec::new());
-    let mut page = Some(first);
-    while let Some(found) = page {
-        for record in &found.records {
+    for found in pages {
+        for record in &found?.records {
             if output.format.is_json() {
                 objects.push(record_object(record, keys_only));
             } else {
                 table.add_row(record_cells(record, keys_only, VALUE_CHARACTERS_MAX));
             }
         }
-        page = pages.next()?;
     }
     output.write_table(&table, "records", objects, document)
 }
