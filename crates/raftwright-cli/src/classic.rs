@@ -99,9 +99,13 @@ fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>,
         return Err(Problem::usage(format!("-C '{command}' is not known"))
             .hint(meant.unwrap_or_default() + takes));
     }
-    let example = if command == "clientcommand" { "'I like beer.'" } else { ":9993" };
+    let (meaning, example) = match command.as_str() {
+        "addserver" => ("the address of the server to add", ":9993"),
+        "removeserver" => ("the address of the server to remove", ":9993"),
+        _ => ("the message to append", "'I like beer.'"),
+    };
     let Some(message) = classic.message else {
-        return Err(Problem::usage(format!("-m is missing: {}", describe_message_flag(&command)))
+        return Err(Problem::usage(format!("-m is missing: {meaning}"))
             .hint(format!("raft -C {command} -m {example} -S :9990")));
     };
     if classic.tuning != Default::default() {
@@ -122,13 +126,4 @@ fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>,
         "addserver" => MemberCommand::Add { address, how },
         _ => MemberCommand::Remove { member: MemberName::Address(address.to_string()), how },
     }))
-}
-
-/// Describes the value that `-m` must have for a classic command.
-fn describe_message_flag(command: &str) -> &'static str {
-    match command {
-        "addserver" => "the address of the server to add",
-        "removeserver" => "the address of the server to remove",
-        _ => "the message to append",
-    }
 }

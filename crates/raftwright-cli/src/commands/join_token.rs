@@ -87,14 +87,12 @@ impl JoinTokenArgs {
             Some(name) => user_id(config, name, output)?,
             None => UserId::ROOT,
         };
-        let mut failures = Vec::new();
+        let (mut failures, mut is_denied) = (Vec::new(), false);
         for server in &config.endpoints {
             match create_join_token(server, &client, id, uses, valid) {
                 Ok(join_token) => {
-                    output.write_line(
-                        &join_token,
-                        json!({ "join_token": join_token, "uses": uses }),
-                    )?;
+                    let object = json!({ "join_token": join_token, "uses": uses });
+                    output.write_line(&join_token, object)?;
                     output.write_note(&match user {
                         Some(user) => format!("for {user}: raft login '{join_token}'"),
                         None => format!(
@@ -104,16 +102,15 @@ impl JoinTokenArgs {
                     });
                     return Ok(());
                 }
-                Err(error) => failures.push((server, error)),
+                Err(error) => {
+                    is_denied |= error.kind() == ErrorKind::PermissionDenied;
+                    failures.push(format!("{server}: {error}"));
+                }
             }
         }
-        let is_denied =
-            failures.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
         let (exit, cause) =
             if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
-        let text = failures.iter().map(|(server, error)| format!("{server}: {error}"));
-        let what =
-            format!("no join token was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
+        let what = format!("no join token was created: {cause}{}", failures.join(", "));
         Err(Problem::new(exit, what).hint(
         "run this on the machine of a server that has a secret (raft secret), as root or its user",
     ))

@@ -111,7 +111,21 @@ impl MemberCommand {
                 (MemberChange::Update { member, address: address.to_string() }, how)
             }
         };
-        change_members(&how.client.load(context)?, &change, how.dry_run, &context.output)
+        let (config, output) = (&how.client.load(context)?, &context.output);
+        let members = config.members_before_change(output);
+        let members = members.map_err(|problem| add_leader_hint(config, problem))?;
+        if let id @ MemberName::Id(_) = change.subject() {
+            find_member(&members, &id)?;
+        }
+        if how.dry_run {
+            return show_dry_run(config, &change, &members, output);
+        }
+        let client = config.client(output)?;
+        client::exit_on_interrupt(GOES_ON, output)?;
+        match client.change_members(change.clone()).wait() {
+            Ok((changed, served)) => show_change(&changed, &served, output),
+            Err(error) => Err(change_failed_problem(config, &change, &error, &members)),
+        }
     }
 }
 
@@ -154,27 +168,6 @@ pub(crate) fn members_object(view: &MembersView) -> Value {
     let mut document = json!(view);
     document["members"] = view.members.iter().map(member_object).collect();
     document
-}
-
-fn change_members(
-    config: &ClientConfig,
-    change: &MemberChange,
-    dry_run: bool,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let members =
-        config.members_before_change(output).map_err(|problem| add_leader_hint(config, problem))?;
-    if let id @ MemberName::Id(_) = change.subject() {
-        find_member(&members, &id)?;
-    }
-    if dry_run {
-        return show_dry_run(config, change, &members, output);
-    }
-    let client = config.client(output)?;
-    client::exit_on_interrupt(GOES_ON, output)?;
-    let reply = client.change_members(change.clone()).wait();
-    let reply = reply.map_err(|error| change_failed_problem(config, change, &error, &members))?;
-    show_changed_members(&reply, output)
 }
 
 /// Adds a hint to the error of a membership change. Without a leader no change is possible, so the
@@ -229,10 +222,7 @@ const fn effect_participle(change: &MemberChange) -> &'static str {
     }
 }
 
-fn show_changed_members(
-    (changed, served): &(Changed, Served),
-    output: &Printer,
-) -> Result<(), Problem> {
+fn show_change(changed: &Changed, served: &Served, output: &Printer) -> Result<(), Problem> {
     client::note_forwarded(served, output);
     let (word, text) = describe_outcome(changed)?;
     let (id, address) = changed.member();

@@ -29,11 +29,8 @@ impl TransferArgs {
             Some(MemberName::Address(address)) => Some(address),
             None => None,
         };
-        let to = to
-            .as_deref()
-            .map(address)
-            .transpose()
-            .map_err(|why| Problem::new(Exit::Refused, why))?;
+        let to = to.as_deref().map(address).transpose();
+        let to = to.map_err(|why| Problem::new(Exit::Refused, why))?;
         let client = config.client(output)?;
         client::exit_on_interrupt(
             "interrupted: the leadership transfer may still complete",

@@ -224,8 +224,7 @@ fn list_users(view: &UsersView, output: &Printer) -> Result<(), Problem> {
     let mut table = Table::new(&["user", "roles"]);
     let mut objects = Vec::new();
     for (name, User { roles, .. }) in &view.users {
-        let all: Vec<&str> = roles.iter().map(String::as_str).collect();
-        table.add_row(vec![name.clone(), or_dash(&all)]);
+        table.add_row(vec![name.clone(), or_dash(&Vec::from_iter(roles.clone()))]);
         objects.push(json!({ "user": name, "roles": roles }));
     }
     output.write_table(&table, "users", objects, json!({}))
@@ -239,9 +238,7 @@ fn list_roles(view: &UsersView, output: &Printer) -> Result<(), Problem> {
             permissions.iter().filter(|one| allows(one)).map(|one| one.scope.to_string()).collect()
         };
         let [read, write] = [texts(|one| one.read), texts(|one| one.write)];
-        let cell =
-            |texts: &[String]| or_dash(&texts.iter().map(String::as_str).collect::<Vec<_>>());
-        table.add_row(vec![name.clone(), cell(&read), cell(&write)]);
+        table.add_row(vec![name.clone(), or_dash(&read), or_dash(&write)]);
         objects.push(json!({ "role": name, "read": read, "write": write }));
     }
     output.write_table(&table, "roles", objects, json!({}))
@@ -261,7 +258,7 @@ fn list_audit_records(audit_records: &[AuditRecord], output: &Printer) -> Result
     output.write_table(&table, "changes", objects, json!({}))
 }
 
-fn or_dash(texts: &[&str]) -> String {
+fn or_dash(texts: &[String]) -> String {
     if texts.is_empty() { "-".into() } else { texts.join(", ") }
 }
 

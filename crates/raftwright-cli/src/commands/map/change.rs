@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftwright::client::Written;
-use raftwright_store::{Answer, Command, Done, Found, Keys, Op, Range, Txn};
+use raftwright_store::{Answer, Command, Done, Keys, Op, Range, Txn};
 use serde_json::{Value, json};
 
 use super::answer::{no_such_key_problem, refusal_problem, unexpected_answer_problem};
@@ -134,19 +134,15 @@ impl CasArgs {
             let text = format!("changed at revision {}", outcome.revision);
             return output.write_line(&text, outcome.object(json!({})));
         }
-        match outcome.done.first() {
-            Some(Done::Got(Found { records, .. })) => Err(match records.first() {
-                None => no_such_key_problem(&Range::of(Keys::One(key))),
-                Some(record) => {
-                    let what = format!("{} has a different value", format_bytes(&key));
-                    let now =
-                        format!("the value is {} since revision", format_bytes(record.value()));
-                    let hint = format!("nothing was changed; {now} {}", record.mod_revision());
-                    Problem::new(Exit::Refused, what).hint(hint)
-                }
-            }),
-            _ => Err(undecodable_answer_problem("no current value")),
-        }
+        let Some(Done::Got(found)) = outcome.done.first() else {
+            return Err(undecodable_answer_problem("no current value"));
+        };
+        let Some(record) = found.records.first() else {
+            return Err(no_such_key_problem(&Range::of(Keys::One(key))));
+        };
+        let (value, since) = (format_bytes(record.value()), record.mod_revision());
+        Err(Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
+            .hint(format!("nothing was changed; the value is {value} since revision {since}")))
     }
 }
 
@@ -162,13 +158,11 @@ pub(crate) struct TxnArgs {
 impl TxnArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (&self.client.load(context)?, &context.output);
-        let path = &self.file;
-        let txn =
-            parse_transaction(&input::read_file_or_stdin(path, "transaction", SCRIPT_BYTES_MAX)?)
-                .map_err(|error| {
-                let what = format!("{}: {error}", path.display());
-                Problem::usage(what).hint("for the syntax: raft txn -h")
-            })?;
+        let script = input::read_file_or_stdin(&self.file, "transaction", SCRIPT_BYTES_MAX)?;
+        let txn = parse_transaction(&script).map_err(|error| {
+            let what = format!("{}: {error}", self.file.display());
+            Problem::usage(what).hint("for the syntax: raft txn -h")
+        })?;
         txn.check().map_err(refusal_problem)?;
         let (success, failure) = (txn.success.clone(), txn.failure.clone());
         let outcome = submit_transaction(config, txn, "done", output)?;

@@ -33,16 +33,14 @@ fn parse_comparison(words: &[&[u8]]) -> Result<Compare, String> {
     let (key, test) = match words {
         [key, b"exists"] => (key, Test::Exists(true)),
         [key, b"absent"] => (key, Test::Exists(false)),
-        [b"version", key, is, number] => {
-            (key, Test::Version(parse_comparison_operator(is)?, parse_number(number)?))
+        [b"version", key, is, n] => (key, Test::Version(parse_operator(is)?, parse_number(n)?)),
+        [b"create_revision", key, is, n] => {
+            (key, Test::Created(parse_operator(is)?, parse_number(n)?))
         }
-        [b"create_revision", key, is, number] => {
-            (key, Test::Created(parse_comparison_operator(is)?, parse_number(number)?))
+        [b"mod_revision", key, is, n] => {
+            (key, Test::Modified(parse_operator(is)?, parse_number(n)?))
         }
-        [b"mod_revision", key, is, number] => {
-            (key, Test::Modified(parse_comparison_operator(is)?, parse_number(number)?))
-        }
-        [key, is, value] => (key, Test::Value(parse_comparison_operator(is)?, copy_word(value))),
+        [key, is, value] => (key, Test::Value(parse_operator(is)?, copy_word(value))),
         _ => {
             return Err("expected KEY = VALUE, KEY exists, KEY absent or version KEY > N".into());
         }
@@ -63,7 +61,7 @@ fn parse_operation(words: &[&[u8]]) -> Result<Op, String> {
     }
 }
 
-fn parse_comparison_operator(word: &[u8]) -> Result<Is, String> {
+fn parse_operator(word: &[u8]) -> Result<Is, String> {
     match word {
         b"=" => Ok(Is::Equal),
         b"!=" => Ok(Is::NotEqual),

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftwright_protocol::{
-    MemberChange, MemberRow, MembersView, MembershipState, NodeStatus, Reason,
-};
+use raftwright_protocol::{MemberChange, MemberRow, MembersView, MembershipState, Reason};
 use serde_json::{Value, json};
 
 use crate::client::{ClientConfig, addresses_of, find_member};
@@ -56,16 +54,13 @@ pub(super) fn show_dry_run(
     phases.iter().for_each(|phase| table.add_row(phase.phase_cells()));
     let objects = phases.iter().map(Phase::object).collect();
     output.write_table(&table, "phases", objects, json!({ "dry_run": true }))?;
-    match phases.iter().find(|phase| !phase.has_majority_without(None)) {
-        Some(phase) => {
-            let what =
-                format!("it would be refused: no majority answers {} the change", phase.name);
-            let silent: Vec<String> = phase.silent_voters().collect();
-            let hint = format!("start {} first", silent.join(", "));
-            Err(Problem::failed_check(Exit::Refused, what).hint(hint))
-        }
-        None => Ok(()),
-    }
+    let Some(phase) = phases.iter().find(|it| !it.has_majority_without(None)) else {
+        return Ok(());
+    };
+    let what = format!("it would be refused: no majority answers {} the change", phase.name);
+    let silent: Vec<&str> = phase.names(|voter| !voter.answers);
+    Err(Problem::failed_check(Exit::Refused, what)
+        .hint(format!("start {} first", silent.join(", "))))
 }
 
 /// Describes a server that cannot be added because it does not answer. This is the most common
@@ -94,21 +89,17 @@ fn check_new_server(
         Some(Reason::Denied { .. }) => itself.problem(&error, READ),
         _ => unreachable_server_problem(address, "no answer", members),
     })?;
-    check_can_be_added(&status, members).map_err(|what| {
-        Problem::new(Exit::Refused, format!("{address} {what}"))
-            .hint("start it there with an empty data directory")
-    })
-}
-
-fn check_can_be_added(status: &NodeStatus, members: &MembersView) -> Result<(), String> {
     let known = members.members.iter().find(|row| Some(row.id) == status.id);
-    match (status.membership_state, status.id, known) {
-        (MembershipState::New | MembershipState::Removed { .. }, ..) => Ok(()),
+    let what = match (status.membership_state, status.id, known) {
+        (MembershipState::New | MembershipState::Removed { .. }, ..) => return Ok(()),
         // A learner can become a voter.
-        (MembershipState::Member, _, Some(row)) if !row.voter => Ok(()),
-        (MembershipState::Member, Some(id), _) => Err(format!("already runs as member {}", id.0)),
-        (MembershipState::Member, None, _) => Err("is already a member".into()),
-    }
+        (MembershipState::Member, _, Some(row)) if !row.voter => return Ok(()),
+        (MembershipState::Member, Some(id), _) => {
+            format!("{address} already runs as member {}", id.0)
+        }
+        (MembershipState::Member, None, _) => format!("{address} is already a member"),
+    };
+    Err(Problem::new(Exit::Refused, what).hint("start it there with an empty data directory"))
 }
 
 fn find_member_at<'a>(members: &'a MembersView, address: &str) -> Option<&'a MemberRow> {
@@ -133,15 +124,11 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
         after.remove(&voter(gone));
     }
     if let MemberChange::Add(address) | MemberChange::Replace { new: address, .. } = change {
-        let known = find_member_at(members, address);
-        let in_place = known.is_some() && matches!(change, MemberChange::Replace { .. });
-        let is_voter = known.is_some_and(|row| row.voter);
-        let name = match in_place && is_voter {
-            true => format!("{address} (new)"),
-            false => address.clone(),
-        };
-        if in_place || !is_voter {
-            after.insert(Voter { name, answers: true });
+        let is_voter = find_member_at(members, address).is_some_and(|row| row.voter);
+        if !is_voter {
+            after.insert(Voter { name: address.clone(), answers: true });
+        } else if matches!(change, MemberChange::Replace { .. }) {
+            after.insert(Voter { name: format!("{address} (new)"), answers: true });
         }
     }
     if after.is_empty() {
@@ -168,14 +155,13 @@ impl Phase {
 
     /// Returns the voters whose crash alone would leave no majority.
     fn indispensable_voters(&self) -> Vec<&str> {
-        let all = self.halves.iter().flatten().filter(|voter| voter.answers);
-        let all: BTreeSet<&str> = all.map(|voter| voter.name.as_str()).collect();
-        all.into_iter().filter(|name| !self.has_majority_without(Some(name))).collect()
+        self.names(|voter| voter.answers && !self.has_majority_without(Some(&voter.name)))
     }
 
-    fn silent_voters(&self) -> impl Iterator<Item = String> {
-        let silent = self.halves.iter().flatten().filter(|voter| !voter.answers);
-        silent.map(|voter| voter.name.clone()).collect::<BTreeSet<_>>().into_iter()
+    /// Returns the names of the wanted voters, sorted and each once.
+    fn names(&self, wanted: impl Fn(&&Voter) -> bool) -> Vec<&str> {
+        let names = self.halves.iter().flatten().filter(wanted).map(|voter| voter.name.as_str());
+        names.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn format_halves(&self, cell: impl Fn(&BTreeSet<Voter>) -> String) -> String {
@@ -240,9 +226,7 @@ mod tests {
                 id: NodeId(id),
                 address: format!(":{id}"),
                 voter: id < 4,
-                outgoing: false,
                 leader: id == 1,
-                match_index: None,
                 connected: !silent.contains(&id),
             })
         };
