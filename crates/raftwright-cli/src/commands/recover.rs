@@ -5,7 +5,6 @@ use std::io::{self, BufRead, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftwright::backup::NewCluster;
 use raftwright::{Failure, FailureClass};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
@@ -75,7 +74,14 @@ impl RecoverArgs {
         output
             .write_line(&format!("recovered {} in {}: {new}", new.at, new.dir.display()), object)?;
         output.write_note(&format!("the old directory is now {}", kept.display()));
-        write_next_steps(&new, &others, output);
+        let (address, dir) = (&new.address, new.dir.display());
+        output.write_note(&format!("next: raft server --listen '{address}' --data-dir '{dir}'"));
+        for other in others {
+            output.write_note(&format!(
+                "then start {other} with an empty directory, and run: raft member add '{other}' \
+                 --endpoints '{address}'"
+            ));
+        }
         Ok(())
     }
 }
@@ -123,21 +129,4 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
     }
     Err(Problem::new(Exit::Refused, "not confirmed; nothing was changed")
         .hint("type yes to continue"))
-}
-
-fn write_next_steps(
-    NewCluster { dir, address, .. }: &NewCluster,
-    others: &[String],
-    output: &Printer,
-) {
-    output.write_note(&format!(
-        "next: raft server --listen '{address}' --data-dir '{}'",
-        dir.display()
-    ));
-    for other in others {
-        output.write_note(&format!(
-            "then start {other} with an empty directory, and run: raft member add '{other}' \
-             --endpoints '{address}'"
-        ));
-    }
 }

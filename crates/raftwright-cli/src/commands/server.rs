@@ -104,7 +104,9 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
             find_own_address(cluster, &args.listen, args.flags, machine::locate_host)?
         }
     };
-    let dir = server_data_dir(args)?;
+    let (said, home) = (args.tuning.data_dir.as_deref(), env::var_os("HOME").map(PathBuf::from));
+    let dir =
+        datadir::choose_data_dir(said, home.as_deref(), &machine::hostname(), args.listen.port())?;
     check_data_dir(args, &dir, selection.address(), notices)?;
     let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
     let is_new = !dir.join("NODE").exists();
@@ -321,16 +323,15 @@ fn node_builder(
     secret_file: Option<PathBuf>,
     context: &Context,
 ) -> Builder {
-    let (address, initial_members) = match (selection, &args.cluster) {
-        (Selection::InitialMember(address), Some(cluster)) => (address, cluster.clone()),
-        (Selection::InitialMember(address), None) => (address, vec![address.clone()]),
-        (Selection::Joiner(address), list) => (address, list.clone().unwrap_or_default()),
+    let initial_members = match (selection, &args.cluster) {
+        (Selection::InitialMember(address), None) => vec![address.clone()],
+        (_, cluster) => cluster.clone().unwrap_or_default(),
     };
     // Containers and service managers collect both streams as one log.
     let is_json = args.tuning.log_format == Some(LogFormat::Json) && args.flags != CLASSIC;
     let output = if is_json { Printer { format: Format::Jsonl } } else { context.output };
     let mut builder = raftwright::node(dir)
-        .listen(address.clone())
+        .listen(selection.address().clone())
         .cluster(initial_members)
         .cluster_state(args.tuning.peers.cluster_state)
         .secret(secret::cluster_secret())
@@ -398,16 +399,6 @@ fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits 
     let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);
     limits.print_bytes_max = tuning.print_max.or(print_max).unwrap_or(limits.print_bytes_max);
     limits
-}
-
-fn server_data_dir(args: &ServerArgs) -> Result<PathBuf, Problem> {
-    let home = env::var_os("HOME").map(PathBuf::from);
-    datadir::choose_data_dir(
-        args.tuning.data_dir.as_deref(),
-        home.as_deref(),
-        &machine::hostname(),
-        args.listen.port(),
-    )
 }
 
 /// Stops the server on the first signal, after handing over leadership, and ends the process on the

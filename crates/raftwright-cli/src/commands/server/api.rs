@@ -4,14 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
+use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use raftwright::client::answer_within;
-use raftwright::client::{Client, ClientOptions};
+use raftwright::client::{Client, ClientOptions, answer_within};
 use raftwright::{Admin, Node, UserId};
 use raftwright_http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_protocol::client_core::ClientError;
@@ -119,14 +118,11 @@ async fn get_members(State(api): State<Arc<Api>>) -> Response {
 async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
     let parameter = |name| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
     let last = parameter("last=").map_or(Ok(top::SECONDS), top::parse_seconds);
+    let invalid = |what: String| not_attempted_response(StatusCode::BAD_REQUEST, &what);
     let (sections, depth) = match (last, parameter("depth=").map(top::parse_depth).transpose()) {
         (Ok(last), Ok(depth)) => (top::sections(last), depth),
-        (Err(why), _) => {
-            return not_attempted_response(StatusCode::BAD_REQUEST, &format!("last {why}"));
-        }
-        (_, Err(why)) => {
-            return not_attempted_response(StatusCode::BAD_REQUEST, &format!("depth {why}"));
-        }
+        (Err(why), _) => return invalid(format!("last {why}")),
+        (_, Err(why)) => return invalid(format!("depth {why}")),
     };
     let turn = Arc::clone(&api.survey).lock_owned().await;
     let report = match answer_within(READ_TIMEOUT, || api.node.report(sections)).await {
@@ -161,10 +157,21 @@ async fn post_message(
         let what = format!("{MESSAGES_MAX} other messages are still in progress; nothing was sent");
         return not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
     };
-    let message = match read_message_body(request.into_body()).await {
-        Ok(message) => message,
-        Err(refused) => return *refused,
+    let body = to_bytes(request.into_body(), MESSAGE_BYTES_MAX);
+    let Ok(read) = timeout(MESSAGE_TIMEOUT, body).await else {
+        let what = "the message did not arrive in time; nothing was sent";
+        return not_attempted_response(StatusCode::REQUEST_TIMEOUT, what);
     };
+    // Too large, or the connection broke: then the response is not read.
+    let Ok(message) = read else {
+        let what = format!("the message has more than {MESSAGE_BYTES_MAX} bytes");
+        let problem = Problem::new(Exit::Refused, what);
+        return error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem, None);
+    };
+    if message.is_empty() {
+        let what = "the message is empty: it needs at least one byte";
+        return not_attempted_response(StatusCode::BAD_REQUEST, what);
+    }
     let command = raftwright_store::message(&message);
     let written = match &api.writer {
         Writer::Node(node) => node.as_user(user).append(command),
@@ -173,19 +180,6 @@ async fn post_message(
     match written.await {
         Ok(written) => json_response(StatusCode::OK, append_result_json(&written)),
         Err(error) => failed_request_response(&error, "appended", &api.asked),
-    }
-}
-
-async fn read_message_body(body: Body) -> Result<bytes::Bytes, Box<Response>> {
-    match timeout(MESSAGE_TIMEOUT, to_bytes(body, MESSAGE_BYTES_MAX)).await {
-        Ok(Ok(message)) if !message.is_empty() => Ok(message),
-        Ok(Ok(_)) => Err(Box::new(invalid_size_response(0, MESSAGE_BYTES_MAX))),
-        // Too large, or the connection broke: then the response is not read.
-        Ok(Err(_)) => Err(Box::new(invalid_size_response(usize::MAX, MESSAGE_BYTES_MAX))),
-        Err(_) => {
-            let what = "the message did not arrive in time; nothing was sent";
-            Err(Box::new(not_attempted_response(StatusCode::REQUEST_TIMEOUT, what)))
-        }
     }
 }
 
@@ -231,23 +225,9 @@ fn http_status_of_error(error: &ClientError) -> StatusCode {
     }
 }
 
-/// Returns the HTTP response to a message that is empty or too large.
-fn invalid_size_response(size: usize, limit: usize) -> Response {
-    if size == 0 {
-        let what = "the message is empty: it needs at least one byte";
-        return not_attempted_response(StatusCode::BAD_REQUEST, what);
-    }
-    let what = format!("the message has more than {limit} bytes");
-    error_response(StatusCode::PAYLOAD_TOO_LARGE, &Problem::new(Exit::Refused, what), None)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
-        ClientError::new(outcome, reason, "it failed")
-    }
 
     #[test]
     fn the_status_follows_the_outcome() {
@@ -261,7 +241,7 @@ mod tests {
             (Outcome::NotApplied, Some(Reason::LastMember), 409),
         ];
         for (outcome, reason, status) in cases {
-            let error = error(outcome, reason);
+            let error = ClientError::new(outcome, reason, "it failed");
             assert_eq!(http_status_of_error(&error).as_u16(), status, "{error:?}");
         }
     }

@@ -43,7 +43,7 @@ pub(super) struct Log {
 pub(super) struct LogLine {
     level: LogLevel,
     ts: String,
-    msg: String,
+    pub(super) msg: String,
     #[serde(flatten)]
     pub(super) fields: BTreeMap<&'static str, Value>,
 }

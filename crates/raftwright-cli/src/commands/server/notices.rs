@@ -1,14 +1,13 @@
 //! Notices of a server on standard error: those of this program, and the events of the node. One
 //! thread writes them, so that a blocked standard error delays nothing else.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::time::Duration;
 
-use serde_json::Value;
+use raftwright_server::notice::escaped;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -117,12 +116,10 @@ impl Subscriber for Notices {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut fields = EventFields::default();
-        event.record(&mut fields);
-        let message = fields.0.remove("message").unwrap_or_default();
-        let mut line =
-            LogLine::new(level_of(event.metadata()), message.as_str().unwrap_or_default());
-        line.fields = fields.0;
+        let mut line = LogLine::new(level_of(event.metadata()), "");
+        event.record(&mut line);
+        let message = line.fields.remove("message").unwrap_or_default();
+        line.msg = escaped(message.as_str().unwrap_or_default()).into_owned();
         self.enqueue(line);
     }
 
@@ -136,21 +133,18 @@ impl Subscriber for Notices {
     fn exit(&self, _: &Id) {}
 }
 
-/// Fields of a `tracing` event, by name.
-#[derive(Default)]
-struct EventFields(BTreeMap<&'static str, Value>);
-
-impl Visit for EventFields {
+/// Collects the fields of a `tracing` event.
+impl Visit for LogLine {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.0.insert(field.name(), value.into());
+        self.fields.insert(field.name(), value.into());
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.0.insert(field.name(), value.into());
+        self.fields.insert(field.name(), value.into());
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.0.insert(field.name(), format!("{value:?}").into());
+        self.fields.insert(field.name(), format!("{value:?}").into());
     }
 }
 
