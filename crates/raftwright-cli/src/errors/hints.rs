@@ -9,6 +9,8 @@ use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
 use raftwright_server::notice::{add_command, replace_command};
 use raftwright_store::Store;
 
+use crate::values::join_addresses;
+
 /// Returns the name of a server's state machine, if the server is another program than `raft server`.
 pub(crate) fn other_program(status: &NodeStatus) -> Option<&str> {
     Some(&*status.stats.state_machine).filter(|name| !["", Store::NAME].contains(name))
@@ -219,11 +221,10 @@ fn hint_after_damage(address: &Address, others: &[Address]) -> String {
             .into();
     }
     let own = address.to_string();
-    let others: Vec<String> = others.iter().map(ToString::to_string).collect();
     format!(
         "keep the directory, and do not start it again. While a majority of the members is up \
          without this one: start this server with an empty directory (--data-dir), then {}",
-        replace_command(&own, &own, &others.join(","))
+        replace_command(&own, &own, &join_addresses(others))
     )
 }
 

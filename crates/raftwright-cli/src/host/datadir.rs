@@ -31,22 +31,14 @@ pub(crate) fn choose_data_dir(
     if ours.join("NODE").exists() {
         return Ok(ours);
     }
-    match find_data_dir_of_old_hostname(&all, &ours, port) {
-        None => Ok(ours),
-        Some(theirs) => Err(Problem::new(
-            Exit::Identity,
-            format!(
-                "{} has the data of port {port} from another host name; {} would start empty",
-                theirs.display(),
-                ours.display()
-            ),
-        )
-        .hint(format!(
-            "to use the existing data: --data-dir '{}'; to start empty: --data-dir '{}'",
-            theirs.display(),
-            ours.display()
-        ))),
-    }
+    let Some(theirs) = find_data_dir_of_old_hostname(&all, &ours, port) else { return Ok(ours) };
+    let (theirs, ours) = (theirs.display(), ours.display());
+    let what = format!(
+        "{theirs} has the data of port {port} from another host name; {ours} would start empty"
+    );
+    Err(Problem::new(Exit::Identity, what).hint(format!(
+        "to use the existing data: --data-dir '{theirs}'; to start empty: --data-dir '{ours}'"
+    )))
 }
 
 /// Refuses a data directory of etcd, and says how its data gets to the server at the address `own`.
@@ -78,13 +70,10 @@ pub fn is_in_memory(dir: &Path) -> bool {
 fn find_data_dir_of_old_hostname(all: &Path, ours: &Path, port: u16) -> Option<PathBuf> {
     let suffix = format!("_{port}");
     let dirs = fs::read_dir(all).ok()?.flatten().map(|entry| entry.path());
-    let mut theirs: Vec<PathBuf> = dirs
-        .filter(|dir| dir != ours)
+    dirs.filter(|dir| dir != ours)
         .filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().ends_with(&suffix)))
         .filter(|dir| fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()))
-        .collect();
-    theirs.sort();
-    theirs.into_iter().next()
+        .min()
 }
 
 #[cfg(test)]

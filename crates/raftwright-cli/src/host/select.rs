@@ -47,45 +47,38 @@ pub(crate) fn find_own_address(
     flags: FlagNames,
     place: impl Fn(&str) -> HostLocation,
 ) -> Result<Selection, Problem> {
-    check_initial_members(cluster, flags)?;
+    check_initial_members(cluster, flags.cluster)?;
+    let (FlagNames { cluster: cluster_flag, listen: listen_flag }, port) = (flags, listen.port());
     if !listen.is_hostless() && cluster.contains(listen) {
         return Ok(Selection::InitialMember(listen.clone()));
     }
     let (mut here, mut doubtful) = (Vec::new(), Vec::new());
-    for entry in cluster.iter().filter(|entry| entry.port() == listen.port()) {
+    for entry in cluster.iter().filter(|entry| entry.port() == port) {
         match place(entry.host().unwrap_or_default()) {
             HostLocation::Here => here.push(entry),
             HostLocation::Unknown(why) => doubtful.push(format!("{entry} ({why})")),
             HostLocation::Elsewhere => {}
         }
     }
-    match here.as_slice() {
-        [entry] => Ok(Selection::InitialMember((*entry).clone())),
-        [] if doubtful.is_empty() => select_joining_server(cluster, listen, flags),
-        [] => Err(Problem::usage(format!(
-            "cannot tell whether {} '{listen}' is one of {}: {}",
-            flags.listen,
-            flags.cluster,
-            doubtful.join(", ")
-        ))
-        .hint(format!(
-            "use the exact address from {}: {} HOST:{}",
-            flags.cluster,
-            flags.listen,
-            listen.port()
-        ))),
-        several => {
-            let names: Vec<String> = several.iter().map(ToString::to_string).collect();
-            Err(Problem::usage(format!(
-                "{} '{listen}' selects {} entries of {}: {}",
-                flags.listen,
-                names.len(),
-                flags.cluster,
-                names.join(", ")
-            ))
-            .hint(format!("name one of them with its host: {} {}", flags.listen, names[0])))
+    let (what, hint) = match here.as_slice() {
+        [entry] => return Ok(Selection::InitialMember((*entry).clone())),
+        [] if doubtful.is_empty() => return select_joining_server(cluster, listen, flags),
+        [] => (
+            format!(
+                "cannot tell whether {listen_flag} '{listen}' is one of {cluster_flag}: {}",
+                doubtful.join(", ")
+            ),
+            format!("use the exact address from {cluster_flag}: {listen_flag} HOST:{port}"),
+        ),
+        [first, ..] => {
+            let names: Vec<String> = here.iter().map(ToString::to_string).collect();
+            let entries =
+                format!("{} entries of {cluster_flag}: {}", names.len(), names.join(", "));
+            let hint = format!("name one of them with its host: {listen_flag} {first}");
+            (format!("{listen_flag} '{listen}' selects {entries}"), hint)
         }
-    }
+    };
+    Err(Problem::usage(what).hint(hint))
 }
 
 /// Returns the role of a server that is not in the list of initial members and is added to the
@@ -95,16 +88,13 @@ fn select_joining_server(
     listen: &Address,
     flags: FlagNames,
 ) -> Result<Selection, Problem> {
-    if is_wildcard(listen.host().unwrap_or_default()) {
-        return Err(Problem::usage(format!(
-            "{} '{listen}' is not an address that other members can connect to",
-            flags.listen
-        ))
-        .hint(format!(
-            "use the address that they connect to, and --bind for the local one: {} HOST:{} --bind \
-             {listen}",
-            flags.listen,
-            listen.port()
+    let given = format!("{} '{listen}'", flags.listen);
+    let with_host = format!("{} HOST:{}", flags.listen, listen.port());
+    if listen.host().is_some_and(is_wildcard) {
+        let what = format!("{given} is not an address that other members can connect to");
+        return Err(Problem::usage(what).hint(format!(
+            "use the address that they connect to, and --bind for the local one: {with_host} --bind \
+             {listen}"
         )));
     }
     let local_cluster = cluster.iter().all(Address::is_loopback);
@@ -114,36 +104,30 @@ fn select_joining_server(
     let list = join_addresses(cluster);
     if local_cluster {
         return Err(Problem::usage(format!(
-            "{} '{listen}' cannot join: the members in {} ({list}) are reachable only on their own \
+            "{given} cannot join: the members in {} ({list}) are reachable only on their own \
              machine",
-            flags.listen, flags.cluster
+            flags.cluster
         ))
         .hint("in a cluster on several machines, every address needs a host"));
     }
-    Err(Problem::usage(format!(
-        "{} '{listen}' is not one of {list}; to join them, it needs a host that they can connect \
-         to",
-        flags.listen
-    ))
-    .hint(format!("{} HOST:{}", flags.listen, listen.port())))
+    let what = format!(
+        "{given} is not one of {list}; to join them, it needs a host that they can connect to"
+    );
+    Err(Problem::usage(what).hint(with_host))
 }
 
 /// Checks the list of initial members for errors that do not depend on this server.
-fn check_initial_members(cluster: &[Address], flags: FlagNames) -> Result<(), Problem> {
-    if let Some(entry) = cluster.iter().find(|entry| is_wildcard(entry.host().unwrap_or_default()))
-    {
-        return Err(Problem::usage(format!(
-            "{} has {entry}, which other members cannot connect to",
-            flags.cluster
-        ))
-        .hint(format!("use the host that the other members connect to: HOST:{}", entry.port())));
+fn check_initial_members(cluster: &[Address], flag: &str) -> Result<(), Problem> {
+    if let Some(entry) = cluster.iter().find(|entry| entry.host().is_some_and(is_wildcard)) {
+        let what = format!("{flag} has {entry}, which other members cannot connect to");
+        let hint = format!("use the host that the other members connect to: HOST:{}", entry.port());
+        return Err(Problem::usage(what).hint(hint));
     }
     let hostless = cluster.iter().find(|entry| entry.is_hostless());
     let remote = cluster.iter().find(|entry| !entry.is_loopback());
     if let (Some(hostless), Some(remote)) = (hostless, remote) {
         return Err(Problem::usage(format!(
-            "{} mixes {hostless}, which is reachable only on its own machine, with {remote}",
-            flags.cluster
+            "{flag} mixes {hostless}, which is reachable only on its own machine, with {remote}"
         ))
         .hint(format!("add its host: HOST{hostless}")));
     }
@@ -168,12 +152,8 @@ mod tests {
 
     fn select_from_text(cluster: &str, listen: &str) -> Result<Selection, Problem> {
         let cluster = addresses(cluster).expect("a list");
-        find_own_address(
-            &cluster,
-            &address(listen).expect("an address"),
-            CLASSIC,
-            fake_host_location,
-        )
+        let listen = address(listen).expect("an address");
+        find_own_address(&cluster, &listen, CLASSIC, fake_host_location)
     }
 
     #[test]
@@ -191,12 +171,8 @@ mod tests {
             (":9990", "9990", ":9990"),
         ];
         for (cluster, listen, expected) in cases {
-            let expected = address(expected).expect("an address");
-            assert_eq!(
-                select_from_text(cluster, listen),
-                Ok(Selection::InitialMember(expected)),
-                "{cluster} {listen}"
-            );
+            let expected = Selection::InitialMember(address(expected).expect("an address"));
+            assert_eq!(select_from_text(cluster, listen), Ok(expected), "{cluster} {listen}");
         }
     }
 
@@ -209,12 +185,8 @@ mod tests {
             ("a:9990,b:9990", "a:9991"),
         ];
         for (cluster, listen) in cases {
-            let expected = address(listen).expect("an address");
-            assert_eq!(
-                select_from_text(cluster, listen),
-                Ok(Selection::Joiner(expected)),
-                "{cluster} {listen}"
-            );
+            let expected = Selection::Joiner(address(listen).expect("an address"));
+            assert_eq!(select_from_text(cluster, listen), Ok(expected), "{cluster} {listen}");
         }
     }
 
