@@ -41,30 +41,19 @@ pub(crate) struct StatusArgs {
 impl StatusArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (&self.client.load(context)?, &context.output);
-        let report = match self.watch {
-            None => show_status_once(config, output)?,
-            Some(interval) => {
-                let document = |report: &StatusReport| match output.format {
-                    Format::Plain => view::member_table(report).format_plain(),
-                    _ => view::report_json_line(report),
-                };
-                watch::run(
-                    || look(config, output),
-                    view::format_report,
-                    document,
-                    interval,
-                    output,
-                )?
-            }
+        let Some(interval) = self.watch else {
+            let report = look(config, output)?;
+            show_status_report(&report, output)?;
+            return report.problem().map_or(Ok(()), Err);
         };
+        let document = |report: &StatusReport| match output.format {
+            Format::Plain => view::member_table(report).format_plain(),
+            _ => view::report_json_line(report),
+        };
+        let look = || look(config, output);
+        let report = watch::run(look, view::format_report, document, interval, output)?;
         report.problem().map_or(Ok(()), Err)
     }
-}
-
-fn show_status_once(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
-    let report = look(config, output)?;
-    show_status_report(&report, output)?;
-    Ok(report)
 }
 
 fn look(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {

@@ -96,7 +96,8 @@ impl StatusReport {
                 None => Err(NoAnswer::silence("not asked")),
             };
             let mut row = ServerRow::new(member.address.clone(), answer);
-            (row.id, row.voter) = (member.id, Some(VotingRights::of(&member)));
+            row.id = member.id;
+            row.voter = Some(VotingRights { new: member.voter, old: member.old_voter });
             rows.push(row);
         }
         // A server that answered under a second address is listed once.
@@ -109,7 +110,10 @@ impl StatusReport {
         for row in &mut rows {
             row.find_issues(cluster, commit, contact.as_deref());
         }
-        let why = leader.is_none().then(|| explain_missing_leader(&rows, cluster));
+        let why = leader.is_none().then(|| {
+            explain_missing_majority(&rows, cluster)
+                .unwrap_or_else(|| describe_undecided(&rows, cluster))
+        });
         Self { cluster, leader, why, rows, store: StoreState::default() }
     }
 
@@ -124,7 +128,7 @@ impl StatusReport {
     /// Returns the format version of the cluster, as reported by the member with the highest
     /// applied index.
     pub(super) fn format(&self) -> Option<u32> {
-        let statuses = self.rows.iter().filter_map(|row| row.answer.as_ref().ok());
+        let statuses = self.rows.iter().filter_map(ServerRow::status);
         let members = statuses.filter(|status| is_member_of_cluster(status, self.cluster));
         members.max_by_key(|status| status.applied_index).map(|status| status.format)
     }
@@ -182,6 +186,15 @@ impl ServerRow {
         Self { id, address, voter: None, answer, lag: None, issues: Vec::new() }
     }
 
+    pub(super) fn status(&self) -> Option<&NodeStatus> {
+        self.answer.as_ref().ok()
+    }
+
+    /// Returns `true` for a voter in either half of the configuration.
+    pub(in crate::commands) fn votes(&self) -> bool {
+        self.voter.is_some_and(|vote| vote.new || vote.old)
+    }
+
     /// Returns `true` if `seen` is an answer of the server in this row.
     fn is_answer(&self, seen: &SurveyedServer) -> bool {
         match (&self.answer, seen.status()) {
@@ -194,8 +207,7 @@ impl ServerRow {
 
     /// Returns `true` if the server answered and reports itself as a member of this cluster.
     pub(in crate::commands) fn is_member(&self, cluster: Option<u128>) -> bool {
-        let member = |status: &NodeStatus| is_member_of_cluster(status, cluster);
-        self.answer.as_ref().is_ok_and(member)
+        self.status().is_some_and(|status| is_member_of_cluster(status, cluster))
     }
 
     /// Returns `true` if the server answered that it has diverged, and neither serves nor votes.
@@ -261,10 +273,9 @@ impl ServerRow {
         cluster: Option<u128>,
         contact: Option<&str>,
     ) -> Option<ServerIssue> {
-        let issue = match status.membership_state {
+        let (kind, short, text) = match status.membership_state {
             MembershipState::Removed { at } => {
-                let text = format!("removed from its cluster at index {at}");
-                ServerIssue::new(IssueKind::Removed, "removed", text)
+                (IssueKind::Removed, "removed", format!("removed from its cluster at index {at}"))
             }
             MembershipState::New
                 if cluster.is_none() && status.awaits_init && !status.claims.is_empty() =>
@@ -274,10 +285,10 @@ impl ServerRow {
                      one; to return to that cluster, {}",
                     how_to_join(other_program(status))
                 );
-                ServerIssue::new(IssueKind::Foreign, "new directory", text)
+                (IssueKind::Foreign, "new directory", text)
             }
             MembershipState::New if cluster.is_none() => {
-                ServerIssue::new(IssueKind::New, "no cluster", "in no cluster yet")
+                (IssueKind::New, "no cluster", "in no cluster yet".into())
             }
             MembershipState::New if self.voter.is_some() => {
                 let name = self.id.map_or_else(|| self.address.clone(), |id| id.to_string());
@@ -286,41 +297,29 @@ impl ServerRow {
                     format!("; if that is lost, refill it from the others: {command}")
                 });
                 let text = format!("its data directory is a new one, not the member's{refill}");
-                ServerIssue::new(IssueKind::Foreign, "new directory", text)
+                (IssueKind::Foreign, "new directory", text)
             }
-            MembershipState::New => ServerIssue::new(
-                IssueKind::New,
-                "no cluster",
-                "in no cluster: it waits to be added",
-            ),
+            MembershipState::New => {
+                (IssueKind::New, "no cluster", "in no cluster: it waits to be added".into())
+            }
             MembershipState::Member if status.cluster != cluster => {
                 let other = status.cluster.unwrap_or_default();
                 let text = format!("a member of another cluster ({other:032x})");
                 let kind = self.voter.map_or(IssueKind::Foreign, |_| IssueKind::TwoClusters);
-                ServerIssue::new(kind, "another cluster", text)
+                (kind, "another cluster", text)
             }
             MembershipState::Member if self.voter.is_none() => {
                 let text = "not in the configuration of the others: it was removed and does not \
                             know, or it has just been added";
-                ServerIssue::new(IssueKind::Foreign, "no member", text)
+                (IssueKind::Foreign, "no member", text.into())
             }
             MembershipState::Member if status.id != self.id => {
                 let who = status.id.map_or_else(|| "nobody".into(), |id| id.to_string());
-                ServerIssue::new(
-                    IssueKind::Foreign,
-                    "another member",
-                    format!("{who} answers there"),
-                )
+                (IssueKind::Foreign, "another member", format!("{who} answers there"))
             }
             MembershipState::Member => return None,
         };
-        Some(issue)
-    }
-}
-
-impl VotingRights {
-    const fn of(member: &KnownMember) -> Self {
-        Self { new: member.voter, old: member.old_voter }
+        Some(ServerIssue::new(kind, short, text))
     }
 }
 
@@ -360,10 +359,8 @@ fn latest_members(seen: &[SurveyedServer], cluster: Option<u128>) -> Vec<KnownMe
         let log = status.last_log_id;
         (status.role == ServerRole::Leader, status.term, log.term, log.index)
     });
-    let initial_member = || {
-        let all = seen.iter().filter_map(SurveyedServer::status);
-        all.into_iter().find(|status| cluster.is_none() && !status.members.is_empty())
-    };
+    let mut all = seen.iter().filter_map(SurveyedServer::status);
+    let initial_member = || all.find(|status| cluster.is_none() && !status.members.is_empty());
     latest.or_else(initial_member).map(|status| status.members.clone()).unwrap_or_default()
 }
 
@@ -376,15 +373,8 @@ fn known_leader(seen: &[SurveyedServer], cluster: Option<u128>) -> Option<(NodeI
 pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> Option<String> {
     let transfer = view.transfers.iter().find(|transfer| !transfer.outgoing)?;
     let percent = transfer.done * 100 / transfer.bytes.max(1);
-    Some(format!(
-        "it has received {percent}% of a snapshot of {}",
-        format_size_or_dash(transfer.bytes)
-    ))
-}
-
-/// Explains in one line why the cluster has no leader. `rows` are all servers of the status report.
-fn explain_missing_leader(rows: &[ServerRow], cluster: Option<u128>) -> String {
-    explain_missing_majority(rows, cluster).unwrap_or_else(|| describe_undecided(rows, cluster))
+    let size = format_size_or_dash(transfer.bytes);
+    Some(format!("it has received {percent}% of a snapshot of {size}"))
 }
 
 /// Returns the reason why no leader can be elected. Returns `None` if enough voters answer.
@@ -426,12 +416,10 @@ fn describe_missing_majority(
 ) -> Option<String> {
     let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
     let (count, needed) = (voters().count(), voters().count() / 2 + 1);
-    let (there, absent): (Vec<&ServerRow>, Vec<&ServerRow>) =
-        voters().partition(|row| row.is_available(cluster));
-    let (diverged, absent): (Vec<&ServerRow>, Vec<&ServerRow>) =
+    let (there, absent): (Vec<_>, Vec<_>) = voters().partition(|row| row.is_available(cluster));
+    let (diverged, absent): (Vec<_>, Vec<_>) =
         absent.into_iter().partition(|row| row.is_member(cluster));
-    let (emptied, silent): (Vec<&ServerRow>, Vec<&ServerRow>) =
-        absent.into_iter().partition(|row| row.is_emptied());
+    let (emptied, silent): (Vec<_>, Vec<_>) = absent.into_iter().partition(|row| row.is_emptied());
     let tell = |rows: &[&ServerRow], one: &str, many: &str| {
         let what = if rows.len() == 1 { one } else { many };
         (!rows.is_empty()).then(|| format!("{} {what}", join_names(rows)))
@@ -457,7 +445,7 @@ fn describe_missing_majority(
 
 /// Describes a cluster without a leader in which enough voters answer.
 fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
-    let voters = rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
+    let voters = rows.iter().filter(|row| row.votes());
     let (count, there) = (voters.clone().count(), voters.filter(|row| row.is_available(cluster)));
     format!(
         "no leader, although {} of {count} voters answer: an election is in progress, or the \
@@ -470,10 +458,10 @@ fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
 fn describe_no_cluster(rows: &[ServerRow]) -> String {
     let initial_members = || rows.iter().filter(|row| row.voter.is_some());
     let is_new = |row: &&ServerRow| {
-        row.answer.as_ref().is_ok_and(|status| status.membership_state == MembershipState::New)
+        row.status().is_some_and(|status| status.membership_state == MembershipState::New)
     };
     let all: Vec<&ServerRow> = initial_members().collect();
-    if rows.iter().any(|row| row.answer.as_ref().is_ok_and(|status| status.awaits_init)) {
+    if rows.iter().any(|row| row.status().is_some_and(|status| status.awaits_init)) {
         return "no cluster: the servers that answer wait to join one, or for raft init".into();
     }
     if all.is_empty() {
@@ -554,16 +542,13 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if !silent.is_empty() {
         return Some(describe_start_servers(&silent));
     }
-    let differs =
-        |row: &&ServerRow| row.answer.as_ref().is_ok_and(|it| it.state_differs_at.is_some());
+    let differs = |row: &&ServerRow| row.status().is_some_and(|it| it.state_differs_at.is_some());
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
         return Some(refill_command(&row.address, contact?));
     }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
-    if let Some(status) =
-        row.answer.as_ref().ok().filter(|status| cluster.is_none() && status.awaits_init)
-    {
+    if let Some(status) = row.status().filter(|status| cluster.is_none() && status.awaits_init) {
         // Another of these servers may belong to a cluster that exists.
         let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
         return (!is_claimed).then(|| init_or_join(&row.address, other_program(status)));
@@ -576,37 +561,28 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
 /// cluster.
 fn hint_without_majority(report: &StatusReport) -> Option<String> {
     let StatusReport { rows, cluster, .. } = report;
-    let voters = || rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
+    let voters = || rows.iter().filter(|row| row.votes());
     let silent = addresses(voters().filter(|row| row.answer.is_err()));
     let emptied = addresses(voters().filter(|row| row.is_emptied()));
     let left = voters().filter(|row| row.is_available(*cluster));
-    let newest = left.max_by_key(|row| {
-        let last = row.answer.as_ref().map(|status| status.last_log_id).unwrap_or_default();
-        (last.term, last.index)
-    });
-    let Some((row, status)) = newest.and_then(|row| Some((row, row.answer.as_ref().ok()?))) else {
-        return (!silent.is_empty()).then(|| describe_start_servers(&silent));
+    let left = left.filter_map(|row| Some((row, row.status()?)));
+    let newest = left.max_by_key(|(_, status)| (status.last_log_id.term, status.last_log_id.index));
+    let start = describe_start_servers(&silent);
+    let Some((row, status)) = newest else {
+        return (!silent.is_empty()).then_some(start);
     };
     let others = addresses(voters().filter(|other| other.address != row.address));
     let recover = describe_recovery(&row.address, status, &others);
     if has_majority(rows, |row| row.is_available(*cluster) || row.answer.is_err()) {
         let disks = if silent.len() == 1 { "its disk is" } else { "their disks are" };
-        return Some(format!(
-            "{}. Only if {disks} permanently lost: {recover}",
-            describe_start_servers(&silent)
-        ));
+        return Some(format!("{start}. Only if {disks} permanently lost: {recover}"));
     }
     if emptied.is_empty() {
         return None;
     }
     let first = match silent.as_slice() {
         [] => String::new(),
-        silent => {
-            format!(
-                " First {}, and try again, because the newest log counts.",
-                describe_start_servers(silent)
-            )
-        }
+        _ => format!(" First {start}, and try again, because the newest log counts."),
     };
     let (count, all) = (emptied.len(), voters().count());
     let (have, disks) =

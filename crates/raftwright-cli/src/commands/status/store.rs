@@ -29,7 +29,7 @@ impl StoreState {
         output: &Printer,
     ) -> Self {
         let has = |status: &NodeStatus, what| status.stats.usage.iter().any(|it| it.what == what);
-        let answers = report.rows.iter().filter_map(|row| Some((row, row.answer.as_ref().ok()?)));
+        let answers = report.rows.iter().filter_map(|row| Some((row, row.status()?)));
         let stores = answers.filter(|(_, status)| has(status, Store::MAP));
         let Some((row, status)) = stores.max_by_key(|(_, status)| status.applied_index) else {
             return Self::default();

@@ -34,18 +34,15 @@ pub(super) fn format_report(report: &StatusReport) -> String {
         text.push('\n');
     }
     lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
-    if let Some(standby) = report.store.describe() {
-        text.push_str(&format!("\n{standby}\n"));
-    }
-    if let Some(upgrade) = unfinished_upgrade(report) {
-        text.push_str(&format!("\n{upgrade}\n"));
+    for paragraph in report.store.describe().into_iter().chain(unfinished_upgrade(report)) {
+        text.push_str(&format!("\n{paragraph}\n"));
     }
     text
 }
 
 /// Returns a notice if a server supports a newer format version than the cluster uses.
 fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
-    let statuses = || report.rows.iter().filter_map(|row| row.answer.as_ref().ok());
+    let statuses = || report.rows.iter().filter_map(ServerRow::status);
     let (format, newest) = (report.format()?, statuses().map(|status| status.newest_format).max()?);
     (format < newest).then(|| {
         format!(
@@ -138,7 +135,7 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
 /// Returns one server's row of the status report as a JSON object. All keys are always present;
 /// unknown values are null.
 pub(super) fn row_object(row: &ServerRow) -> Value {
-    let status = row.answer.as_ref().ok();
+    let status = row.status();
     let problems: Vec<&str> = row.issues.iter().map(|issue| issue.text.as_str()).collect();
     let findings = json!({
         "id": row.id,

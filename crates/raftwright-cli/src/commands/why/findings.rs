@@ -201,7 +201,7 @@ impl<'a> ClusterAnswers<'a> {
     }
 
     fn voters(&self) -> impl Iterator<Item = &ServerRow> {
-        self.report.rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old))
+        self.report.rows.iter().filter(|row| row.votes())
     }
 
     // ---- the leader ----
