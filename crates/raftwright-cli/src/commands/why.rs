@@ -32,11 +32,8 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let answering = heard.iter().filter(|seen| seen.answer.is_ok());
     let answering: Vec<_> = answering.map(|seen| seen.address.clone()).collect();
     let ask = || ask_servers(&answering, top::sections(top::SECONDS), config.timeout);
-    let top = match heard
-        .iter()
-        .filter_map(|seen| seen.answer.as_ref().ok())
-        .any(load::is_full_of_keys)
-    {
+    let mut reports = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
+    let top = match reports.any(load::is_full_of_keys) {
         true => ClusterTop::with_sizes(ask, None).unwrap_or_default(),
         false => ClusterTop::of(&ask()?, None),
     };

@@ -329,7 +329,10 @@ impl ServerIssue {
     }
 }
 
-fn is_member_of_cluster(status: &NodeStatus, cluster: Option<u128>) -> bool {
+pub(in crate::commands) fn is_member_of_cluster(
+    status: &NodeStatus,
+    cluster: Option<u128>,
+) -> bool {
     status.membership_state == MembershipState::Member && status.cluster == cluster
 }
 

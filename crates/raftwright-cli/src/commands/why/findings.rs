@@ -12,15 +12,13 @@ use raftwright_etcd::top::Report;
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, VoteRefusal,
 };
-use raftwright_protocol::{
-    MembershipState, NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole,
-};
+use raftwright_protocol::{NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole};
 use serde::Serialize;
 
 use super::{load, wording};
 use crate::commands::status::report::{
     IssueKind, ServerRow, StatusReport, describe_incoming_snapshot, explain_missing_majority,
-    join_words,
+    is_member_of_cluster, join_words,
 };
 use crate::commands::status::store::StoreState;
 use crate::commands::status::survey::SurveyedServer;
@@ -103,17 +101,18 @@ pub(super) fn find_problems(
 ) -> ClusterFindings {
     let report = StatusReport::of(heard.to_vec());
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
-    let is_member = |said: &&ServerReport| {
-        said.status.membership_state == MembershipState::Member
-            && said.status.cluster == report.cluster
-    };
+    let is_member = |said: &&ServerReport| is_member_of_cluster(&said.status, report.cluster);
     let mut said: Vec<&ServerReport> = all.filter(is_member).collect();
     said.sort_by_key(|said| (said.status.id, &said.status.address));
     // One server may have answered under two addresses.
     said.dedup_by_key(|said| (said.status.id, &said.status.address));
     let case = ClusterAnswers { said, report };
     let mut findings: Vec<Finding> = case.find_leader_problems();
-    findings.extend(case.find_member_problems());
+    for row in &case.report.rows {
+        findings.extend(case.find_refused_member(row));
+        findings.extend(case.find_status_problems(row));
+        findings.extend(case.find_lagging_member(row));
+    }
     findings.extend(case.find_change_problems());
     let of_store = |says| Finding::new(FindingSubject::Requests, says, Vec::new());
     findings.extend(store.problem().map(of_store));
@@ -207,18 +206,16 @@ impl<'a> ClusterAnswers<'a> {
     // ---- the leader ----
 
     fn find_leader_problems(&self) -> Vec<Finding> {
-        if let Some(why) = explain_missing_majority(&self.report.rows, self.report.cluster)
-            .filter(|_| self.report.leader.is_none())
-        {
+        if self.report.leader.is_none() {
+            let Some(why) = explain_missing_majority(&self.report.rows, self.report.cluster) else {
+                return vec![self.explain_missing_leader()];
+            };
             let silent = self.report.rows.iter().filter_map(|row| {
                 let error = row.answer.as_ref().err()?;
                 let does = if error.is_denied { "denies access" } else { "does not answer" };
                 Some(Evidence::current_statement(&row.address, format!("{does} ({error})")))
             });
             return vec![Finding::new(FindingSubject::Leader, why, silent.collect())];
-        }
-        if self.report.leader.is_none() {
-            return vec![self.explain_missing_leader()];
         }
         let latest = self.answers().map(|said| said.status.term).max();
         let led = self.answers().filter(|said| said.status.leader == self.report.leader);
@@ -268,21 +265,16 @@ impl<'a> ClusterAnswers<'a> {
         // Waiting does not help a log that is behind, so this refusal comes first.
         let telling =
             |(_, past): &&(&ServerReport, &PastRefusal)| is_vote_refused_for_old_log(past);
-        match votes.iter().find(telling).or(votes.first()) {
-            Some((who, past)) => {
-                let says = wording::describe_refusal(past, &|id| self.address_or_id(id));
-                finding(format!("no leader: {} {says}", who.status.address))
-            }
-            None => {
-                let count = self.voters().count();
-                let there =
-                    self.voters().filter(|row| row.is_available(self.report.cluster)).count();
-                finding(format!(
-                    "no leader, although {there} of {count} voters answer: an election is in \
-                     progress, try again in a moment"
-                ))
-            }
+        if let Some((who, past)) = votes.iter().find(telling).or(votes.first()) {
+            let Evidence { who, says, .. } = self.refusal_evidence(&who.status, past);
+            return finding(format!("no leader: {who} {says}"));
         }
+        let count = self.voters().count();
+        let there = self.voters().filter(|row| row.is_available(self.report.cluster)).count();
+        finding(format!(
+            "no leader, although {there} of {count} voters answer: an election is in progress, try \
+             again in a moment"
+        ))
     }
 
     /// Reports voters that answer this client, but of which none reaches enough others for a
@@ -290,34 +282,23 @@ impl<'a> ClusterAnswers<'a> {
     fn find_partition(&self) -> Option<String> {
         let voters: Vec<NodeId> = self.voters().filter_map(|row| row.id).collect();
         let needed = voters.len() / 2 + 1;
-        let reach = |said: &ServerReport| {
-            let others = voters.iter().filter(|id| Some(**id) != said.status.id);
-            others.filter(|id| said.reaches.contains(id)).count() + 1
-        };
-        let of_voters: Vec<&ServerReport> = self
-            .answers()
-            .filter(|said| said.status.id.is_some_and(|id| voters.contains(&id)))
-            .collect();
-        if of_voters.is_empty() || of_voters.iter().any(|said| reach(said) >= needed) {
-            return None;
-        }
-        let reaches = |said: &&ServerReport| {
-            let names: Vec<String> = voters
-                .iter()
-                .filter(|id| said.reaches.contains(id) && Some(**id) != said.status.id)
-                .map(|id| self.address_or_id(*id))
-                .collect();
+        let mut who = Vec::new();
+        for said in self.answers() {
+            let Some(own) = said.status.id.filter(|id| voters.contains(id)) else { continue };
+            let reached = voters.iter().filter(|id| **id != own && said.reaches.contains(id));
+            let names: Vec<String> = reached.map(|id| self.address_or_id(*id)).collect();
+            if names.len() + 1 >= needed {
+                return None;
+            }
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let others =
                 if names.is_empty() { "no other voter".into() } else { join_words(&names) };
-            format!("{} reaches {others}", said.status.address)
-        };
-        let who: Vec<String> = of_voters.iter().map(reaches).collect();
-        Some(format!(
-            "no leader: {} voters answer, but they cannot reach each other: {}",
-            of_voters.len(),
-            who.join(", ")
-        ))
+            who.push(format!("{} reaches {others}", said.status.address));
+        }
+        let (count, who) = (who.len(), who.join(", "));
+        (count > 0).then(|| {
+            format!("no leader: {count} voters answer, but they cannot reach each other: {who}")
+        })
     }
 
     /// Reports that a member is in a later term than the latest one with a known leader.
@@ -329,10 +310,8 @@ impl<'a> ClusterAnswers<'a> {
         let own = |said: &ServerReport| {
             let status = &said.status;
             let leader = status.leader.as_ref().map_or("unknown", |(_, address)| address);
-            Evidence::current_statement(
-                &status.address,
-                format!("is in term {}, leader: {leader}", status.term),
-            )
+            let says = format!("is in term {}, leader: {leader}", status.term);
+            Evidence::current_statement(&status.address, says)
         };
         Finding::new(FindingSubject::Leader, says, self.answers().map(own).collect())
     }
@@ -341,13 +320,11 @@ impl<'a> ClusterAnswers<'a> {
     fn find_rival_leaders(&self) -> Vec<Finding> {
         let leaders = || self.answers().filter(|said| said.status.role == ServerRole::Leader);
         let Some(latest) = leaders().map(|said| said.status.term).max() else { return Vec::new() };
-        let evidence = || {
-            let leads = |said: &ServerReport| {
-                let says = format!("is the leader of term {}", said.status.term);
-                Evidence::current_statement(&said.status.address, says)
-            };
-            leaders().map(leads).collect::<Vec<_>>()
+        let leads = |said: &ServerReport| {
+            let says = format!("is the leader of term {}", said.status.term);
+            Evidence::current_statement(&said.status.address, says)
         };
+        let evidence = || leaders().map(leads).collect();
         let current: Vec<&str> = leaders()
             .filter(|said| said.status.term == latest)
             .map(|said| said.status.address.as_str())
@@ -379,16 +356,11 @@ impl<'a> ClusterAnswers<'a> {
     /// Reports requests that were refused because the cluster is overloaded or full, not because of
     /// their content. A missing leader is reported elsewhere.
     fn find_refused_requests(&self) -> Vec<Finding> {
-        let is_ours =
-            |past: &PastRefusal| past.last_ms <= RECENT && refused_for_overload(past).is_some();
         let mut found: Vec<(Asked, String, Vec<Evidence>)> = Vec::new();
-        for (who, past) in self.matching_refusals(|_, past| is_ours(past)) {
+        for (who, past) in self.matching_refusals(|_, past| past.last_ms <= RECENT) {
             let Some((asked, why)) = refused_for_overload(past) else { continue };
             let evidence = self.refusal_evidence(&who.status, past);
-            match found
-                .iter_mut()
-                .find(|(other, known, _)| (*other, known.as_str()) == (asked, why.as_str()))
-            {
+            match found.iter_mut().find(|(other, known, _)| *other == asked && *known == why) {
                 Some((_, _, all)) => all.push(evidence),
                 None => found.push((asked, why, vec![evidence])),
             }
@@ -418,11 +390,10 @@ impl<'a> ClusterAnswers<'a> {
 
     fn report_no_problem(&self) -> Finding {
         let members = self.report.rows.iter().filter(|row| row.voter.is_some()).count();
-        let (leader, term) = self.leader_answer().map_or_else(
-            || ("no server".into(), 0),
-            |said| (said.status.address.clone(), said.status.term.0),
-        );
-        let last = self.leader_answer().map_or(0, |said| said.status.commit_index.0);
+        let (leader, term, last) = match self.leader_answer().map(|said| &said.status) {
+            Some(status) => (&*status.address, status.term.0, status.commit_index.0),
+            None => ("no server", 0, 0),
+        };
         let follow = match members {
             1 => "it is the only member".into(),
             2 => "the other member follows it".into(),
@@ -436,16 +407,6 @@ impl<'a> ClusterAnswers<'a> {
         let told = earlier.iter().take(EARLIER_MAX);
         let evidence = told.map(|(who, past)| self.refusal_evidence(&who.status, past)).collect();
         Finding::new(FindingSubject::Nothing, says, evidence)
-    }
-
-    fn find_member_problems(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        for row in &self.report.rows {
-            findings.extend(self.find_refused_member(row));
-            findings.extend(self.find_status_problems(row));
-            findings.extend(self.find_lagging_member(row));
-        }
-        findings
     }
 
     /// Reports a member whose connections the others refuse, for example because a copy of it runs.
@@ -466,23 +427,20 @@ impl<'a> ClusterAnswers<'a> {
         // A missing leader, and the silent members in that case, are reported elsewhere; a member
         // that is behind, below.
         let no_leader = self.report.leader.is_none();
-        let told = |kind| kind == IssueKind::NoLeader || (no_leader && is_no_answer(kind));
-        let issues = row.issues.iter().filter(|issue| !told(issue.kind));
         let leads = row.id.is_some() && row.id == self.report.leader.as_ref().map(|(id, _)| *id);
-        let issues = issues.filter(|issue| {
-            issue.kind != IssueKind::Behind && !(leads && issue.kind == IssueKind::Silent)
+        let issues = row.issues.iter().filter(|issue| match issue.kind {
+            IssueKind::NoLeader | IssueKind::Behind => false,
+            IssueKind::Silent => !no_leader && !leads,
+            IssueKind::Denied | IssueKind::New => !no_leader,
+            _ => true,
         });
-        let finding = |text: String, evidence| {
-            Finding::new(FindingSubject::Member, format!("{}: {text}", row.address), evidence)
-        };
-        issues
-            .map(|issue| {
-                let about = self.leader_view_of(row).filter(|_| issue.kind == IssueKind::Silent);
-                let evidence =
-                    about.map(|(leader, peer)| self.leader_evidence(&leader.status, peer));
-                finding(issue.text.clone(), evidence.into_iter().collect())
-            })
-            .collect()
+        let findings = issues.map(|issue| {
+            let about = self.leader_view_of(row).filter(|_| issue.kind == IssueKind::Silent);
+            let evidence = about.map(|(leader, peer)| self.leader_evidence(&leader.status, peer));
+            let says = format!("{}: {}", row.address, issue.text);
+            Finding::new(FindingSubject::Member, says, evidence.into_iter().collect())
+        });
+        findings.collect()
     }
 
     /// Returns the leader's answer and its view of another member.
@@ -514,7 +472,7 @@ impl<'a> ClusterAnswers<'a> {
         }
         let lag = row.lag.filter(|lag| *lag > 0)?;
         let refused = own.refused.iter().filter(|past| past.last_ms <= SILENCE);
-        let no_room = refused.clone().find(|past| is_refused_for_space(past));
+        let no_room = refused.clone().find(|past| matches!(past.what, RefusedItem::Entries { .. }));
         let why = if let Some(past) = no_room {
             let what = wording::describe_refusal(past, &|id| self.address_or_id(id));
             format!("it {what}")
@@ -539,17 +497,13 @@ impl<'a> ClusterAnswers<'a> {
     /// Reports why a membership change is waiting, and the changes that were refused recently.
     fn find_change_problems(&self) -> Vec<Finding> {
         let refused = self.matching_refusals(|_, past| is_refused_change(past));
-        let refused = refused.into_iter().filter(|(_, past)| past.last_ms <= CHANGE_RECENT);
-        let mut findings: Vec<Finding> = refused
-            .map(|(who, past)| {
-                let evidence = self.refusal_evidence(&who.status, past);
-                let says = format!(
-                    "a membership change was refused: {}",
-                    wording::describe_refusal_reason(past)
-                );
-                Finding::new(FindingSubject::Change, says, vec![evidence])
-            })
-            .collect();
+        let mut findings = Vec::new();
+        for (who, past) in refused.into_iter().filter(|(_, past)| past.last_ms <= CHANGE_RECENT) {
+            let RefusedItem::Client { refusal, .. } = &past.what else { continue };
+            let says = format!("a membership change was refused: {}", refusal.reason);
+            let evidence = vec![self.refusal_evidence(&who.status, past)];
+            findings.push(Finding::new(FindingSubject::Change, says, evidence));
+        }
         let latest = |said: &&ServerReport| said.change.as_ref().map(|change| change.index);
         let by = self.leader_answer().or_else(|| self.answers().max_by_key(latest));
         if let Some((by, change)) = by.and_then(|by| Some((by, by.change.as_ref()?))) {
@@ -565,10 +519,8 @@ impl<'a> ClusterAnswers<'a> {
         let (why, evidence) = if self.leader_answer().is_none() {
             ("a new leader, which continues it".into(), Vec::new())
         } else if change.joint {
-            let absent: Vec<&PeerView> =
-                by.peers.iter().filter(|peer| is_unreachable(peer)).collect();
-            let evidence =
-                absent.iter().map(|peer| self.leader_evidence(&by.status, peer)).collect();
+            let absent = by.peers.iter().filter(|peer| is_unreachable(peer));
+            let evidence = absent.map(|peer| self.leader_evidence(&by.status, peer)).collect();
             ("a majority of the old voters and a majority of the new ones".to_owned(), evidence)
         } else if let Some(peer) = peer.filter(|peer| is_unreachable(peer)) {
             (format!("{name}, which does not answer"), vec![self.leader_evidence(&by.status, peer)])
@@ -608,16 +560,8 @@ fn refused_for_overload(past: &PastRefusal) -> Option<(Asked, String)> {
     Some((*asked, why))
 }
 
-const fn is_no_answer(kind: IssueKind) -> bool {
-    matches!(kind, IssueKind::Silent | IssueKind::Denied | IssueKind::New)
-}
-
 fn is_unreachable(peer: &PeerView) -> bool {
     !peer.connected || peer.answered_ms.is_none_or(|ms| ms > SILENCE)
-}
-
-const fn is_refused_for_space(past: &PastRefusal) -> bool {
-    matches!(past.what, RefusedItem::Entries { .. })
 }
 
 /// Returns `true` for a refused membership change that needs attention. Those sent to the wrong

@@ -53,8 +53,8 @@ pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> Str
         RefusedItem::Hello { from, why } => {
             format!("refused a connection from {}: {why}", named(*from))
         }
-        RefusedItem::Client { asked, .. } => {
-            format!("refused {}: {}", describe_request(*asked), describe_refusal_reason(past))
+        RefusedItem::Client { asked, refusal } => {
+            format!("refused {}: {}", describe_request(*asked), refusal.reason)
         }
         other => format!("refused {other:?}"),
     }
@@ -86,14 +86,6 @@ fn describe_refused_vote(
     format!("{what} {who} in term {}: {why}", request.term)
 }
 
-/// Returns the reason why a client's request was refused.
-pub(super) fn describe_refusal_reason(past: &PastRefusal) -> String {
-    match &past.what {
-        RefusedItem::Client { refusal, .. } => refusal.reason.to_string(),
-        _ => String::new(),
-    }
-}
-
 const fn describe_request(asked: Asked) -> &'static str {
     match asked {
         Asked::Write => "a write",
@@ -114,17 +106,12 @@ pub(super) const fn describe_requests(asked: Asked) -> &'static str {
 
 /// Formats the age of an event.
 pub(super) fn format_age(ms: u64) -> String {
-    if ms < 1_000 { "just now".into() } else { format!("{} ago", format_span(ms)) }
-}
-
-/// Formats a duration that is given in milliseconds.
-pub(super) fn format_span(ms: u64) -> String {
     match ms / 1_000 {
-        0 => format!("{ms} ms"),
-        seconds @ 1..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} d", seconds / 86_400),
+        0 => "just now".into(),
+        seconds @ 1..120 => format!("{seconds} s ago"),
+        seconds @ 120..7_200 => format!("{} min ago", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h ago", seconds / 3_600),
+        seconds => format!("{} d ago", seconds / 86_400),
     }
 }
 
