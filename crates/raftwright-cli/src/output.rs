@@ -211,46 +211,27 @@ impl Table {
     /// Returns the table as text, with two spaces between columns and none at the end of a line.
     /// Columns of numbers are aligned to the right.
     pub fn format_aligned(&self) -> String {
-        let columns: Vec<Column> = (self.headings.iter().enumerate())
-            .map(|(place, heading)| {
-                let cells = || self.rows.iter().filter_map(|row| row.get(place));
-                let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
-                let painter = self.painters.iter().find(|(name, _)| name == heading);
-                Column {
-                    width: width.max(heading.len()),
-                    right: cells().all(|cell| cell == "-" || is_quantity(cell))
-                        && cells().any(|cell| is_quantity(cell)),
-                    painter: painter.map(|(_, painter)| *painter),
-                }
-            })
-            .collect();
-        let line = |cells: &mut dyn Iterator<Item = &str>, painted: bool| {
-            let cells = cells.zip(&columns).map(|(cell, column)| column.format_cell(cell, painted));
-            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
-        let heading = line(&mut self.headings.iter().copied(), false);
-        let mut text = format!("{HEADING}{heading}{HEADING:#}\n");
-        for row in &self.rows {
-            text.push_str(&line(&mut row.iter().map(String::as_str), true));
-            text.push('\n');
+        let (mut head, mut lines) = (String::new(), vec![String::new(); self.rows.len()]);
+        for (place, heading) in self.headings.iter().enumerate() {
+            let cells = || self.rows.iter().filter_map(|row| row.get(place));
+            let width = cells().map(|cell| cell.chars().count()).fold(heading.len(), usize::max);
+            let right = cells().all(|cell| cell == "-" || is_quantity(cell))
+                && cells().any(|cell| is_quantity(cell));
+            let align = |text: &str, style: Style| {
+                let padding = " ".repeat(width - text.chars().count());
+                let (before, after) = if right { (&*padding, "") } else { ("", &*padding) };
+                format!("{before}{style}{text}{style:#}{after}  ")
+            };
+            head += &align(heading, Style::new());
+            let painter = self.painters.iter().find(|(name, _)| name == heading);
+            for (line, row) in lines.iter_mut().zip(&self.rows) {
+                let Some(cell) = row.get(place) else { continue };
+                *line += &align(cell, painter.map_or(Style::new(), |(_, paint)| paint(cell)));
+            }
         }
+        let mut text = format!("{HEADING}{}{HEADING:#}\n", head.trim_end());
+        text.extend(lines.iter().flat_map(|line| [line.trim_end(), "\n"]));
         text
-    }
-}
-
-/// Width, alignment and colour of a table's column.
-struct Column {
-    width: usize,
-    right: bool,
-    painter: Option<Painter>,
-}
-
-impl Column {
-    fn format_cell(&self, text: &str, painted: bool) -> String {
-        let padding = " ".repeat(self.width.saturating_sub(text.chars().count()));
-        let style = self.painter.filter(|_| painted).map_or(Style::new(), |painter| painter(text));
-        let text = format!("{style}{text}{style:#}");
-        if self.right { padding + &text } else { text + &padding }
     }
 }
 
