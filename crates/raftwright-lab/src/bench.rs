@@ -33,8 +33,7 @@ use raftwright_protocol::{Address, MembersView};
 
 use crate::dev::BackgroundCluster;
 use crate::terminal::show_progress;
-use cost::{ServerStatus, server_costs};
-use load::Generator;
+use cost::{request_statuses, server_costs};
 use load_args::Load;
 use report::BenchReport;
 use requests::Requests;
@@ -111,26 +110,29 @@ fn run_load_and_measure(
     output: &Printer,
 ) -> Result<BenchReport, Problem> {
     let (members, requests) = (addresses_leader_first(view), Requests::new(load));
+    let timeout = config.timeout.unwrap_or(load::TIMEOUT);
     if load.work.gets() {
-        load::write_all_keys(load, &requests, config.timeout.unwrap_or(load::TIMEOUT), &members)
+        load::write_all_keys(load, &requests, timeout, &members)
             .map_err(|error| config.problem(&error, "prepared"))?;
     }
-    let looked_at = cost::members_that_answer(&members)?;
+    // Waiting for a silent member under load would add work to the others' counters that was not measured.
+    let looked_at: Vec<_> = request_statuses(&members)?.into_iter().map(|(at, _)| at).collect();
     let tally = Arc::new(Tally::new());
-    let generator = Generator::start(load, requests, config, members.clone(), Arc::clone(&tally))
+    let generator = load::start(load, requests, timeout, members.clone(), Arc::clone(&tally))
         .map_err(|error| Problem::of_thread(&error))?;
     let begin = Instant::now();
     let mut interrupted = wait_until(begin + load.warm_up, stop, &tally, "warm-up");
-    let before = ServerStatus::request_all(&looked_at)?;
+    let before = request_statuses(&looked_at)?;
     let worked = machine::processor_time();
     tally.measure_from_now();
     let until = Instant::now() + load.duration;
     interrupted = interrupted || wait_until(until, stop, &tally, "measuring");
     tally.end_now();
     let worked = machine::processor_time() - worked;
-    let after = ServerStatus::request_all(&looked_at)?;
+    let after = request_statuses(&looked_at)?;
     show_progress("");
-    generator.wait_for_last_answers();
+    // Waits for the last answers. The thread itself has reported a panic.
+    let _ended = generator.join();
     let summary = tally.summary();
     if summary.done == 0 {
         let what = summary.first_failure.unwrap_or_else(|| "no request was answered".into());

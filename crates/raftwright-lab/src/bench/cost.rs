@@ -13,11 +13,8 @@ use serde::Serialize;
 /// Timeout for a status request, so that a silent server does not delay the rest for long.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Address of a server, and its status at one moment of the benchmark.
-pub(super) struct ServerStatus {
-    address: String,
-    status: NodeStatus,
-}
+/// Servers, each with its status at one moment of the benchmark.
+type Statuses = Vec<(Address, NodeStatus)>;
 
 /// Resources that one server used during the benchmark's measurement, such as processor time and
 /// syncs.
@@ -49,74 +46,47 @@ const COUNTERS: [CostCounter; 8] = [
     ("CPU us", PROCESSOR, |stats| stats.processor_us),
 ];
 
-/// Returns the addresses of the members that answer. Only their counters are compared, because
-/// waiting for a silent member under load would add work to the others' counters that was not
-/// measured.
-pub(super) fn members_that_answer(members: &[Address]) -> Result<Vec<Address>, Problem> {
-    let looks = ServerStatus::request_all(members)?;
-    let answers = |member: &&Address| {
-        let address = member.to_string();
-        looks.iter().any(|look| look.address == address)
-    };
-    Ok(members.iter().filter(answers).cloned().collect())
-}
-
-impl ServerStatus {
-    /// Returns the status of all servers that answer.
-    pub(super) fn request_all(members: &[Address]) -> Result<Vec<Self>, Problem> {
-        let mut asked = Vec::new();
-        for member in members {
-            let one = ClientConfig { endpoints: vec![member.clone()], timeout: Some(TIMEOUT) };
-            let client = one.client_without_notices()?;
-            asked.push((member, client.status(), client));
-        }
-        let looks = asked.into_iter().filter_map(|(member, pending, _client)| {
-            Some(Self { address: member.to_string(), status: pending.wait().ok()? })
-        });
-        Ok(looks.collect())
+/// Returns the status of all servers that answer.
+pub(super) fn request_statuses(members: &[Address]) -> Result<Statuses, Problem> {
+    let mut asked = Vec::new();
+    for member in members {
+        let one = ClientConfig { endpoints: vec![member.clone()], timeout: Some(TIMEOUT) };
+        let client = one.client_without_notices()?;
+        asked.push((member.clone(), client.status(), client));
     }
+    let answers =
+        asked.into_iter().filter_map(|(at, status, _client)| Some((at, status.wait().ok()?)));
+    Ok(answers.collect())
 }
 
 /// Returns the resources that each server used between `before` and `after`. Leaves out servers
 /// that are missing in one of them, or that restarted in between.
 pub(super) fn server_costs(
     view: &MembersView,
-    before: &[ServerStatus],
-    after: &[ServerStatus],
+    before: &Statuses,
+    after: &Statuses,
     answers: Option<u64>,
 ) -> Vec<ServerCost> {
-    let cost = |after: &ServerStatus| {
-        let before = before.iter().find(|before| before.address == after.address)?;
-        ServerCost::cost_between(&before.status, after, is_leader(view, &after.address), answers)
+    let cost = |(address, after): &(Address, NodeStatus)| {
+        let (_, before) = before.iter().find(|(other, _)| other == address)?;
+        let entries = after.commit_index.0.checked_sub(before.commit_index.0)?;
+        let difference = |(_, key, read): &CostCounter| {
+            Some((*key, read(&after.stats).checked_sub(read(&before.stats))?))
+        };
+        let leads = view.members.iter().any(|row| row.leader && row.address == address.to_string());
+        Some(ServerCost {
+            address: address.to_string(),
+            role: if leads { "leader" } else { "follower" },
+            operations: answers.unwrap_or(entries),
+            counts: COUNTERS.iter().map(difference).collect::<Option<_>>()?,
+            sync_p50_us: after.stats.sync_p50_us,
+            sync_p99_us: after.stats.sync_p99_us,
+        })
     };
     after.iter().filter_map(cost).collect()
 }
 
-fn is_leader(view: &MembersView, address: &str) -> bool {
-    view.members.iter().any(|row| row.leader && row.address == address)
-}
-
 impl ServerCost {
-    fn cost_between(
-        before: &NodeStatus,
-        after: &ServerStatus,
-        leads: bool,
-        answers: Option<u64>,
-    ) -> Option<Self> {
-        let entries = after.status.commit_index.0.checked_sub(before.commit_index.0)?;
-        let difference = |(_, key, read): &CostCounter| {
-            Some((*key, read(&after.status.stats).checked_sub(read(&before.stats))?))
-        };
-        Some(Self {
-            address: after.address.clone(),
-            role: if leads { "leader" } else { "follower" },
-            operations: answers.unwrap_or(entries),
-            counts: COUNTERS.iter().map(difference).collect::<Option<_>>()?,
-            sync_p50_us: after.status.stats.sync_p50_us,
-            sync_p99_us: after.status.stats.sync_p99_us,
-        })
-    }
-
     /// Returns the increase of a server's counter for each operation of the benchmark.
     fn per_operation(&self, key: &str) -> f64 {
         let count = self.counts.get(key).copied().unwrap_or_default();

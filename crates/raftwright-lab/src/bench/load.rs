@@ -12,13 +12,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_cli::client::ClientConfig;
 use raftwright_cli::secret::store_client_options;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, Outcome, fill};
 use tokio::runtime::Builder;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{JoinError, JoinSet, LocalSet};
+use tokio::task::{JoinSet, LocalSet};
 
 use super::load_args::Load;
 use super::requests::Requests;
@@ -37,9 +36,6 @@ const PREPARE_AT_ONCE: u32 = 256;
 /// together.
 const PACE: Duration = Duration::from_micros(250);
 
-/// Thread that generates the benchmark's load.
-pub(super) struct Generator(JoinHandle<()>);
-
 /// State shared by all requests of the benchmark.
 struct LoadState {
     connections: Vec<Client>,
@@ -48,29 +44,20 @@ struct LoadState {
     consistency: Consistency,
 }
 
-impl Generator {
-    /// Starts the benchmark's load. It ends when the measurement in `tally` does.
-    pub(super) fn start(
-        load: &Load,
-        requests: Requests,
-        config: &ClientConfig,
-        members: Vec<Address>,
-        tally: Arc<Tally>,
-    ) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
-        let (load, timeout) = (load.clone(), config.timeout.unwrap_or(TIMEOUT));
-        let run = move || {
-            let local = LocalSet::new();
-            local.block_on(&runtime, generate_load(&load, requests, timeout, &members, tally));
-        };
-        thread::Builder::new().name("load".into()).spawn(run).map(Self)
-    }
-
-    /// Waits until the benchmark's last requests are answered.
-    pub(super) fn wait_for_last_answers(self) {
-        // The thread itself has reported a panic.
-        let _ended = self.0.join();
-    }
+/// Starts the thread that generates the benchmark's load. It ends when the measurement in `tally` does.
+pub(super) fn start(
+    load: &Load,
+    requests: Requests,
+    timeout: Duration,
+    members: Vec<Address>,
+    tally: Arc<Tally>,
+) -> io::Result<JoinHandle<()>> {
+    let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
+    let load = load.clone();
+    thread::Builder::new().name("load".into()).spawn(move || {
+        LocalSet::new()
+            .block_on(&runtime, generate_load(&load, requests, timeout, &members, tally));
+    })
 }
 
 /// Returns the number of the benchmark's connections, which is never larger than the number of
@@ -87,39 +74,31 @@ pub(super) fn write_all_keys(
     members: &[Address],
 ) -> Result<(), ClientError> {
     let runtime = Builder::new_current_thread().enable_io().enable_time().build();
-    let runtime = runtime.map_err(|error| not_sent_error(error.to_string()))?;
+    let runtime = runtime.map_err(not_sent_error)?;
     LocalSet::new().block_on(&runtime, async {
         let mut drivers = JoinSet::new();
         let client = Rc::new(connect(members.to_vec(), timeout, &mut drivers));
         let at_once = (PREPARE_BYTES / load.value_size).clamp(1, PREPARE_AT_ONCE) as usize;
-        let (mut puts, consistency) = (JoinSet::new(), load.consistency);
+        let (mut puts, consistency) = (JoinSet::<Result<_, ClientError>>::new(), load.consistency);
         for request in requests.puts_for_all_keys() {
-            if puts.len() == at_once {
-                flatten_put_result(puts.join_next().await)?;
+            if puts.len() == at_once
+                && let Some(put) = puts.join_next().await
+            {
+                put.map_err(not_sent_error)??;
             }
             let client = Rc::clone(&client);
             puts.spawn_local(async move { request.send(&client, consistency).await });
         }
-        while !puts.is_empty() {
-            flatten_put_result(puts.join_next().await)?;
+        while let Some(put) = puts.join_next().await {
+            put.map_err(not_sent_error)??;
         }
         end_session(&client).await;
         Ok(())
     })
 }
 
-fn flatten_put_result(
-    put: Option<Result<Result<(), ClientError>, JoinError>>,
-) -> Result<(), ClientError> {
-    match put {
-        Some(Err(error)) => Err(not_sent_error(error.to_string())),
-        Some(Ok(ended)) => ended,
-        None => Ok(()),
-    }
-}
-
-fn not_sent_error(what: String) -> ClientError {
-    ClientError::new(Outcome::NotSent, None, what)
+fn not_sent_error(error: impl ToString) -> ClientError {
+    ClientError::new(Outcome::NotSent, None, error.to_string())
 }
 
 /// Returns a client with a session of its own, connected to the first member that can be reached.

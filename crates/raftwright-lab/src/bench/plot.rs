@@ -50,6 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn times_are_readable() {
+        assert_eq!([421, 12_345, 2_500_000].map(format_micros), ["0.42 ms", "12.3 ms", "2.50 s"]);
+    }
+
+    #[test]
     fn bars_are_as_long_as_their_share() {
         let mut latency = Histogram::<u64>::new(3).expect("3 digits");
         assert_eq!(draw_latency_histogram(&latency), "");

@@ -40,26 +40,14 @@ impl BenchReport {
     fn text(&self) -> String {
         let (load, summary) = (&self.load, &self.summary);
         let mut text = String::new();
+        let (over, warm_up) = (summary.over.as_secs_f64(), load.warm_up.as_secs_f64());
+        let (done, rate) = (summary.done, self.operations_per_second());
+        let megabytes = rate * f64::from(load.value_size) / 1e6;
         let rows = [
             ("load", describe_load(load)),
             ("server", if load.spread { "all members in turn".into() } else { self.asked.clone() }),
-            (
-                "measured",
-                format!(
-                    "{:.1} s after {:.1} s of warm-up",
-                    summary.over.as_secs_f64(),
-                    load.warm_up.as_secs_f64()
-                ),
-            ),
-            (
-                "throughput",
-                format!(
-                    "{:.0} ops/s, {:.1} MB/s, {} operations",
-                    self.operations_per_second(),
-                    self.operations_per_second() * f64::from(load.value_size) / 1e6,
-                    summary.done
-                ),
-            ),
+            ("measured", format!("{over:.1} s after {warm_up:.1} s of warm-up")),
+            ("throughput", format!("{rate:.0} ops/s, {megabytes:.1} MB/s, {done} operations")),
             ("latency", self.describe_latencies()),
             ("CPU time", self.describe_processor_time()),
             ("failures", describe_failures(summary)),
@@ -172,16 +160,4 @@ fn describe_failures(summary: &Summary) -> String {
         text += &format!(" (first one: {first})");
     }
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_readable() {
-        assert_eq!(format_micros(421), "0.42 ms");
-        assert_eq!(format_micros(12_345), "12.3 ms");
-        assert_eq!(format_micros(2_500_000), "2.50 s");
-    }
 }

@@ -67,9 +67,9 @@ impl Requests {
             BenchWorkload::Append => return BenchRequest::Append(self.next_value()),
             BenchWorkload::Put => false,
             BenchWorkload::Get => true,
-            BenchWorkload::Mixed => self.random_below(100) < self.gets,
+            BenchWorkload::Mixed => self.random.borrow_mut().below(100) < self.gets,
         };
-        let number = self.random_below(self.keys);
+        let number = self.random.borrow_mut().below(self.keys);
         if get { BenchRequest::Get(key_name(number)) } else { self.put(number) }
     }
 
@@ -80,10 +80,6 @@ impl Requests {
 
     fn put(&self, number: u64) -> BenchRequest {
         BenchRequest::Put(key_name(number), self.next_value())
-    }
-
-    fn random_below(&self, bound: u64) -> u64 {
-        self.random.borrow_mut().below(bound)
     }
 
     /// Returns a new value for a message or a put. No two are the same, and none is a command.
