@@ -127,10 +127,8 @@ fn serve_live_page(
     output: &Printer,
 ) -> Option<String> {
     let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
-    let ports = (first..=u16::MAX).take(PAGE_PORTS);
-    let listeners = ports
-        .filter_map(|port| http::bind(Address::local(port), http::AccessOptions::default()).ok())
-        .next();
+    let mut ports = (first..=u16::MAX).take(PAGE_PORTS).map(Address::local);
+    let listeners = ports.find_map(|at| http::bind(at, http::AccessOptions::default()).ok());
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();

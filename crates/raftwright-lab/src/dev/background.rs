@@ -2,8 +2,8 @@
 
 use std::path::Path;
 use std::process::{Child, Stdio};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
@@ -39,7 +39,10 @@ impl BackgroundCluster {
         let cluster_dir = ClusterDir::open_or_create(dir, nodes, output)?;
         let mut cluster = Self { cluster_dir, servers: Vec::new(), output: *output };
         for address in &cluster.cluster_dir.addresses {
-            let server = cluster.start_server(address).map_err(|error| {
+            let command = cluster.cluster_dir.server_command(address, ELECTION_TIMEOUT);
+            let server =
+                command.and_then(|mut it| it.stdout(Stdio::null()).stderr(Stdio::null()).spawn());
+            let server = server.map_err(|error| {
                 Problem::new(Exit::Io, format!("cannot start the server {address}: {error}"))
             })?;
             cluster.servers.push(server);
@@ -55,14 +58,6 @@ impl BackgroundCluster {
     /// Returns the directory of the local cluster.
     pub(crate) fn dir(&self) -> &Path {
         &self.cluster_dir.dir
-    }
-
-    fn start_server(&self, address: &Address) -> io::Result<Child> {
-        self.cluster_dir
-            .server_command(address, ELECTION_TIMEOUT)?
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
     }
 }
 

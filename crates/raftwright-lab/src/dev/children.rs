@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use anstream::stream::RawStream;
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
 use raftwright::Faults;
@@ -86,7 +85,7 @@ impl ServerProcess {
         ));
         let (name, copy) = (address.to_string(), Arc::clone(&log));
         let shown = thread::Builder::new()
-            .spawn(move || show_output_lines(out, &name, io::stdout(), &copy))
+            .spawn(move || show_output_lines(out, &name, &copy))
             .map_err(failed)?;
         let (name, told) = (address.clone(), events.clone());
         let told = thread::Builder::new()
@@ -175,21 +174,17 @@ impl LogFile {
 /// Shows each line of a server's output after the server's address. Lines are read even if standard
 /// output is closed, because a full pipe would block the server. Their bytes stay unchanged, which
 /// `anstream`'s own writers do not guarantee.
-fn show_output_lines<W: Write + RawStream>(
-    from: Option<impl Read>,
-    address: &str,
-    mut to: W,
-    log: &Mutex<LogFile>,
-) {
+fn show_output_lines(from: Option<impl Read>, address: &str, log: &Mutex<LogFile>) {
+    let mut to = io::stdout();
     let before = match AutoStream::choice(&to) {
         ColorChoice::Never => format!("{address}  "),
         _ => format!("{ADDRESS}{address}{ADDRESS:#}  "),
     };
-    for_each_line(from, |line| {
-        log_line(log, line);
-        let whole = [before.as_bytes(), line, b"\n"].concat();
+    for line in lines_of(from) {
+        log_line(log, &line);
+        let whole = [before.as_bytes(), &line, b"\n"].concat();
         let _ = to.write_all(&whole).and_then(|()| to.flush());
-    });
+    }
 }
 
 /// Shows a line of a server's standard error, after the server's address.
@@ -208,22 +203,21 @@ fn send_notices(
     events: &Sender<DevEvent>,
     log: &Mutex<LogFile>,
 ) {
-    for_each_line(from, |line| {
-        let (address, notice) =
-            (address.clone(), serde_json::from_slice::<LeaderNotice>(line).ok());
+    for line in lines_of(from) {
+        let (address, line) = (address.clone(), line.as_slice());
+        let notice = serde_json::from_slice::<LeaderNotice>(line).ok();
         log_line(log, notice.as_ref().map_or(line, |notice| notice.text.as_bytes()));
         drop(events.send(match notice {
             Some(notice) => DevEvent::Leader { address, notice },
             None => DevEvent::Line { address, line: String::from_utf8_lossy(line).into_owned() },
         }));
-    });
+    }
 }
 
 fn log_line(log: &Mutex<LogFile>, line: &[u8]) {
     let _ = log.lock().unwrap_or_else(PoisonError::into_inner).append_line(line);
 }
 
-fn for_each_line(from: Option<impl Read>, mut take: impl FnMut(&[u8])) {
-    let lines = from.into_iter().flat_map(|from| BufReader::new(from).split(b'\n'));
-    lines.map_while(Result::ok).for_each(|line| take(&line));
+fn lines_of(from: Option<impl Read>) -> impl Iterator<Item = Vec<u8>> {
+    from.into_iter().flat_map(|from| BufReader::new(from).split(b'\n')).map_while(Result::ok)
 }

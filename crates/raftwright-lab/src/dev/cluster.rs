@@ -86,7 +86,8 @@ impl DevCluster {
             self.start_server(self.servers.len() - 1)?;
         }
         self.write_endpoints();
-        self.notify_when_ready()
+        let (all, events) = (self.cluster_dir.addresses.clone(), self.events.clone());
+        spawn_thread("ready", move || drop(events.send(DevEvent::Ready(wait_for_leader(&all)))))
     }
 
     /// Handles events of the local cluster until the user stops it or no server is left.
@@ -95,9 +96,9 @@ impl DevCluster {
         events: &Receiver<DevEvent>,
         keys: bool,
     ) -> Result<(), Problem> {
-        loop {
-            match events.recv() {
-                Ok(DevEvent::Ready(view)) => {
+        for event in events {
+            match event {
+                DevEvent::Ready(view) => {
                     let view = view.inspect_err(|_| self.show_early_output())?;
                     for row in &view.members {
                         self.ids.insert(row.address.clone(), row.id.0);
@@ -109,24 +110,23 @@ impl DevCluster {
                         self.output.write_note(KEYS);
                     }
                 }
-                Ok(DevEvent::Line { address, line }) => self.handle_server_line(address, line),
-                Ok(DevEvent::Leader { address, notice }) => {
-                    self.handle_leader_notice(address, notice)
-                }
-                Ok(DevEvent::ServerExit(ended)) => self.handle_server_exit(&ended)?,
-                Ok(DevEvent::Added { address, result, answer }) => {
+                DevEvent::Line { address, line } => self.handle_server_line(address, line),
+                DevEvent::Leader { address, notice } => self.handle_leader_notice(address, notice),
+                DevEvent::ServerExit(ended) => self.handle_server_exit(&ended)?,
+                DevEvent::Added { address, result, answer } => {
                     self.report_added_member(&address, result, answer);
                 }
-                Ok(DevEvent::Asked(request, answer)) => {
+                DevEvent::Asked(request, answer) => {
                     if let Some(done) = self.carry_out(request, &answer).transpose() {
                         // The terminal that asked may have disconnected.
                         drop(answer.send(done));
                     }
                 }
-                Ok(DevEvent::Key(b'q')) | Ok(DevEvent::Stop) | Err(_) => return Ok(()),
-                Ok(DevEvent::Key(key)) => self.handle_key(key),
+                DevEvent::Key(b'q') | DevEvent::Stop => break,
+                DevEvent::Key(key) => self.handle_key(key),
             }
         }
+        Ok(())
     }
 
     /// Stops all servers of the local cluster, kills those that do not end in time, and waits for
@@ -164,14 +164,6 @@ impl DevCluster {
             self.output
                 .write_note(&format!("clients need --endpoints to find the servers: {error}"));
         }
-    }
-
-    /// Waits on a thread until the servers of the local cluster know the leader, then sends
-    /// [`DevEvent::Ready`].
-    fn notify_when_ready(&self) -> Result<(), Problem> {
-        let (all, events) = (self.cluster_dir.addresses.clone(), self.events.clone());
-        let wait = move || drop(events.send(DevEvent::Ready(wait_for_leader(&all))));
-        spawn_thread("ready", wait)
     }
 
     fn handle_server_line(&mut self, from: Address, line: String) {
@@ -241,10 +233,7 @@ impl DevCluster {
             b'r' => self.restart_stopped_servers(),
             b'a' => self.add_server(None),
             b'\n' | b'\r' => Ok(()),
-            _ => {
-                self.output.write_note(KEYS);
-                Ok(())
-            }
+            _ => return self.output.write_note(KEYS),
         };
         if let Err(problem) = done {
             self.output.write_problem(&problem);

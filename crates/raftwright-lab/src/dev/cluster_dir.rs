@@ -13,8 +13,7 @@ use std::{env, io, process, thread};
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::output::Printer;
-use raftwright_cli::values::address;
-use raftwright_cli::values::join_addresses;
+use raftwright_cli::values::{address, join_addresses};
 use raftwright_protocol::Address;
 use serde_json::{Value, json};
 
@@ -40,7 +39,7 @@ pub(super) struct ClusterDir {
     pub(super) page: Option<String>,
     /// Ports of etcd's API, in the order of `addresses`.
     pub(super) etcd_ports: Vec<u16>,
-    temporary: bool,
+    pub(super) is_temporary: bool,
     /// Lock file, held open: only one cluster at a time can use the directory.
     _lock: File,
     /// UDP sockets that reserve the ports against other local clusters, also while a server is
@@ -73,7 +72,7 @@ impl ClusterDir {
             initial_members: Vec::new(),
             page: None,
             etcd_ports: Vec::new(),
-            temporary: said.is_none(),
+            is_temporary: said.is_none(),
             _lock: lock,
             reserved: Vec::new(),
             dir,
@@ -85,21 +84,14 @@ impl ClusterDir {
             cluster_dir.initial_members.clone_from(&cluster_dir.addresses);
         } else {
             if kept.len() != nodes {
-                let dir = cluster_dir.dir.display();
-                output.write_note(&format!(
-                    "{dir} has data of {} servers: starting these",
-                    kept.len()
-                ));
+                let (dir, count) = (cluster_dir.dir.display(), kept.len());
+                output.write_note(&format!("{dir} has data of {count} servers: starting these"));
             }
             cluster_dir.initial_members = initial_members_in(&cluster_dir.dir)
                 .unwrap_or_else(|| cluster_dir.addresses.clone());
             cluster_dir.reserve_existing_ports()?;
         }
         Ok(cluster_dir)
-    }
-
-    pub(super) const fn is_temporary(&self) -> bool {
-        self.temporary
     }
 
     pub(super) fn server_data_dir(&self, address: &Address) -> PathBuf {
@@ -199,10 +191,9 @@ impl ClusterDir {
 
     /// Removes the local cluster's directory if it is temporary.
     pub(super) fn remove_if_temporary(&self, output: &Printer) {
-        if !self.temporary {
-            return;
-        }
-        if let Err(error) = fs::remove_dir_all(&self.dir) {
+        if self.is_temporary
+            && let Err(error) = fs::remove_dir_all(&self.dir)
+        {
             output.write_note(&format!("cannot remove {}: {error}", self.dir.display()));
         }
     }
@@ -347,7 +338,7 @@ mod tests {
         let mut cluster_dir =
             ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT).expect("chosen");
         assert_eq!(cluster_dir.addresses, [Address::local(first), Address::local(second)]);
-        assert!(!cluster_dir.is_temporary());
+        assert!(!cluster_dir.is_temporary);
         let list = format!(":{first},:{second}");
         let cluster = |cluster_dir: &ClusterDir| {
             let arguments =

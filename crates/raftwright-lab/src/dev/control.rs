@@ -172,13 +172,8 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
         _ => ask_cluster_thread(request, events),
     });
     let answer = answer.unwrap_or_else(|problem| {
-        json!({
-            "error": {
-                "what": problem.what,
-                "hint": problem.hint,
-                "exit": problem.exit.code(),
-            }
-        })
+        let Problem { what, hint, exit, .. } = problem;
+        json!({ "error": { "what": what, "hint": hint, "exit": exit.code() } })
     });
     let mut stream = stream;
     let _ = writeln!(stream, "{answer}");

@@ -88,7 +88,7 @@ impl DevCommand {
         let request = json!({ "v": 1, "ask": ask, "server": who.map(ToString::to_string) });
         let answer = send_control_request(stream, &request)?;
         let text = |name: &str| answer.get(name).and_then(Value::as_str).unwrap_or_default();
-        match self {
+        let line = match self {
             Self::Ls(_) => {
                 if others > 0 {
                     output.write_note(&format!(
@@ -97,22 +97,19 @@ impl DevCommand {
                     text("dir")
                 ));
                 }
-                show_servers(&answer, output)
+                return show_servers(&answer, output);
             }
-            Self::Kill(_) => {
-                output.write_line(&format!("killed {}", text("server")), answer.clone())
-            }
+            Self::Logs(_) => return show_server_log(Path::new(text("log")), output),
+            Self::Kill(_) => format!("killed {}", text("server")),
             Self::Restart(_) => {
-                let process = answer.get("process").and_then(Value::as_u64).unwrap_or_default();
-                let line = format!("started {}, process {process}", text("server"));
-                output.write_line(&line, answer.clone())
+                format!("started {}, process {}", text("server"), answer["process"])
             }
             Self::Pause(_) | Self::Cut(_) | Self::Heal(_) | Self::Slow { .. } => {
-                output.write_line(text("done"), answer.clone())
+                text("done").into()
             }
-            Self::Add(_) => output.write_line(&format!("added {}", text("server")), answer.clone()),
-            Self::Logs(_) => show_server_log(Path::new(text("log")), output),
-        }
+            Self::Add(_) => format!("added {}", text("server")),
+        };
+        output.write_line(&line, answer)
     }
 }
 

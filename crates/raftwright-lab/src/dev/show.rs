@@ -58,7 +58,7 @@ pub(super) fn show_started_cluster(
     if followers.len() > 1 {
         text += &format!("  {raft} dev kill leader    (then put again)\n");
     }
-    text += if cluster_dir.is_temporary() {
+    text += if cluster_dir.is_temporary {
         "Ctrl-C stops all servers and removes their data (--dir DIR keeps it)."
     } else {
         "Ctrl-C stops all servers; their data stays."
