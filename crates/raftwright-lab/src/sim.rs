@@ -49,7 +49,7 @@ impl SimArgs {
             network: args.network,
             length: args.length.map(|length| length.as_millis() as u64),
             short: args.short,
-            without: args.without.clone().map(|numbers| numbers.0).unwrap_or_default(),
+            without: args.without.clone().unwrap_or_default(),
         };
         if let Some(views) = Views::of(args)? {
             return replay_seed(&plan, args, &views, &stop, output);
@@ -122,43 +122,33 @@ fn replay_seed(
 
 /// Returns an error if the simulated runs did too little to be a test.
 fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Result<(), Problem> {
-    if let Some(why) = summary.find_insufficient_work() {
-        return Err(Problem::failed_check(
-            Exit::Refused,
-            format!("these runs test too little: {why}"),
-        )
-        .hint("use longer runs, or other options: raft sim -h"));
-    }
     let (missed, reached) = (summary.missed_probes(), summary.reached_probe_count());
-    if args.probes_all && !missed.is_empty() {
+    let (what, hint) = if let Some(why) = summary.find_insufficient_work() {
+        let what = format!("these runs test too little: {why}");
+        (what, "use longer runs, or other options: raft sim -h")
+    } else if args.probes_all && !missed.is_empty() {
         let what = format!("{} probes were not reached: {}", missed.len(), missed.join("; "));
-        return Err(
-            Problem::failed_check(Exit::Refused, what).hint("run more seeds, or other schedules")
-        );
-    }
-    if let Some(wanted) = args.probes_min.filter(|wanted| reached < *wanted) {
+        (what, "run more seeds, or other schedules")
+    } else if let Some(wanted) = args.probes_min.filter(|wanted| reached < *wanted) {
         let what = format!("{reached} probes were reached, fewer than {wanted}");
-        return Err(
-            Problem::failed_check(Exit::Refused, what).hint("to list them: raft sim --probes")
-        );
-    }
-    Ok(())
+        (what, "to list them: raft sim --probes")
+    } else {
+        return Ok(());
+    };
+    Err(Problem::failed_check(Exit::Refused, what).hint(hint))
 }
 
 fn select_seeds(args: &SimArgs) -> Result<Seeds, Problem> {
-    let chosen = match (args.seed, args.seeds, args.minutes) {
-        (Some(seed), ..) => Seeds { from: seed, to: Some(seed + 1) },
-        (None, Some(seeds), minutes) => {
-            if seeds.to.is_none() && minutes.is_none() {
-                return Err(Problem::usage(format!("--seeds {}.. has no end", seeds.from))
-                    .hint("give an end (0..100), or a time limit: --minutes 5"));
-            }
-            seeds
+    match (args.seed, args.seeds, args.minutes) {
+        (Some(seed), ..) => Ok(Seeds { from: seed, to: Some(seed + 1) }),
+        (None, Some(Seeds { from, to: None }), None) => {
+            Err(Problem::usage(format!("--seeds {from}.. has no end"))
+                .hint("give an end (0..100), or a time limit: --minutes 5"))
         }
-        (None, None, Some(_)) => Seeds { from: new_first_seed(), to: None },
-        (None, None, None) => SEEDS,
-    };
-    Ok(chosen)
+        (None, Some(seeds), _) => Ok(seeds),
+        (None, None, Some(_)) => Ok(Seeds { from: new_first_seed(), to: None }),
+        (None, None, None) => Ok(SEEDS),
+    }
 }
 
 /// Returns a first seed for the simulator that was probably never used, and is short enough to

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use raftwright_cli::values::duration;
+use raftwright_sim::plan::parse_fault_numbers;
 use raftwright_sim::{Reach, Schedule, Storage};
 
 #[derive(Clone, Debug, PartialEq, Args)]
@@ -43,7 +44,7 @@ pub(crate) struct SimArgs {
     pub(crate) short: bool,
     /// Numbers of the faults to leave out, for example 3,5,9-12
     #[arg(long, value_name = "NUMBERS", requires = "seed", value_parser = parse_fault_numbers)]
-    pub(crate) without: Option<Numbers>,
+    pub(crate) without: Option<BTreeSet<u32>>,
     /// Number of concurrent runs [default: one for each core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) threads: Option<u16>,
@@ -83,10 +84,6 @@ pub(crate) struct Seeds {
     pub(crate) to: Option<u64>,
 }
 
-/// Set of numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Numbers(pub(crate) BTreeSet<u32>);
-
 /// Returns a parser that accepts the names of these values.
 fn one_of<T: Copy + Send + Sync>(
     all: &'static [T],
@@ -123,11 +120,6 @@ fn parse_virtual_time(text: &str) -> Result<u64, String> {
     text.parse()
         .or_else(|_| with_unit())
         .map_err(|_| "must be a time such as 4010 (milliseconds) or 4s".into())
-}
-
-/// Parses a set of numbers, as in `3,5,9-12`.
-fn parse_fault_numbers(text: &str) -> Result<Numbers, String> {
-    raftwright_sim::plan::parse_fault_numbers(text).map(Numbers)
 }
 
 #[cfg(test)]

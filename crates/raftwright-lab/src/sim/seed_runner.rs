@@ -44,23 +44,16 @@ thread_local! {
 /// other failures. Panics in other threads are printed as usual.
 pub(super) fn record_panic_locations() {
     let otherwise = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        let name = thread::current().name().map(str::to_owned);
-        match name.as_deref() {
-            Some("main" | "sim") => {
-                let place = info.location().map(ToString::to_string);
-                PANICKED_AT.with(|at| *at.borrow_mut() = place);
-            }
-            _ => otherwise(info),
-        }
+    panic::set_hook(Box::new(move |info| match thread::current().name() {
+        Some("main" | "sim") => PANICKED_AT.set(info.location().map(ToString::to_string)),
+        _ => otherwise(info),
     }));
 }
 
 /// Simulates one run. If it panics, the failure contains the source location.
 pub(super) fn run_plan(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     raftwright_sim::run(plan, tracing).map_err(|mut failure| {
-        let place = PANICKED_AT.with(|at| at.borrow_mut().take());
-        if let (Some(place), "panic") = (place, failure.violation.checker) {
+        if let (Some(place), "panic") = (PANICKED_AT.take(), failure.violation.checker) {
             failure.violation.what += &format!(" ({place})");
         }
         failure

@@ -1,5 +1,6 @@
 //! Totals of many simulation runs, for people and for programs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -121,7 +122,10 @@ impl SimulationSummary {
 
     /// Returns the simulator's progress as one line for a terminal.
     pub(super) fn format_progress(&self) -> String {
-        let most = self.format_largest_counts(&self.faults, 3);
+        let mut faults = Vec::from_iter(&self.faults);
+        faults.sort_by_key(|(what, count)| (Reverse(**count), **what));
+        let most = faults.iter().take(3).map(|(what, count)| format!("{what} {count}"));
+        let most = most.collect::<Vec<_>>().join(", ");
         format!(
             "{} runs, {} events, {:.1} simulated hours, {:.0} times real time; faults: {most}",
             self.runs,
@@ -131,36 +135,25 @@ impl SimulationSummary {
         )
     }
 
-    /// Returns the `few` largest counts with their names, as text.
-    fn format_largest_counts(&self, counts: &BTreeMap<&'static str, u64>, few: usize) -> String {
-        let mut all: Vec<(&str, u64)> = counts.iter().map(|(what, n)| (*what, *n)).collect();
-        all.sort_by_key(|(what, count)| (u64::MAX - count, *what));
-        let told = all.iter().take(few).map(|(what, count)| format!("{what} {count}"));
-        told.collect::<Vec<_>>().join(", ")
-    }
-
     /// Writes the totals of all simulated runs. In the JSON formats, `more` is added to the same
     /// document.
     pub(super) fn write(
         &self,
         probes: bool,
-        mut more: Map<String, Value>,
+        more: Map<String, Value>,
         output: &Printer,
     ) -> Result<(), Problem> {
         if output.format.is_json() {
             let mut object = self.object(probes);
-            if let Value::Object(fields) = &mut object {
-                fields.append(&mut more);
-            }
+            more.into_iter().for_each(|(name, value)| object[name] = value);
             return output.write_line("", object);
         }
         let mut text = String::new();
         for (name, value) in self.summary_rows() {
-            text += match output.format {
+            text += &match output.format {
                 Format::Plain => format!("{name}\t{value}\n"),
                 _ => format!("{name:<13} {value}\n"),
-            }
-            .as_str();
+            };
         }
         output.write_text(&text)?;
         if probes {
@@ -183,25 +176,18 @@ impl SimulationSummary {
             Some((after, seed)) => format!("after at most {after} ms, with seed {seed}"),
             None => "-".into(),
         };
+        let (speed, exceeded) = (self.simulated_time_ratio(), self.exceeded);
+        let faults: u64 = self.faults.values().sum();
         vec![
             ("runs", format!("{}{seeds}", self.runs)),
             ("events", self.describe_event_counts()),
-            (
-                "virtual time",
-                format!(
-                    "{minutes:.1} minutes, {:.0} times real time per core",
-                    self.simulated_time_ratio()
-                ),
-            ),
+            ("virtual time", format!("{minutes:.1} minutes, {speed:.0} times real time per core")),
             ("committed", format!("{} entries", self.committed)),
             ("acknowledged", format!("{} writes", self.acknowledged)),
-            ("faults", self.describe_fault_count()),
+            ("faults", format!("{faults} of {} kinds", self.faults.len())),
             (
                 "severe damage",
-                format!(
-                    "{} runs, with more disk damage than a cluster must survive",
-                    self.exceeded
-                ),
+                format!("{exceeded} runs, with more disk damage than a cluster must survive"),
             ),
             ("WAN", format!("{} runs, with longer election timeouts", self.wide)),
             ("recovered", healed),
@@ -216,11 +202,6 @@ impl SimulationSummary {
             _ => format!("; {small} runs have fewer than {EVENTS_MIN}"),
         };
         format!("{}, at least {least} in each run{few}", self.events)
-    }
-
-    fn describe_fault_count(&self) -> String {
-        let kinds = self.faults.len();
-        format!("{} of {kinds} kinds", self.faults.values().sum::<u64>())
     }
 
     fn fault_table(&self, format: Format) -> String {
