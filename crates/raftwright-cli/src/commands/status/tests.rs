@@ -40,14 +40,9 @@ fn example_status(id: u64) -> NodeStatus {
         durable_index: Index(17),
         commit_index: Index(17),
         applied_index: Index(17),
-        snapshots: Box::default(),
         version: "0.1.0".into(),
         format: 2,
         newest_format: 2,
-        diverged_at: None,
-        state_differs_at: None,
-        awaits_init: false,
-        claims: Vec::new(),
         stats: Box::new(fill!(Stats {
             sync_p99_us: 1_250,
             disk_used: 64 << 20,
@@ -80,6 +75,18 @@ fn answered_server(status: NodeStatus) -> SurveyedServer {
     SurveyedServer { address, answer: Ok(ServerReport::of(status, Sections::STATUS)) }
 }
 
+fn well(id: u64) -> SurveyedServer {
+    answered_server(example_status(id))
+}
+
+fn leaderless(id: u64) -> SurveyedServer {
+    answered_server(status_without_leader(id))
+}
+
+fn new_server(port: u16) -> SurveyedServer {
+    answered_server(status_of_new_server(port, &[]))
+}
+
 fn silent_server(port: u16) -> SurveyedServer {
     SurveyedServer {
         address: Address::local(port),
@@ -104,14 +111,9 @@ fn all_is_well() {
     behind.durable_index = Index(14);
     behind.stats.sync_p99_us = 0;
     // A server that was asked under two names has one row.
-    let mut duplicate = answered_server(example_status(2));
+    let mut duplicate = well(2);
     duplicate.address = address("host:9991");
-    let report = StatusReport::of(vec![
-        answered_server(example_status(2)),
-        duplicate,
-        answered_server(example_status(1)),
-        answered_server(behind),
-    ]);
+    let report = StatusReport::of(vec![well(2), duplicate, well(1), answered_server(behind)]);
     assert_eq!(
         report_text(&report),
         "\
@@ -156,7 +158,7 @@ fn whatever_is_not_well_stands_below_the_table() {
         answered_server(learner),
         answered_server(unknown_peer),
         answered_server(removed),
-        answered_server(status_of_new_server(9995, &[])),
+        new_server(9995),
         answered_server(fill!(NodeStatus { leader: None, ..example_status(7) })),
     ]);
     assert_eq!(
@@ -192,11 +194,7 @@ n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  
 
 #[test]
 fn a_member_that_is_silent() {
-    let report = StatusReport::of(vec![
-        answered_server(example_status(1)),
-        silent_server(9991),
-        answered_server(example_status(3)),
-    ]);
+    let report = StatusReport::of(vec![well(1), silent_server(9991), well(3)]);
     assert_eq!(
         report_text(&report),
         "\
@@ -216,20 +214,12 @@ n3  :9992    follower     2    17      17       17    0    1.2 ms     64 MiB  12
 
 #[test]
 fn a_new_directory_at_a_members_address() {
-    let report = StatusReport::of(vec![
-        answered_server(example_status(1)),
-        answered_server(status_of_new_server(9991, &[])),
-        answered_server(example_status(3)),
-    ]);
+    let report = StatusReport::of(vec![well(1), new_server(9991), well(3)]);
     let line = ":9991: its data directory is a new one, not the member's; if that is lost, refill \
                 it from the others: raft member replace 'n2' ':9991' --endpoints ':9990'";
     assert_eq!(view::problem_lines(&report), [line]);
     // Even if this machine cannot reach the leader, any member forwards the command.
-    let report = StatusReport::of(vec![
-        silent_server(9990),
-        answered_server(status_of_new_server(9991, &[])),
-        answered_server(example_status(3)),
-    ]);
+    let report = StatusReport::of(vec![silent_server(9990), new_server(9991), well(3)]);
     let lines = view::problem_lines(&report);
     assert!(lines[1].ends_with("--endpoints ':9992'"), "{lines:?}");
 }
@@ -240,7 +230,7 @@ fn advice_for_another_program_names_no_option_of_this_one() {
     left.stats.state_machine = "notes".into();
     (waiting.stats.state_machine, waiting.awaits_init) = ("notes".into(), true);
     let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
-    let [second, third] = [9991, 9992].map(|port| answered_server(status_of_new_server(port, &[])));
+    let [second, third] = [9991, 9992].map(new_server);
     let recover = hint(vec![answered_server(left), second, third]);
     assert!(recover.contains("stop :9990, recover it with the program of `notes`,"), "{recover}");
     let join = hint(vec![answered_server(waiting)]);
@@ -255,7 +245,7 @@ fn without_a_majority_the_advice_is_to_recover() {
     let recover = "stop :9990, run `raft recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
                    machine, start it again, then add the others, with empty directories: `raft member \
                    add ':9991' --endpoints ':9990'`, `raft member add ':9992' --endpoints ':9990'`";
-    let [second, third] = [9991, 9992].map(|port| answered_server(status_of_new_server(port, &[])));
+    let [second, third] = [9991, 9992].map(new_server);
     let emptied = StatusReport::of(vec![answered_server(left.clone()), second.clone(), third]);
     assert_eq!(
         emptied.problem().expect("not well").hint.expect("a hint"),
@@ -283,7 +273,7 @@ fn without_a_majority_the_advice_is_to_recover() {
         status.members = (1..=5).map(example_member).collect();
         answered_server(status)
     };
-    let others = [9992, 9993, 9994].map(|port| answered_server(status_of_new_server(port, &[])));
+    let others = [9992, 9993, 9994].map(new_server);
     let all = [five(left), five(newer)].into_iter().chain(others).collect();
     let five = hint(all);
     assert!(five.starts_with("3 of 5 members have lost") && five.contains("stop :9991"), "{five}");
@@ -291,8 +281,7 @@ fn without_a_majority_the_advice_is_to_recover() {
 
 #[test]
 fn why_nobody_leads() {
-    let answers =
-        vec![answered_server(status_without_leader(1)), silent_server(9991), silent_server(9992)];
+    let answers = vec![leaderless(1), silent_server(9991), silent_server(9992)];
     let report = StatusReport::of(answers.clone());
     let lines = view::problem_lines(&report);
     assert_eq!(
@@ -306,11 +295,7 @@ fn why_nobody_leads() {
     );
     assert_eq!(missing_leader_reason(answers), lines[0]);
     assert_eq!(
-        missing_leader_reason(vec![
-            answered_server(status_without_leader(1)),
-            answered_server(status_without_leader(2)),
-            silent_server(9992)
-        ]),
+        missing_leader_reason(vec![leaderless(1), leaderless(2), silent_server(9992)]),
         "no leader, although 2 of 3 voters answer: an election is in progress, or the voters \
          cannot reach each other; try again in a moment"
     );
@@ -346,19 +331,15 @@ fn both_halves_of_a_joint_configuration_have_to_elect() {
         answered_server(status.clone()),
         silent_server(9991),
         silent_server(9992),
-        answered_server(status_without_leader(4)),
+        leaderless(4),
     ];
     assert_eq!(
         missing_leader_reason(answers),
         "no leader: 2 of 3 old voters are needed, but only :9990 is available; :9991 and :9992 do \
          not answer"
     );
-    let answers = vec![
-        answered_server(status),
-        answered_server(status_without_leader(2)),
-        silent_server(9992),
-        silent_server(9993),
-    ];
+    let answers =
+        vec![answered_server(status), leaderless(2), silent_server(9992), silent_server(9993)];
     assert_eq!(
         missing_leader_reason(answers),
         "no leader: 2 of 3 new voters are needed, but only :9990 is available; :9992 and :9993 do \
@@ -384,14 +365,14 @@ fn a_cluster_that_is_not_bootstrapped_yet() {
         format!("{bootstrap}; all answer, try again in a moment")
     );
     assert_eq!(
-        missing_leader_reason(vec![answered_server(status_of_new_server(9995, &[]))]),
+        missing_leader_reason(vec![new_server(9995)]),
         "no cluster: the servers that answer wait to be added to one, or were removed from it"
     );
 }
 
 #[test]
 fn members_that_nobody_named_are_asked() {
-    let mut one = answered_server(example_status(1));
+    let mut one = well(1);
     // The other members list it under another name.
     one.address = address("localhost:9990");
     assert_eq!(members_not_asked(&[one.clone()]), [Address::local(9991), Address::local(9992)]);
@@ -416,11 +397,7 @@ fn one_document_with_all_of_it() {
     leader.stats.sync_durations.total_us = 3;
     leader.stats.problems =
         vec![MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms")];
-    let report = StatusReport::of(vec![
-        answered_server(leader),
-        silent_server(9991),
-        answered_server(example_status(3)),
-    ]);
+    let report = StatusReport::of(vec![answered_server(leader), silent_server(9991), well(3)]);
     let line = view::report_json_line(&report);
     assert_eq!(line.lines().count(), 1);
     let document: Value = serde_json::from_str(&line).expect("JSON");
@@ -457,11 +434,7 @@ fn one_document_with_all_of_it() {
 
 #[test]
 fn colours_tell_who_leads_and_who_is_ill() {
-    let text = view::format_report(&StatusReport::of(vec![
-        answered_server(example_status(1)),
-        silent_server(9991),
-        answered_server(example_status(3)),
-    ]));
+    let text = view::format_report(&StatusReport::of(vec![well(1), silent_server(9991), well(3)]));
     for painted in ["\u{1b}[1m\u{1b}[36mleader\u{1b}[0m", "\u{1b}[32mok\u{1b}[0m"] {
         assert!(text.contains(painted), "{text:?}");
     }
