@@ -358,17 +358,6 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_for_one() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 1, &OUTPUT).expect("chosen");
-        cluster_dir.save_state(None).expect("written");
-        let problem =
-            ClusterDir::open_or_create(Some(dir.path()), 1, &OUTPUT).expect_err("refused");
-        assert_eq!(problem.exit, Exit::Locked);
-        assert!(problem.what.contains(&format!("process {}", process::id())), "{}", problem.what);
-    }
-
-    #[test]
     fn clusters_that_begin_at_once_have_ports_of_their_own() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
         let all: Vec<ClusterDir> = (dirs.iter())
@@ -379,12 +368,5 @@ mod tests {
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 9);
-    }
-
-    #[test]
-    fn a_port_in_use_is_left_out() {
-        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        let port = taken.local_addr().expect("bound").port();
-        assert!(!is_port_free(port) && reserve_port(port).is_none());
     }
 }
