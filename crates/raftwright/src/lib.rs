@@ -75,6 +75,7 @@ mod runtime;
 mod security;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod threads;
 mod workers;
 
 use std::io;

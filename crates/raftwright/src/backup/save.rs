@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::{fs, thread};
 
 use raftwright_core::LogId;
@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::ReadProgress;
 use super::new_dir::parent_of;
 use crate::builder::thread_failure;
+use crate::threads::lock;
 use crate::{Failure, FailureClass, Node, StateMachine};
 
 /// A snapshot that was saved.
@@ -47,7 +48,7 @@ fn save(
 ) -> Result<Option<Saved>, Failure> {
     // Two calls for the same file would share its temporary name.
     static SAVING: Mutex<()> = Mutex::new(());
-    let _alone = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lock(&SAVING);
     let (disk, name) = open_target(file, overwrite)?;
     let saved = snapshots.save(&disk, name, progress)?;
     Ok(saved.map(|(at, faults)| Saved {

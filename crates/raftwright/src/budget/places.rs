@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::limits::kept_files;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
+use crate::threads::lock;
 
 /// Memory that a stranger's connection may take, with its buffers, its TLS handshake and its charges.
 const STRANGER_BYTES: usize = 128 * 1024;
@@ -84,7 +85,7 @@ impl Budget {
         }
         let _permit = self.wait_for_stranger_place().await;
         let (sender, is_displaced) = watch::channel(false);
-        let mut connections = self.connections();
+        let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let (number, peer) = (connections.last_number, peer.to_canonical());
         let stranger = Stranger { since: Instant::now(), is_displaced: sender, _permit };
@@ -97,7 +98,7 @@ impl Budget {
     #[must_use]
     pub fn connection_counts(&self) -> (usize, usize) {
         let strangers = self.strangers_max - self.stranger_places.available_permits();
-        (self.connections().client_count, strangers)
+        (lock(&self.connections).client_count, strangers)
     }
 
     /// Returns the number of files that the process may have open.
@@ -114,15 +115,11 @@ impl Budget {
         let mut permit = Box::pin(Arc::clone(&self.stranger_places).acquire_owned());
         let grace = GRACE_PER_PLACE * self.strangers_max as u32;
         loop {
-            let again = self.connections().displace_stranger(Instant::now(), grace);
+            let again = lock(&self.connections).displace_stranger(Instant::now(), grace);
             if let Ok(permit) = timeout_at(again, &mut permit).await {
                 return permit.ok();
             }
         }
-    }
-
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -187,7 +184,7 @@ impl Place {
             return Ok(());
         }
         let budget = &self.account.budget;
-        let mut connections = budget.connections();
+        let mut connections = lock(&budget.connections);
         if *self.is_displaced.borrow() || !connections.has_room(self, budget) {
             return Err(Crowded { clients: connections.client_count, files: budget.files });
         }
@@ -214,8 +211,8 @@ impl Drop for Place {
         let budget = &self.account.budget;
         budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         match self.account.is_authenticated() {
-            true => budget.connections().remove_client(self),
-            false => budget.connections().remove_stranger(self),
+            true => lock(&budget.connections).remove_client(self),
+            false => lock(&budget.connections).remove_stranger(self),
         }
     }
 }

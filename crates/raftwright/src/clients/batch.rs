@@ -4,7 +4,7 @@
 //! together. The reads that one client has begun for a batch share one barrier.
 
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raftwright_protocol::Request;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
@@ -13,6 +13,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::clients::admin::next_id;
 use crate::clients::driver::Submission;
+use crate::threads::lock;
 
 /// Maximum number of operations in one batch.
 const BATCH_MAX: usize = 4096;
@@ -51,12 +52,6 @@ pub(crate) struct Caller {
     pub(crate) inbox: Option<Arc<Inbox>>,
 }
 
-impl Inbox {
-    fn results(&self) -> MutexGuard<'_, Vec<Delivery>> {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Gives results to their callers. Wakes each thread with an inbox once, after the last result.
 pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
     let mut filled = Vec::new();
@@ -66,7 +61,7 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
             let _told = done.send(result);
             continue;
         };
-        let mut results = inbox.results();
+        let mut results = lock(&inbox.results);
         let was_empty = results.is_empty();
         results.push((done, sharers, result));
         drop(results);
@@ -89,7 +84,7 @@ pub(crate) async fn carry(
                 _ => send(share_barriers(batch.drain(..)), Arc::clone(&inbox)),
             },
             () = inbox.filled.notified() => {
-                mem::swap(&mut *inbox.results(), &mut results);
+                mem::swap(&mut *lock(&inbox.results), &mut results);
                 for (done, sharers, result) in results.drain(..) {
                     // A caller may have stopped waiting.
                     sharers.into_iter().for_each(|done| drop(done.send(result.clone())));

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use std::{io, mem};
 
@@ -23,6 +23,7 @@ use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::observe::{AtomicCounters, add, count};
+use crate::threads::lock;
 
 /// Size in bytes below which slices are copied into one buffer, so that the system gets few large
 /// pieces.
@@ -176,7 +177,7 @@ impl Connection {
         let keeper =
             place.map(|place| tokio::spawn(keep_place(Arc::clone(&connection), place, incoming)));
         let tasks = [reader, flusher].into_iter().chain(keeper);
-        *connection.tasks() = tasks.map(|task| task.abort_handle()).collect();
+        *lock(&connection.tasks) = tasks.map(|task| task.abort_handle()).collect();
         connection
     }
 
@@ -185,7 +186,7 @@ impl Connection {
         self.is_client.set(true);
         let Some(place) = self.place.upgrade() else { return Ok(None) };
         place.authenticate()?;
-        self.outbox().charge = Some(place.account().empty_charge());
+        lock(&self.out).charge = Some(place.account().empty_charge());
         Ok(Some(Arc::clone(place.account())))
     }
 
@@ -203,20 +204,12 @@ impl Connection {
 
     /// Queues a frame to be written to the socket.
     pub(crate) fn push(&self, frame: EncodedFrame) {
-        self.outbox().push_frame(frame);
-    }
-
-    fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.out.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn tasks(&self) -> MutexGuard<'_, Vec<AbortHandle>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.out).push_frame(frame);
     }
 
     /// Queues a frame whose last bytes are the log entries after `prev` up to `through`.
     pub(crate) fn push_entries(&self, frame: EncodedFrame, prev: Index, through: Index) {
-        let mut out = self.outbox();
+        let mut out = lock(&self.out);
         let start = out.queued;
         out.push_frame(frame);
         let end = out.queued;
@@ -225,12 +218,12 @@ impl Connection {
 
     /// Returns the number of bytes that wait to be written to the socket.
     pub(crate) fn waiting(&self) -> usize {
-        self.outbox().waiting
+        lock(&self.out).waiting
     }
 
     /// Writes as many of the waiting bytes as the socket takes.
     pub(crate) fn flush(&self) -> FlushResult {
-        let mut out = self.outbox();
+        let mut out = lock(&self.out);
         let result = self.write_waiting(&mut out);
         let waiting = out.waiting;
         out.charge.iter_mut().for_each(|charge| charge.set(waiting));
@@ -262,7 +255,7 @@ impl Connection {
     /// Returns the progress of sent log entries, if it has changed: the index up to which the
     /// socket has taken all entries, and the bytes that it has taken of the following ones.
     pub(crate) fn take_sent(&self) -> Option<(Index, u64)> {
-        let mut out = self.outbox();
+        let mut out = lock(&self.out);
         let written = out.written;
         while let Some(mark) = out.marks.pop_front_if(|mark| mark.end <= written) {
             out.sent = (mark.through, 0);
@@ -291,7 +284,7 @@ impl Connection {
     /// Ends the tasks of the connection. Its socket is closed when the last reference to the
     /// connection is dropped.
     pub(crate) fn close(&self) {
-        for task in self.tasks().drain(..) {
+        for task in lock(&self.tasks).drain(..) {
             task.abort();
         }
     }

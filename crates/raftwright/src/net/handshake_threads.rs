@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
+use crate::threads::lock;
 
 /// Time for the handshake of an inbound connection, at most.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ impl HandshakeLimits {
     /// Waits until another handshake with this machine may begin. It ends when the permit is dropped.
     async fn begin(&self, peer: IpAddr) -> Option<OwnedSemaphorePermit> {
         let limit = {
-            let mut limits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut limits = lock(&self.0);
             if limits.len() >= MACHINES_MAX {
                 limits.retain(|_, limit| Arc::strong_count(limit) > 1);
             }
@@ -112,7 +113,7 @@ impl HandshakeThreads {
 
     /// Sets the cluster of which this server is a member, for the next handshakes. The secret is then that of a cluster.
     pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
-        *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        *lock(&self.security.cluster) = cluster;
         if let Some(file) = cluster.and(self.security.secret_file.as_deref()) {
             crate::join::mark_as_used(file);
         }

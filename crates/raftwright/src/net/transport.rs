@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::{Buf, Bytes, BytesMut};
 use raftwright_protocol::credential::Credential;
@@ -11,6 +11,7 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use crate::security::tls::TlsStream;
+use crate::threads::lock;
 
 /// Slices in one write call, at most.
 const SLICES_MAX: usize = 64;
@@ -62,7 +63,7 @@ impl Transport {
     /// readable for them.
     pub(crate) fn take_early_bytes(&self, decoder: &mut FrameDecoder) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
-        tls.lock().unwrap_or_else(PoisonError::into_inner).take_decrypted(decoder.buffer())
+        lock(tls).take_decrypted(decoder.buffer())
     }
 
     /// Reads the bytes that have arrived, about `room` at most. Returns zero if there are none. The
@@ -75,8 +76,7 @@ impl Transport {
         }
         buffer.reserve(room);
         if let Some(tls) = &self.tls {
-            let mut tls = tls.lock().unwrap_or_else(PoisonError::into_inner);
-            return tls.read(&self.stream, buffer, room);
+            return lock(tls).read(&self.stream, buffer, room);
         }
         match self.stream.try_read_buf(buffer) {
             Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other end closed it")),
@@ -89,8 +89,7 @@ impl Transport {
     /// bytes may leave `slices` before the socket has taken them: then the next call returns them.
     pub(crate) fn write_some(&self, slices: &mut VecDeque<Bytes>) -> io::Result<usize> {
         if let Some(tls) = &self.tls {
-            let mut tls = tls.lock().unwrap_or_else(PoisonError::into_inner);
-            return tls.write(&self.stream, slices);
+            return lock(tls).write(&self.stream, slices);
         }
         let mut parts = [IoSlice::new(&[]); SLICES_MAX];
         let count = parts.len().min(slices.len());

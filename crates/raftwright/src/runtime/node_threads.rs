@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use crate::Failure;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
+use crate::threads::lock;
 
 /// Result of a node that has ended; `None` while it runs.
 pub(crate) type End = Option<Result<(), Failure>>;
@@ -82,18 +83,14 @@ impl JobSlot {
         job: Box<MachineJob>,
         events: &UnboundedSender<ReactorEvent>,
     ) -> Option<Box<MachineResult>> {
-        *self.lock() = SlotState::Job(job, events.clone());
+        *lock(&self.0) = SlotState::Job(job, events.clone());
         let mut is_first = true;
         // `EventLoop::run_until_pause` sees the job when this task does not go on.
         poll_fn(|_| if mem::take(&mut is_first) { Poll::Pending } else { Poll::Ready(()) }).await;
-        match mem::take(&mut *self.lock()) {
+        match mem::take(&mut *lock(&self.0)) {
             SlotState::Done(result) => Some(result),
             SlotState::Empty | SlotState::Job(..) => None,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SlotState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -103,7 +100,7 @@ impl EventLoop {
         let Self { node, runtime: Some(runtime) } = self else { return Pause::Ended(Ok(())) };
         runtime.block_on(poll_fn(|context| match node.as_mut().poll(context) {
             Poll::Ready(end) => Poll::Ready(Pause::Ended(end)),
-            Poll::Pending => match mem::take(&mut *slot.lock()) {
+            Poll::Pending => match mem::take(&mut *lock(&slot.0)) {
                 SlotState::Job(job, events) => Poll::Ready(Pause::Job(job, events)),
                 SlotState::Empty | SlotState::Done(_) => Poll::Pending,
             },
@@ -121,10 +118,6 @@ impl Drop for EventLoop {
 }
 
 impl NodeThreads {
-    fn lock(&self) -> MutexGuard<'_, TurnState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Drives the event loop until the node ends, or until the other thread takes over.
     fn drive(&self, mut event_loop: Box<EventLoop>) {
         loop {
@@ -138,11 +131,11 @@ impl NodeThreads {
             };
             self.pause(event_loop);
             let result = catch_unwind(AssertUnwindSafe(|| Box::new(job.run())));
-            let still_paused = self.lock().paused.take();
+            let still_paused = lock(&self.state).paused.take();
             let answer = match (result, still_paused) {
                 (Ok(result), Some(paused)) => {
                     event_loop = paused;
-                    *self.slot.lock() = SlotState::Done(result);
+                    *lock(&self.slot.0) = SlotState::Done(result);
                     continue;
                 }
                 (Err(_), Some(paused)) => {
@@ -163,7 +156,7 @@ impl NodeThreads {
 
     /// Offers the event loop to the other thread, before this one works for the state machine.
     fn pause(&self, event_loop: Box<EventLoop>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.paused = Some(event_loop);
         state.jobs += 1;
         if mem::take(&mut state.is_asleep) {
@@ -175,7 +168,7 @@ impl NodeThreads {
     /// Waits until a job of the state machine takes too long, and returns the event loop. Returns
     /// `None` when the node has ended.
     fn wait_for_slow_job(&self) -> Option<Box<EventLoop>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut seen = 0;
         while !state.has_ended {
             if state.jobs != seen {
@@ -195,7 +188,7 @@ impl NodeThreads {
 
     /// Publishes the end of the node, and lets both threads end.
     fn end_with(&self, end: Result<(), Failure>) {
-        self.lock().has_ended = true;
+        lock(&self.state).has_ended = true;
         self.changed.notify_all();
         self.end.send_replace(Some(end));
     }

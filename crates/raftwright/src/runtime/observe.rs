@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{self, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -11,6 +11,8 @@ use raftwright_core::{NodeId, Term};
 use raftwright_protocol::fill;
 use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::stats::{Counters, Durations, Stats};
+
+use crate::threads::lock;
 
 /// Events that are kept, and bytes that are kept of the text of each.
 const EVENTS_MAX: usize = 512;
@@ -90,7 +92,7 @@ impl Latencies {
 
     /// Records durations in microseconds, for the percentiles in the node's status.
     pub(crate) fn record(&self, micros: impl IntoIterator<Item = u64>) {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = lock(&self.0);
         windows.rotate_windows();
         for value in micros {
             // The histogram grows as needed.
@@ -101,7 +103,7 @@ impl Latencies {
     /// Returns the median, the 99th percentile and the maximum of the recorded durations in
     /// microseconds, and their number.
     fn summary(&self) -> (u64, u64, u64, u64) {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = lock(&self.0);
         windows.rotate_windows();
         let mut both = windows.before.clone();
         // Both histograms have the same bounds.
@@ -199,7 +201,7 @@ impl Observed {
     /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
     fn record_event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         events.last += 1;
         let event = fill!(RecentEvent {
             number: events.last,
@@ -217,7 +219,7 @@ impl Observed {
 
     /// Returns the node's events after the one with this number, as many as fit into one answer.
     pub(crate) fn events_after(&self, number: u64) -> Vec<RecentEvent> {
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = lock(&self.events);
         let mut room = TOLD_BYTES_MAX;
         let fits = |event: &&RecentEvent| {
             let rest = room.checked_sub(event.text.len());
@@ -228,7 +230,7 @@ impl Observed {
     }
 
     pub(crate) fn set_gauge(&self, name: &str, value: u64) {
-        self.gauges.lock().unwrap_or_else(PoisonError::into_inner).insert(name.into(), value);
+        lock(&self.gauges).insert(name.into(), value);
     }
 
     /// Returns the node's counters and durations, for its status.
@@ -257,7 +259,7 @@ impl Observed {
             disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,
             data_dir: self.dir.display().to_string(),
-            gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone()
+            gauges: lock(&self.gauges).clone()
         })
     }
 }

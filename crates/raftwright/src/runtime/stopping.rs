@@ -2,17 +2,18 @@
 //! directory waits instead.
 
 use std::path::{self, Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::watch::Receiver;
 
 use crate::block_on;
 use crate::runtime::node_threads::End;
+use crate::threads::lock;
 
 /// Returns the data directory and the end of each such node that still runs.
 fn stopping() -> MutexGuard<'static, Vec<(PathBuf, Receiver<End>)>> {
     static STOPPING: Mutex<Vec<(PathBuf, Receiver<End>)>> = Mutex::new(Vec::new());
-    let mut nodes = STOPPING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut nodes = lock(&STOPPING);
     nodes.retain(|(_, end)| end.borrow().is_none());
     nodes
 }

@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use raftwright_protocol::{Address, UserId};
@@ -31,6 +31,7 @@ use crate::runtime::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::{TlsStream, complete_handshake, invalid_data_error, provider};
+use crate::threads::lock;
 
 /// Name of the protocol inside TLS for clients with certificates.
 pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
@@ -170,10 +171,6 @@ impl ServerCertificates {
         Ok(Self { files, stamps, current: Mutex::new(loaded) })
     }
 
-    fn current(&self) -> MutexGuard<'_, Loaded> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the files again whenever they change. If they cannot be used, the old certificates stay in use.
     pub(crate) async fn reload_on_change(self: Arc<Self>, users: &str) {
         let mut stamps = self.stamps.clone();
@@ -188,7 +185,7 @@ impl ServerCertificates {
             stamps = newer;
             notice::emit(&match loaded {
                 Ok(loaded) => {
-                    *self.current() = loaded;
+                    *lock(&self.current) = loaded;
                     Notice::Fact(format!("the certificates for {users} were read again"))
                 }
                 Err(why) => Notice::Warning(format!(
@@ -201,24 +198,24 @@ impl ServerCertificates {
     /// Returns the TLS settings for new connections to the HTTP address: TLS 1.2 and 1.3.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.current().http)
+        Arc::clone(&lock(&self.current).http)
     }
 
     /// Returns the TLS settings for new connections to the server's own port: only TLS 1.3.
     pub(crate) fn own_port_config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.current().own_port)
+        Arc::clone(&lock(&self.current).own_port)
     }
 
     /// Returns the TLS settings for dials to other members.
     pub(crate) fn peer_config(&self) -> Option<Arc<ClientConfig>> {
-        self.current().peer.clone()
+        lock(&self.current).peer.clone()
     }
 
     /// Returns the seconds until the certificate of the server expires; negative afterwards.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-        match self.current().expires.duration_since(SystemTime::now()) {
+        match lock(&self.current).expires.duration_since(SystemTime::now()) {
             Ok(left) => seconds(left),
             Err(past) => -seconds(past.duration()),
         }

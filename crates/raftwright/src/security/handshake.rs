@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -25,6 +25,7 @@ use crate::security::policy::{
 };
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::security::tls::{self, KEY_PROTOCOL, TlsKey, TlsStream};
+use crate::threads::lock;
 
 /// Buffer space for the first messages after the TLS handshake, in bytes.
 const OPENING_ROOM: usize = 1024;
@@ -155,7 +156,7 @@ impl Security {
 
     /// Returns the message that this process sends after the TLS handshake.
     fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
-        let cluster = *self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = *lock(&self.cluster);
         Opening { purpose, user, proof, cluster, is_denied: false }
     }
 

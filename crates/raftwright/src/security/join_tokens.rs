@@ -5,7 +5,7 @@
 
 use std::io::{self, ErrorKind};
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::{Address, UserId};
@@ -17,6 +17,7 @@ use crate::net::dial;
 use crate::runtime::notice;
 use crate::security::policy::{Purpose, Security};
 use crate::security::secret::{KeyHash, Proof, Secret};
+use crate::threads::lock;
 
 /// Time for an exchange about a join token, at most.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,14 +75,10 @@ struct Issued {
 }
 
 impl JoinTokens {
-    fn lock(&self) -> MutexGuard<'_, Vec<Issued>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Creates a join token, and returns its secret.
     pub(crate) fn create(&self, gives: Secret, uses: u16, valid: Duration) -> String {
         let (text, now) = (Secret::create(), Instant::now());
-        let mut join_tokens = self.lock();
+        let mut join_tokens = lock(&self.0);
         join_tokens.retain(|join_token| join_token.until > now && join_token.uses > 0);
         if join_tokens.len() >= JOIN_TOKENS_MAX {
             join_tokens.remove(0);
@@ -93,13 +90,13 @@ impl JoinTokens {
 
     /// Ends all join tokens.
     pub(crate) fn clear(&self) {
-        self.lock().clear();
+        lock(&self.0).clear();
     }
 
     /// Returns the secret of the join token that the owner of this key has, and the secret of the cluster, if
     /// the join token is valid. This uses it once.
     pub(crate) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
-        let (mut join_tokens, now) = (self.lock(), Instant::now());
+        let (mut join_tokens, now) = (lock(&self.0), Instant::now());
         let mut valid = join_tokens.iter_mut().filter(|join_token| join_token.until > now);
         let join_token =
             valid.find(|join_token| join_token.secret.proven_by(proof, key).is_some())?;
@@ -189,8 +186,8 @@ mod tests {
             Secret::parse(&join_tokens.create(Secret::default(), 9, Duration::ZERO)).unwrap();
         assert!(join_tokens.redeem(&secret.proof(&[1; 32]), &[1; 32]).is_none());
         join_tokens.create(Secret::default(), 1, Duration::MAX);
-        assert_eq!(join_tokens.lock().len(), 1, "ended join tokens are removed");
+        assert_eq!(lock(&join_tokens.0).len(), 1, "ended join tokens are removed");
         (0..200).for_each(|_| drop(join_tokens.create(Secret::default(), 1, Duration::MAX)));
-        assert_eq!(join_tokens.lock().len(), JOIN_TOKENS_MAX);
+        assert_eq!(lock(&join_tokens.0).len(), JOIN_TOKENS_MAX);
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, fs, mem};
 
@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::runtime::notice;
+use crate::threads::lock;
 
 /// Interval at which the file of the secret is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,7 +117,7 @@ impl Secret {
     }
 
     pub(super) fn texts(&self) -> MutexGuard<'_, Vec<String>> {
-        self.texts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.texts)
     }
 
     /// Reads the cluster's secret again whenever its file changes. Calls `on_withdrawal` if a secret is no longer

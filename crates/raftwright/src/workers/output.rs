@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use raftwright_core::Index;
@@ -12,6 +12,7 @@ use raftwright_server::Show;
 use raftwright_server::notice::Notice;
 
 use crate::runtime::notice;
+use crate::threads::lock;
 
 /// Bytes of lines that may wait for a reader. Further lines are counted, but not kept.
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -58,12 +59,6 @@ struct OutputQueue {
     ended: bool,
 }
 
-impl SharedOutput {
-    fn lock(&self) -> MutexGuard<'_, OutputQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl OutputThread {
     /// Starts the thread that writes the state machine's output lines.
     pub(crate) fn start(mark: ShownMark, lines: Lines) -> io::Result<Self> {
@@ -72,7 +67,7 @@ impl OutputThread {
         // Never joined: a reader that does not read must not keep a node from ending.
         notice::spawn("raft-output", move || {
             run(&theirs, mark, lines);
-            theirs.lock().ended = true;
+            lock(&theirs.queue).ended = true;
             theirs.ready.notify_all();
         })?;
         Ok(Self { shared })
@@ -80,7 +75,7 @@ impl OutputThread {
 
     /// Queues the output lines of one log entry.
     pub(crate) fn show(&self, index: Index, lines: Vec<Show>) {
-        let mut queue = self.shared.lock();
+        let mut queue = lock(&self.shared.queue);
         let size = lines.iter().map(counted_bytes).sum::<usize>();
         if queue.bytes + size > WAITING_BYTES_MAX {
             queue.skipped += lines.len() as u64;
@@ -96,7 +91,7 @@ impl OutputThread {
 impl Drop for OutputThread {
     /// Lets the thread write the waiting lines, for a limited time.
     fn drop(&mut self) {
-        let mut queue = self.shared.lock();
+        let mut queue = lock(&self.shared.queue);
         queue.stop = true;
         self.shared.ready.notify_all();
         let waited =
@@ -118,7 +113,7 @@ fn counted_bytes(show: &Show) -> usize {
 fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
     let mut open = true;
     loop {
-        let mut queue = shared.lock();
+        let mut queue = lock(&shared.queue);
         while queue.waiting.is_empty() && queue.skipped == 0 && !queue.stop {
             queue = shared.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }

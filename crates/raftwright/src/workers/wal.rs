@@ -2,7 +2,7 @@
 //! file provides the thread, the clock and the disk.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use crate::runtime::observe::Observed;
 use crate::runtime::reactor::AWAKE;
+use crate::threads::lock;
 use crate::{Failure, FailureClass};
 
 /// Entries in one commit up to which the thread stays awake, because a lone client may send the
@@ -73,7 +74,7 @@ impl Wal {
         if self.shared.has_panicked.load(Ordering::Acquire) {
             return Err(Failure::for_panicked_thread());
         }
-        let report = self.shared.lock().take_report();
+        let report = lock(&self.shared.commits).take_report();
         match report.failed {
             Some(what) => Err(Failure { class: FailureClass::Disk, what }),
             None => Ok(report),
@@ -93,21 +94,15 @@ impl Drop for Wal {
 }
 
 impl SharedCommits {
-    /// Locks the queue of log writes, even after a panic: a thread that panicked here left nothing
-    /// half changed.
-    fn lock(&self) -> MutexGuard<'_, GroupCommit> {
-        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the queue of log writes, and wakes the log's thread.
     fn update_queue(&self, what: impl FnOnce(&mut GroupCommit)) {
-        what(&mut self.lock());
+        what(&mut lock(&self.commits));
         self.ready.notify_one();
     }
 
     /// Records the result of a log write or compaction, and wakes the reactor.
     fn record_result(&self, what: impl FnOnce(&mut GroupCommit)) {
-        what(&mut self.lock());
+        what(&mut lock(&self.commits));
         self.wake.notify_one();
     }
 
@@ -115,7 +110,7 @@ impl SharedCommits {
     /// instead of sleeping.
     fn next_task(&self, clock: Instant, batch: &mut Vec<Write>, awake: Duration) -> Task {
         let idle_since = Instant::now();
-        let mut commits = self.lock();
+        let mut commits = lock(&self.commits);
         loop {
             let now = elapsed_since(clock);
             let task = commits.next(now, batch);
@@ -123,7 +118,7 @@ impl SharedCommits {
             commits = if idle_since.elapsed() < awake {
                 drop(commits);
                 thread::yield_now();
-                self.lock()
+                lock(&self.commits)
             } else if let Some(until) = until {
                 let pause = Duration::from_millis(until - now);
                 let waited = self.ready.wait_timeout(commits, pause);
