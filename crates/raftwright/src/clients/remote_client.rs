@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::ops::Deref;
-use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -20,6 +19,7 @@ use crate::clients::pending::Pending;
 use crate::security::certificates::ClientCertificate;
 use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
+use crate::threads::{DetachedRuntime, JoinOnDrop};
 
 /// Settings of a [`Client`]. Begin with the default, and assign the fields that differ.
 #[non_exhaustive]
@@ -80,7 +80,7 @@ pub struct Client(Admin);
 /// The way to a client's driver, which ends with it.
 struct DriverHandle {
     submit: mpsc::UnboundedSender<Submission>,
-    thread: Option<JoinHandle<()>>,
+    _thread: JoinOnDrop,
 }
 
 /// Result of a client's write that was carried out.
@@ -111,14 +111,10 @@ impl Client {
         options: ClientOptions,
     ) -> io::Result<Self> {
         let (submit, driver) = Self::create_driver(endpoints, options);
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-        let thread = std::thread::Builder::new().name("raft-client".into()).spawn(move || {
-            runtime.block_on(driver.run());
-            // A host name lookup that is under way must not keep the client from ending.
-            runtime.shutdown_background();
-        })?;
-        Ok(DriverHandle { submit, thread: Some(thread) }.into_client())
+        let runtime = DetachedRuntime::new()?;
+        let run = move || runtime.get().block_on(driver.run());
+        let thread = std::thread::Builder::new().name("raft-client".into()).spawn(run)?;
+        Ok(DriverHandle { submit, _thread: JoinOnDrop(Some(thread)) }.into_client())
     }
 
     /// Creates a client without a thread of its own. It works while the returned future runs, which
@@ -129,7 +125,7 @@ impl Client {
         options: ClientOptions,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (submit, driver) = Self::create_driver(endpoints, options);
-        (DriverHandle { submit, thread: None }.into_client(), driver.run())
+        (DriverHandle { submit, _thread: JoinOnDrop(None) }.into_client(), driver.run())
     }
 
     /// Creates the driver that runs the operations of a client, and the channel for them.
@@ -220,16 +216,5 @@ impl DriverHandle {
     fn send(&self, submission: Submission) {
         // If the driver has ended, the submission is dropped, and the waiting end receives an error.
         let _sent = self.submit.send(submission);
-    }
-}
-
-impl Drop for DriverHandle {
-    fn drop(&mut self) {
-        // The driver ends when the last sender is dropped.
-        let (nobody, _) = mpsc::unbounded_channel();
-        self.submit = nobody;
-        if let Some(thread) = self.thread.take() {
-            let _ended = thread.join();
-        }
     }
 }

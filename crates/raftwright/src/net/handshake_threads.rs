@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raftwright_server::server::DialId;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::net::TcpStream;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::AbortHandle;
@@ -24,7 +23,7 @@ use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
-use crate::threads::lock;
+use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// Time for the handshake of an inbound connection, at most.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
@@ -76,21 +75,18 @@ impl HandshakeLimits {
 #[derive(Debug)]
 struct RuntimeThread {
     runtime: Handle,
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    _stop: oneshot::Sender<()>,
+    /// It owns the listening sockets. They must be closed when the node has ended.
+    _thread: JoinOnDrop,
 }
 
 impl RuntimeThread {
     fn start(name: &str) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
-        let handle = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let thread = notice::spawn(name, move || {
-            let _dropped = runtime.block_on(stopped);
-            // A host name lookup that is under way must not keep the node from ending.
-            runtime.shutdown_background();
-        })?;
-        Ok(Self { runtime: handle, stop: Some(stop), thread: Some(thread) })
+        let runtime = DetachedRuntime::new()?;
+        let handle = runtime.get().handle().clone();
+        let (_stop, stopped) = oneshot::channel::<()>();
+        let thread = notice::spawn(name, move || drop(runtime.get().block_on(stopped)))?;
+        Ok(Self { runtime: handle, _stop, _thread: JoinOnDrop(Some(thread)) })
     }
 }
 
@@ -276,14 +272,4 @@ fn has_gone(stream: &TcpStream) -> bool {
     let mut end = [PollFd::new(stream, PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut end, Some(&now)).is_ok_and(|ended| ended > 0)
-}
-
-impl Drop for RuntimeThread {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        // The thread owns the listening sockets. They must be closed when the node has ended.
-        if let Some(thread) = self.thread.take() {
-            let _ended = thread.join();
-        }
-    }
 }

@@ -15,22 +15,21 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftwright_server::replica::{MachineJob, MachineResult};
-use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use crate::Failure;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
-use crate::threads::lock;
+use crate::threads::{DetachedRuntime, lock};
 
 /// Result of a node that has ended; `None` while it runs.
 pub(crate) type End = Option<Result<(), Failure>>;
 
 /// The event loop of a node, with the runtime that polls its sockets and timers.
 struct EventLoop {
+    runtime: DetachedRuntime,
     node: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
-    runtime: Option<Runtime>,
 }
 
 /// Place at which the event loop leaves work for the state machine, and finds the result.
@@ -97,23 +96,14 @@ impl JobSlot {
 impl EventLoop {
     /// Runs the event loop until it ends or has work for the state machine.
     fn run_until_pause(&mut self, slot: &JobSlot) -> Pause {
-        let Self { node, runtime: Some(runtime) } = self else { return Pause::Ended(Ok(())) };
-        runtime.block_on(poll_fn(|context| match node.as_mut().poll(context) {
+        let Self { runtime, node } = self;
+        runtime.get().block_on(poll_fn(|context| match node.as_mut().poll(context) {
             Poll::Ready(end) => Poll::Ready(Pause::Ended(end)),
             Poll::Pending => match mem::take(&mut *lock(&slot.0)) {
                 SlotState::Job(job, events) => Poll::Ready(Pause::Job(job, events)),
                 SlotState::Empty | SlotState::Done(_) => Poll::Pending,
             },
         }))
-    }
-}
-
-impl Drop for EventLoop {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            // A host name lookup that is under way must not keep the node from ending.
-            runtime.shutdown_background();
-        }
     }
 }
 
@@ -212,9 +202,7 @@ pub(crate) fn start(
     heartbeat: Duration,
     node: impl Future<Output = Result<(), Failure>> + Send + 'static,
 ) -> std::io::Result<watch::Receiver<End>> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-    let event_loop = Box::new(EventLoop { node: Box::pin(node), runtime: Some(runtime) });
+    let event_loop = Box::new(EventLoop { runtime: DetachedRuntime::new()?, node: Box::pin(node) });
     let (end, ended) = watch::channel(None);
     let (state, changed) = (Mutex::default(), Condvar::new());
     let time_limit = heartbeat / 4;

@@ -9,7 +9,6 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::{Address, UserId};
-use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::clients::remote_client::ClientOptions;
@@ -17,7 +16,7 @@ use crate::net::dial;
 use crate::runtime::notice;
 use crate::security::policy::{Purpose, Security};
 use crate::security::secret::{KeyHash, Proof, Secret};
-use crate::threads::lock;
+use crate::threads::{DetachedRuntime, lock};
 
 /// Time for an exchange about a join token, at most.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -153,10 +152,7 @@ fn exchange(
     let talk =
         async move { security.ask_for_text(&dial::connect(&server).await?, about, user).await };
     let thread = notice::spawn("raft-token", || {
-        let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
-        let text = runtime.block_on(async { timeout(TIMEOUT, talk).await });
-        // A host name lookup that is under way must not delay the result.
-        runtime.shutdown_background();
+        let text = DetachedRuntime::new()?.get().block_on(async { timeout(TIMEOUT, talk).await });
         text.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
     })?;
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -3,8 +3,10 @@
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
+
+use crate::threads::DetachedRuntime;
 
 /// Maximum number of threads. It is above that of most processors, because reads may wait for a disk.
 const READERS_MAX: u32 = 32;
@@ -13,7 +15,7 @@ const READERS_MAX: u32 = 32;
 #[derive(Debug)]
 pub(crate) struct Readers {
     /// Only its pool of blocking threads is used.
-    pool: Option<Runtime>,
+    pool: DetachedRuntime,
     /// Reads wait here instead of in the pool, so that one whose caller has gone leaves nothing behind.
     places: Arc<Semaphore>,
 }
@@ -24,7 +26,7 @@ impl Default for Readers {
         let mut pool = Builder::new_current_thread();
         // Without sockets and timers, a runtime needs nothing that the system could refuse.
         let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build().ok();
-        Self { pool, places: Arc::new(Semaphore::new(threads)) }
+        Self { pool: DetachedRuntime(pool), places: Arc::new(Semaphore::new(threads)) }
     }
 }
 
@@ -35,7 +37,7 @@ impl Readers {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
-        let running = self.pool.as_ref()?.spawn_blocking(move || {
+        let running = self.pool.0.as_ref()?.spawn_blocking(move || {
             let _place = place;
             read()
         });
@@ -49,14 +51,5 @@ impl Readers {
     #[cfg(feature = "testing")]
     pub(crate) async fn finish(&self) {
         drop(self.places.acquire_many(READERS_MAX).await);
-    }
-}
-
-impl Drop for Readers {
-    fn drop(&mut self) {
-        // A plain drop would wait for the threads, which is a panic in async code.
-        if let Some(pool) = self.pool.take() {
-            pool.shutdown_background();
-        }
     }
 }

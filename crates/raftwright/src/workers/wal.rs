@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use raftwright_core::{Time, WriteId};
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::runtime::observe::Observed;
 use crate::runtime::reactor::AWAKE;
-use crate::threads::lock;
+use crate::threads::{JoinOnDrop, lock};
 use crate::{Failure, FailureClass};
 
 /// Entries in one commit up to which the thread stays awake, because a lone client may send the
@@ -25,7 +25,7 @@ const FEW: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct Wal {
     shared: Arc<SharedCommits>,
-    thread: Option<JoinHandle<()>>,
+    _thread: JoinOnDrop,
 }
 
 /// Queue of log writes that the reactor shares with the log's thread.
@@ -55,7 +55,7 @@ impl Wal {
         let thread = thread::Builder::new()
             .name("raft-wal".into())
             .spawn(move || run(writer, &theirs, &observed))?;
-        Ok(Self { shared, thread: Some(thread) })
+        Ok(Self { shared, _thread: JoinOnDrop(Some(thread)) })
     }
 
     /// Queues a durable write to the log. Without a write id, its completion is not reported.
@@ -86,10 +86,6 @@ impl Drop for Wal {
     /// Writes what is queued, attests it, and ends the thread.
     fn drop(&mut self) {
         self.shared.update_queue(GroupCommit::stop);
-        if let Some(thread) = self.thread.take() {
-            // A panic of the WAL thread was reported by the thread itself.
-            let _ended = thread.join();
-        }
     }
 }
 

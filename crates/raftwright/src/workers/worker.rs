@@ -2,18 +2,18 @@
 
 use std::io;
 use std::sync::mpsc;
-use std::thread::JoinHandle;
 
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::Failure;
 use crate::runtime::incoming::ReactorEvent;
+use crate::threads::JoinOnDrop;
 
 /// Handle of a thread that runs jobs for the reactor. Dropping it waits for the submitted jobs.
 #[derive(Debug)]
 pub(crate) struct Worker<Job> {
-    jobs: Option<mpsc::Sender<Job>>,
-    thread: Option<JoinHandle<()>>,
+    jobs: mpsc::Sender<Job>,
+    _thread: JoinOnDrop,
 }
 
 impl<Job: Send + 'static> Worker<Job> {
@@ -36,24 +36,13 @@ impl<Job: Send + 'static> Worker<Job> {
             }
         };
         let thread = std::thread::Builder::new().name(name.into()).spawn(run)?;
-        Ok(Self { jobs: Some(jobs), thread: Some(thread) })
+        Ok(Self { jobs, _thread: JoinOnDrop(Some(thread)) })
     }
 
     /// Queues a job for the thread.
     pub(crate) fn submit(&self, job: Job) {
-        if let Some(jobs) = &self.jobs {
-            // The thread ends only after this end is dropped.
-            let _sent = jobs.send(job);
-        }
-    }
-}
-
-impl<Job> Drop for Worker<Job> {
-    fn drop(&mut self) {
-        self.jobs = None;
-        if let Some(thread) = self.thread.take() {
-            let _ended = thread.join();
-        }
+        // The thread ends only after this end is dropped.
+        let _sent = self.jobs.send(job);
     }
 }
 
