@@ -1,6 +1,7 @@
 //! The WAL thread, which writes the log. [`GroupCommit`] decides what is written and reported; this
 //! file provides the thread, the clock and the disk.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
@@ -29,7 +30,7 @@ pub(crate) struct Wal {
 }
 
 /// Queue of log writes that the reactor shares with the log's thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct SharedCommits {
     commits: Mutex<GroupCommit>,
     ready: Condvar,
@@ -45,16 +46,15 @@ impl Wal {
         wake: Arc<Notify>,
         observed: Arc<Observed>,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(SharedCommits {
-            commits: Mutex::default(),
-            ready: Condvar::new(),
-            wake,
-            has_panicked: AtomicBool::new(false),
-        });
+        let shared = Arc::new(SharedCommits { wake, ..SharedCommits::default() });
         let theirs = Arc::clone(&shared);
-        let thread = thread::Builder::new()
-            .name("raft-wal".into())
-            .spawn(move || run(writer, &theirs, &observed))?;
+        let thread = thread::Builder::new().name("raft-wal".into()).spawn(move || {
+            if catch_unwind(AssertUnwindSafe(|| run(writer, &theirs, &observed))).is_err() {
+                // Queued writes will never be made.
+                theirs.has_panicked.store(true, Ordering::Release);
+                theirs.wake.notify_one();
+            }
+        })?;
         Ok(Self { shared, _thread: JoinOnDrop(Some(thread)) })
     }
 
@@ -126,21 +126,8 @@ impl SharedCommits {
     }
 }
 
-/// Reports a panic of the log's thread to the reactor, because queued writes will never be made.
-struct LogPanicGuard<'a>(&'a SharedCommits);
-
-impl Drop for LogPanicGuard<'_> {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            self.0.has_panicked.store(true, Ordering::Release);
-            self.0.wake.notify_one();
-        }
-    }
-}
-
 /// Carries out the tasks of the log's thread until one fails or the [`Wal`] is dropped.
 fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
-    let _watch = LogPanicGuard(shared);
     let clock = Instant::now();
     let mut batch: Vec<Write> = Vec::new();
     let mut awake = Duration::ZERO;

@@ -1,6 +1,7 @@
 //! A thread that runs jobs for the reactor, one after another, and sends back the results.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 
 use tokio::sync::mpsc::UnboundedSender;
@@ -26,13 +27,12 @@ impl<Job: Send + 'static> Worker<Job> {
     ) -> io::Result<Self> {
         let (jobs, submitted) = mpsc::channel();
         let run = move || {
-            let watch = WorkerPanicGuard(answers);
-            while let Ok(job) = submitted.recv() {
-                if let Some(answer) = work(job, &submitted)
-                    && watch.0.send(answer).is_err()
-                {
-                    return;
-                }
+            let mut results = submitted.iter().filter_map(|job| work(job, &submitted));
+            let send_all = || results.all(|result| answers.send(result).is_ok());
+            if catch_unwind(AssertUnwindSafe(send_all)).is_err() {
+                // Submitted jobs will never be answered. The reactor may have ended.
+                let failure = Failure::for_panicked_thread();
+                let _sent = answers.send(ReactorEvent::WorkFailed { failure });
             }
         };
         let thread = std::thread::Builder::new().name(name.into()).spawn(run)?;
@@ -43,19 +43,5 @@ impl<Job: Send + 'static> Worker<Job> {
     pub(crate) fn submit(&self, job: Job) {
         // The thread ends only after this end is dropped.
         let _sent = self.jobs.send(job);
-    }
-}
-
-/// Reports a panic of a worker thread to the reactor, because submitted jobs will never be
-/// answered.
-struct WorkerPanicGuard(UnboundedSender<ReactorEvent>);
-
-impl Drop for WorkerPanicGuard {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            // The reactor may have ended.
-            let _sent =
-                self.0.send(ReactorEvent::WorkFailed { failure: Failure::for_panicked_thread() });
-        }
     }
 }
