@@ -381,64 +381,53 @@ mod tests {
         (Connection::start(ConnectionId(1), talk, sender, Arc::default()), other, incoming)
     }
 
-    fn in_a_reactor(test: impl Future<Output = ()>) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(test);
+    #[tokio::test]
+    async fn a_deadline_that_passed_comes_after_what_lies_in_the_sockets() {
+        let (_connection, mut other, mut incoming) = pair(None).await;
+        let_readers_deliver().await;
+        // This thread stalls. Meanwhile the leader sends a message, and the deadline passes.
+        let deadline = Instant::now() - Duration::from_millis(50);
+        for slice in (Frame::Ping { nonce: 7 }).encode().slices() {
+            other.write_all(slice).unwrap();
+        }
+        tokio::select! {
+            biased;
+            _ = incoming.recv() => panic!("nothing can have been read yet"),
+            () = sleep_until(deadline) => {}
+        }
+        let_readers_deliver().await;
+        assert!(matches!(
+            incoming.try_recv(),
+            Ok(ReactorEvent::Frames { connection: ConnectionId(1), .. })
+        ));
     }
 
-    #[test]
-    fn a_deadline_that_passed_comes_after_what_lies_in_the_sockets() {
-        in_a_reactor(async {
-            let (_connection, mut other, mut incoming) = pair(None).await;
+    #[tokio::test]
+    async fn a_large_entry_that_moves_is_progress() {
+        let (connection, mut other, mut incoming) = pair(None).await;
+        let size = 32 * 1024 * 1024;
+        let frame =
+            EncodedFrame { head: Bytes::from_static(b"head"), trailer: vec![vec![0; size].into()] };
+        connection.push_entries(frame, Index(6), Index(7));
+        assert_eq!(connection.flush(), FlushResult::Blocked);
+        let mut told = vec![connection.take_sent().unwrap()];
+        other.set_nonblocking(true).unwrap();
+        let mut bytes = vec![0; 64 * 1024];
+        // Read in small steps, so that the socket can only take the entry in many.
+        while connection.waiting() > 0 {
+            if let Err(error) = other.read(&mut bytes) {
+                assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+            }
             let_readers_deliver().await;
-            // This thread stalls. Meanwhile the leader sends a message, and the deadline passes.
-            let deadline = Instant::now() - Duration::from_millis(50);
-            for slice in (Frame::Ping { nonce: 7 }).encode().slices() {
-                other.write_all(slice).unwrap();
+            while let Ok(ReactorEvent::Wrote { .. } | ReactorEvent::Drained { .. }) =
+                incoming.try_recv()
+            {
+                told.extend(connection.take_sent());
             }
-            tokio::select! {
-                biased;
-                _ = incoming.recv() => panic!("nothing can have been read yet"),
-                () = sleep_until(deadline) => {}
-            }
-            let_readers_deliver().await;
-            assert!(matches!(
-                incoming.try_recv(),
-                Ok(ReactorEvent::Frames { connection: ConnectionId(1), .. })
-            ));
-        });
-    }
-
-    #[test]
-    fn a_large_entry_that_moves_is_progress() {
-        in_a_reactor(async {
-            let (connection, mut other, mut incoming) = pair(None).await;
-            let size = 32 * 1024 * 1024;
-            let frame = EncodedFrame {
-                head: Bytes::from_static(b"head"),
-                trailer: vec![vec![0; size].into()],
-            };
-            connection.push_entries(frame, Index(6), Index(7));
-            assert_eq!(connection.flush(), FlushResult::Blocked);
-            let mut told = vec![connection.take_sent().unwrap()];
-            other.set_nonblocking(true).unwrap();
-            let mut bytes = vec![0; 64 * 1024];
-            // Read in small steps, so that the socket can only take the entry in many.
-            while connection.waiting() > 0 {
-                if let Err(error) = other.read(&mut bytes) {
-                    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-                }
-                let_readers_deliver().await;
-                while let Ok(ReactorEvent::Wrote { .. } | ReactorEvent::Drained { .. }) =
-                    incoming.try_recv()
-                {
-                    told.extend(connection.take_sent());
-                }
-            }
-            assert_eq!(told.pop(), Some((Index(7), 0)));
-            assert!(told.len() > 2, "{told:?}");
-            assert!(told.is_sorted() && told.iter().all(|(prev, _)| *prev == Index(6)), "{told:?}");
-        });
+        }
+        assert_eq!(told.pop(), Some((Index(7), 0)));
+        assert!(told.len() > 2, "{told:?}");
+        assert!(told.is_sorted() && told.iter().all(|(prev, _)| *prev == Index(6)), "{told:?}");
     }
 
     /// Returns a connection whose other end has said hello, and the first event that this causes.
@@ -458,66 +447,60 @@ mod tests {
         ((connection, other, incoming), event)
     }
 
-    #[test]
-    fn members_get_in_when_clients_have_no_place() {
-        in_a_reactor(async {
-            let budget = Budget::new(1000, usize::MAX);
-            for role in [Role::Peer, Role::Snapshot] {
-                let (_pair, event) = greeted(role, &budget).await;
-                assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");
-                let_readers_deliver().await;
-                assert_eq!(budget.connection_counts(), (0, 0));
-            }
-            let ((_, _other, mut incoming), event) = greeted(Role::Client, &budget).await;
-            assert!(matches!(event, ReactorEvent::Crowded), "{event:?}");
-            assert!(matches!(incoming.recv().await, Some(ReactorEvent::Closed { .. })));
-        });
+    #[tokio::test]
+    async fn members_get_in_when_clients_have_no_place() {
+        let budget = Budget::new(1000, usize::MAX);
+        for role in [Role::Peer, Role::Snapshot] {
+            let (_pair, event) = greeted(role, &budget).await;
+            assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");
+            let_readers_deliver().await;
+            assert_eq!(budget.connection_counts(), (0, 0));
+        }
+        let ((_, _other, mut incoming), event) = greeted(Role::Client, &budget).await;
+        assert!(matches!(event, ReactorEvent::Crowded), "{event:?}");
+        assert!(matches!(incoming.recv().await, Some(ReactorEvent::Closed { .. })));
     }
 
-    #[test]
-    fn partial_frames_and_unread_answers_are_charged() {
-        in_a_reactor(async {
-            let budget = Budget::new(1 << 30, usize::MAX);
-            let ((connection, mut other, _incoming), _) = greeted(Role::Client, &budget).await;
-            connection.allow_large_frames();
-            connection.resume();
-            let long = |bytes: Vec<u8>| Frame::SnapshotChunk { offset: 0, bytes: bytes.into() };
-            other.write_all(&long(vec![0; 1 << 20]).encode().head).unwrap();
-            while budget.bytes() < 1 << 20 {
-                let_readers_deliver().await;
-            }
-            (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode()));
-            assert_eq!(connection.flush(), FlushResult::Blocked);
-            assert!(budget.bytes() > (1 << 20) + connection.waiting());
-            connection.close();
-            drop(connection);
-            while budget.bytes() > 0 {
-                let_readers_deliver().await;
-            }
-        });
+    #[tokio::test]
+    async fn partial_frames_and_unread_answers_are_charged() {
+        let budget = Budget::new(1 << 30, usize::MAX);
+        let ((connection, mut other, _incoming), _) = greeted(Role::Client, &budget).await;
+        connection.allow_large_frames();
+        connection.resume();
+        let long = |bytes: Vec<u8>| Frame::SnapshotChunk { offset: 0, bytes: bytes.into() };
+        other.write_all(&long(vec![0; 1 << 20]).encode().head).unwrap();
+        while budget.bytes() < 1 << 20 {
+            let_readers_deliver().await;
+        }
+        (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode()));
+        assert_eq!(connection.flush(), FlushResult::Blocked);
+        assert!(budget.bytes() > (1 << 20) + connection.waiting());
+        connection.close();
+        drop(connection);
+        while budget.bytes() > 0 {
+            let_readers_deliver().await;
+        }
     }
 
-    #[test]
-    fn a_long_frame_is_heard_while_it_comes() {
-        in_a_reactor(async {
-            let (connection, mut other, mut incoming) = pair(None).await;
-            connection.allow_large_frames();
-            let (nonce, bytes) = (Frame::Ping { nonce: 7 }, vec![0; 1 << 20]);
-            let long = Frame::SnapshotChunk { offset: 0, bytes: bytes.into() }.encode();
-            for slice in nonce.encode().slices() {
-                other.write_all(slice).unwrap();
+    #[tokio::test]
+    async fn a_long_frame_is_heard_while_it_comes() {
+        let (connection, mut other, mut incoming) = pair(None).await;
+        connection.allow_large_frames();
+        let (nonce, bytes) = (Frame::Ping { nonce: 7 }, vec![0; 1 << 20]);
+        let long = Frame::SnapshotChunk { offset: 0, bytes: bytes.into() }.encode();
+        for slice in nonce.encode().slices() {
+            other.write_all(slice).unwrap();
+        }
+        assert!(matches!(incoming.recv().await, Some(ReactorEvent::Frames { .. })));
+        connection.resume();
+        // As slowly as it is read.
+        for byte in long.slices().flatten() {
+            other.write_all(&[*byte]).unwrap();
+            let_readers_deliver().await;
+            if let Ok(heard) = incoming.try_recv() {
+                return assert!(matches!(heard, ReactorEvent::Arriving { .. }), "{heard:?}");
             }
-            assert!(matches!(incoming.recv().await, Some(ReactorEvent::Frames { .. })));
-            connection.resume();
-            // As slowly as it is read.
-            for byte in long.slices().flatten() {
-                other.write_all(&[*byte]).unwrap();
-                let_readers_deliver().await;
-                if let Ok(heard) = incoming.try_recv() {
-                    return assert!(matches!(heard, ReactorEvent::Arriving { .. }), "{heard:?}");
-                }
-            }
-            panic!("nothing was said of it");
-        });
+        }
+        panic!("nothing was said of it");
     }
 }

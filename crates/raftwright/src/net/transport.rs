@@ -138,43 +138,40 @@ mod tests {
     }
 
     /// The sender fills the socket, so that it has to continue in the middle of a record.
-    #[test]
-    fn a_long_encrypted_stream_arrives_unchanged() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let (one, other) = encrypted_pair().await;
-            let sent: Vec<u8> = (0..8_u32 << 20).map(|number| (number % 251) as u8).collect();
-            let mut slices = VecDeque::new();
-            let mut rest = Bytes::from(sent.clone());
-            for size in [1, 70_000, 16_384, 5, 1 << 20].into_iter().cycle() {
-                slices.push_back(rest.split_to(size.min(rest.len())));
-                if rest.is_empty() {
-                    break;
+    #[tokio::test]
+    async fn a_long_encrypted_stream_arrives_unchanged() {
+        let (one, other) = encrypted_pair().await;
+        let sent: Vec<u8> = (0..8_u32 << 20).map(|number| (number % 251) as u8).collect();
+        let mut slices = VecDeque::new();
+        let mut rest = Bytes::from(sent.clone());
+        for size in [1, 70_000, 16_384, 5, 1 << 20].into_iter().cycle() {
+            slices.push_back(rest.split_to(size.min(rest.len())));
+            if rest.is_empty() {
+                break;
+            }
+        }
+        let write = async {
+            let mut waiting = sent.len();
+            while waiting > 0 {
+                one.writable().await.unwrap();
+                match one.write_some(&mut slices) {
+                    Ok(written) => waiting -= written,
+                    Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
                 }
             }
-            let write = async {
-                let mut waiting = sent.len();
-                while waiting > 0 {
-                    one.writable().await.unwrap();
-                    match one.write_some(&mut slices) {
-                        Ok(written) => waiting -= written,
-                        Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
-                    }
-                }
-            };
-            let mut decoder = FrameDecoder::default();
-            let read = async {
-                while decoder.buffer().len() < sent.len() {
-                    other.readable().await.unwrap();
-                    other.read_some(&mut decoder, 64 * 1024).unwrap();
-                }
-            };
-            tokio::join!(write, read);
-            assert!(decoder.buffer()[..] == sent[..], "the bytes differ");
-            drop(one);
-            other.readable().await.unwrap();
-            let end = other.read_some(&mut decoder, 4096).unwrap_err();
-            assert_eq!(end.kind(), ErrorKind::UnexpectedEof);
-        });
+        };
+        let mut decoder = FrameDecoder::default();
+        let read = async {
+            while decoder.buffer().len() < sent.len() {
+                other.readable().await.unwrap();
+                other.read_some(&mut decoder, 64 * 1024).unwrap();
+            }
+        };
+        tokio::join!(write, read);
+        assert!(decoder.buffer()[..] == sent[..], "the bytes differ");
+        drop(one);
+        other.readable().await.unwrap();
+        let end = other.read_some(&mut decoder, 4096).unwrap_err();
+        assert_eq!(end.kind(), ErrorKind::UnexpectedEof);
     }
 }

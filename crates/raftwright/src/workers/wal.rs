@@ -178,8 +178,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_writer_that_panics_is_a_failure() {
+    #[tokio::test]
+    async fn a_writer_that_panics_is_a_failure() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::open(dir.path()).unwrap());
         let mut data = DataDir::open(disk, LockHolder { pid: 0, address: String::new() }).unwrap();
@@ -198,10 +198,7 @@ mod tests {
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };
         wal.submit(Some(WriteId(1)), write);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let woken = runtime.block_on(async {
-            tokio::time::timeout(Duration::from_secs(20), wake.notified()).await
-        });
+        let woken = tokio::time::timeout(Duration::from_secs(20), wake.notified()).await;
         assert!(woken.is_ok(), "the reactor is not told");
         assert_eq!(wal.take_report(), Err(Failure::for_panicked_thread()));
     }
