@@ -1,19 +1,15 @@
 //! The driver of a client: provides sockets and a clock for [`ClientCore`].
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::Time;
-use raftwright_protocol::Reason;
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, OpId, Output, Settings, Success,
 };
-use raftwright_protocol::hello::{
-    ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role, Welcome,
-};
+use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::wire::Frame;
 use raftwright_server::server::Operation;
 use raftwright_server::server::binding::ConnectionId;
@@ -203,27 +199,8 @@ impl Driver {
                 self.connection = Some(connection);
                 self.core.connected(now, &mut self.outputs);
             }
-            Err(DialError::Denied(what)) => {
-                self.core.denied(now, &Reason::Denied { what }, &mut self.outputs);
-            }
-            Err(DialError::Failed(error)) if error.kind() == ErrorKind::Unsupported => {
-                self.core.denied(now, &Reason::Invalid(error.to_string()), &mut self.outputs);
-            }
-            Err(DialError::Unwelcome(refused))
-                if refused.reason == HelloReason::OtherStateMachine =>
-            {
-                let reason = Reason::OtherStateMachine { name: refused.refuser.state_machine };
-                self.core.denied(now, &reason, &mut self.outputs);
-            }
-            Err(error) => {
-                let error = match error {
-                    DialError::Refused => "nobody listens there".to_owned(),
-                    DialError::Unwelcome(refused) => refused.to_string(),
-                    DialError::Denied(why) => why,
-                    DialError::Failed(error) => error.to_string(),
-                };
-                self.core.refused(now, &error, &mut self.outputs);
-            }
+            Err(DialError::Denied(reason)) => self.core.denied(now, &reason, &mut self.outputs),
+            Err(DialError::Failed(error)) => self.core.refused(now, &error, &mut self.outputs),
         }
     }
 

@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftwright_protocol::Address;
-use raftwright_protocol::hello::{Hello, HelloReason, HelloRefused, Welcome};
-use raftwright_protocol::wire::Frame;
+use raftwright_protocol::hello::{Hello, HelloReason, Welcome};
+use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
+use raftwright_protocol::{Address, Reason};
 use raftwright_server::server::NoConnection;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
@@ -18,22 +18,21 @@ use crate::security::policy::{DeniedMember, Security};
 /// Reason why connecting to a server did not lead to a welcome.
 #[derive(Debug)]
 pub(crate) enum DialError {
-    /// The connection was refused: no process listens at the address.
-    Refused,
-    /// The server at the address refused the hello.
-    Unwelcome(Box<HelloRefused>),
-    /// The server does not let this user or machine in.
-    Denied(String),
-    /// Any other error.
-    Failed(io::Error),
+    /// The server does not let this client in, or speaks another protocol.
+    Denied(Reason),
+    /// Any other error, as text for people.
+    Failed(String),
 }
 
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::ConnectionRefused => Self::Refused,
-            io::ErrorKind::PermissionDenied => Self::Denied(error.to_string()),
-            _ => Self::Failed(error),
+            io::ErrorKind::ConnectionRefused => Self::Failed("nobody listens there".into()),
+            io::ErrorKind::PermissionDenied => {
+                Self::Denied(Reason::Denied { what: error.to_string() })
+            }
+            io::ErrorKind::Unsupported => Self::Denied(Reason::Invalid(error.to_string())),
+            _ => Self::Failed(error.to_string()),
         }
     }
 }
@@ -57,20 +56,20 @@ pub(crate) async fn dial_and_handshake(
         talk.send_frame(&Frame::Hello(hello)).await?;
         match talk.receive_frame().await? {
             Frame::Welcome(welcome) => {
-                talk.allow_large_frames();
+                talk.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
                 Ok((talk, welcome))
             }
-            Frame::Refused(refused) => match refused.reason {
-                HelloReason::Denied(what) => Err(DialError::Denied(what)),
-                _ => Err(DialError::Unwelcome(refused)),
-            },
+            Frame::Refused(refused) => Err(match refused.reason {
+                HelloReason::Denied(what) => DialError::Denied(Reason::Denied { what }),
+                HelloReason::OtherStateMachine => DialError::Denied(Reason::OtherStateMachine {
+                    name: refused.refuser.state_machine,
+                }),
+                _ => DialError::Failed(refused.to_string()),
+            }),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "no welcome").into()),
         }
     };
-    match timeout(time_limit, conversation).await {
-        Ok(result) => result,
-        Err(_) => Err(DialError::Failed(io::ErrorKind::TimedOut.into())),
-    }
+    timeout(time_limit, conversation).await.map_err(io::Error::from)?
 }
 
 /// Connects to an address. Host names are resolved at every attempt, because a member may move.

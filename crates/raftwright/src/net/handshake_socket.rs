@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame, WireError};
+use raftwright_protocol::wire::{Frame, FrameDecoder, RawFrame, WireError};
 use socket2::TcpKeepalive;
 
 use crate::budget::Place;
@@ -70,11 +70,6 @@ impl HandshakeSocket {
             self.transport.readable().await?;
             self.transport.read_some(&mut self.decoder, READ_BYTES_MIN)?;
         }
-    }
-
-    /// Raises the limit on the size of received frames, once the other end is known.
-    pub(crate) fn allow_large_frames(&mut self) {
-        self.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     }
 }
 
