@@ -522,6 +522,5 @@ impl Leadership {
 
 /// Returns the error of an operation whose node or client has ended.
 pub(crate) fn ended_error(what: &str) -> ClientError {
-    let what = what.to_owned();
     ClientError::new(Outcome::Unknown, None, what)
 }

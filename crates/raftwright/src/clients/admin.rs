@@ -265,11 +265,11 @@ impl Admin {
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);
-            return Pending::new(result, take, None);
+            return Pending { result, take, cancel: None };
         };
         // If the thread has ended, the channel for the result is closed.
         let _sent = batches.send(Call::Submit(submission, Vec::new()));
-        Pending::new(result, take, may_cancel.then(|| (id, batches.clone())))
+        Pending { result, take, cancel: may_cancel.then(|| (id, batches.clone())) }
     }
 }
 

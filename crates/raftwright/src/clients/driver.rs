@@ -6,16 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::Time;
+use raftwright_protocol::Address;
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
-use raftwright_protocol::wire::Frame;
+use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
 use raftwright_server::server::Operation;
 use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
+use crate::clients::admin::timeout_ms;
+use crate::clients::remote_client::ClientOptions;
 use crate::net::connection::Connection;
 use crate::net::dial::{DialError, dial_and_handshake};
 use crate::net::handshake_socket::HandshakeSocket;
@@ -36,7 +39,7 @@ type DialResult = (u64, Result<(HandshakeSocket, Welcome), DialError>);
 /// Runs the operations of a [`Client`](crate::client::Client): provides the connection and the clock for
 /// the client logic.
 pub(crate) struct Driver {
-    pub(crate) core: ClientCore,
+    core: ClientCore,
     endpoints: Vec<String>,
     /// Identity that the client sends in each hello.
     identity: PeerIdentity,
@@ -56,23 +59,37 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) fn new(
-        settings: Settings,
-        security: Security,
-        state_machine: Option<&str>,
-        notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
+        endpoints: impl IntoIterator<Item = Address>,
+        options: ClientOptions,
         submissions: mpsc::UnboundedReceiver<Submission>,
     ) -> Self {
+        let endpoints: Vec<_> = endpoints.into_iter().map(|address| address.to_string()).collect();
+        let (timeout, secret) = (timeout_ms(options.timeout), rand::random());
+        let mut core = ClientCore::new(Settings {
+            endpoints: endpoints.clone(),
+            timeout,
+            one_shot: options.one_shot,
+            command_bytes_max: COMMAND_BYTES_MAX,
+            seed: rand::random(),
+            secret,
+        });
+        if options.fail_fast {
+            core.fail_fast();
+        }
+        let state_machine = options.state_machine.unwrap_or_default().into();
         Self {
-            endpoints: settings.endpoints.clone(),
-            identity: PeerIdentity {
-                incarnation: settings.secret,
-                state_machine: state_machine.unwrap_or_default().into(),
-                ..PeerIdentity::default()
-            },
-            time_limit: Duration::from_millis(settings.timeout),
-            security: Arc::new(security),
-            core: ClientCore::new(settings),
-            notices,
+            core,
+            endpoints,
+            identity: PeerIdentity { incarnation: secret, state_machine, ..Default::default() },
+            time_limit: Duration::from_millis(timeout),
+            security: Arc::new(Security {
+                secret: options.cluster_secret,
+                login: options.certificate,
+                insecure: options.insecure,
+                peers: options.peers,
+                ..Security::default()
+            }),
+            notices: options.notices,
             submissions,
             waiting: BTreeMap::new(),
             dials: mpsc::unbounded_channel(),
@@ -124,9 +141,7 @@ impl Driver {
                 connection.flush();
             }
         }
-        if let Some(connection) = &self.connection {
-            connection.close();
-        }
+        self.close_connection();
     }
 
     fn now(&self) -> Time {

@@ -17,10 +17,10 @@ use crate::handle::ended_error;
 /// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
 #[must_use = "the result says if the operation succeeded"]
 pub struct Pending<T> {
-    result: oneshot::Receiver<Result<Success, ClientError>>,
-    take: fn(Success) -> Option<T>,
+    pub(super) result: oneshot::Receiver<Result<Success, ClientError>>,
+    pub(super) take: fn(Success) -> Option<T>,
     /// The operation, and the queue for its cancellation, if dropping this value cancels it.
-    cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
+    pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
 }
 
 impl<T> fmt::Debug for Pending<T> {
@@ -30,14 +30,6 @@ impl<T> fmt::Debug for Pending<T> {
 }
 
 impl<T> Pending<T> {
-    pub(crate) const fn new(
-        result: oneshot::Receiver<Result<Success, ClientError>>,
-        take: fn(Success) -> Option<T>,
-        cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
-    ) -> Self {
-        Self { result, take, cancel }
-    }
-
     /// Blocks this thread until the client's operation ends.
     ///
     /// # Errors
@@ -53,7 +45,9 @@ impl<T> Future for Pending<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.result).poll(context));
         self.cancel = None;
-        Poll::Ready(finish(result, self.take))
+        let success = result.map_err(|_| ended_error("the node or client has ended"))??;
+        let unexpected = || ended_error("the server answered something else than was asked");
+        Poll::Ready((self.take)(success).ok_or_else(unexpected))
     }
 }
 
@@ -87,13 +81,4 @@ impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
-}
-
-/// Converts the end of a client's operation to its result.
-fn finish<T>(
-    result: Result<Result<Success, ClientError>, oneshot::error::RecvError>,
-    take: fn(Success) -> Option<T>,
-) -> Result<T, ClientError> {
-    let success = result.map_err(|_| ended_error("the node or client has ended"))??;
-    take(success).ok_or_else(|| ended_error("the server answered something else than was asked"))
 }

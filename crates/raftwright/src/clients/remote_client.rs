@@ -7,17 +7,15 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{ClientNotice, Op, Settings, Success};
-use raftwright_protocol::wire::COMMAND_BYTES_MAX;
+use raftwright_protocol::client_core::{ClientNotice, Op, Success};
 use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
-use rand::RngExt;
 use tokio::sync::mpsc;
 
-use crate::clients::admin::{Admin, Served, take, timeout_ms};
+use crate::clients::admin::{Admin, Served, take};
 use crate::clients::driver::{Driver, Submission};
 use crate::clients::pending::Pending;
 use crate::security::certificates::ClientCertificate;
-use crate::security::policy::{PeerTrust, Security};
+use crate::security::policy::PeerTrust;
 use crate::security::secret::Secret;
 use crate::threads::{DetachedRuntime, JoinOnDrop};
 
@@ -110,7 +108,8 @@ impl Client {
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
     ) -> io::Result<Self> {
-        let (submit, driver) = Self::create_driver(endpoints, options);
+        let (submit, submissions) = mpsc::unbounded_channel();
+        let driver = Driver::new(endpoints, options, submissions);
         let runtime = DetachedRuntime::new()?;
         let run = move || runtime.get().block_on(driver.run());
         let thread = std::thread::Builder::new().name("raft-client".into()).spawn(run)?;
@@ -124,38 +123,9 @@ impl Client {
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (submit, driver) = Self::create_driver(endpoints, options);
-        (DriverHandle { submit, _thread: JoinOnDrop(None) }.into_client(), driver.run())
-    }
-
-    /// Creates the driver that runs the operations of a client, and the channel for them.
-    fn create_driver(
-        endpoints: impl IntoIterator<Item = Address>,
-        options: ClientOptions,
-    ) -> (mpsc::UnboundedSender<Submission>, Driver) {
-        let ClientOptions { timeout, one_shot, notices, .. } = options;
-        let security = Security {
-            secret: options.cluster_secret,
-            login: options.certificate,
-            insecure: options.insecure,
-            peers: options.peers,
-            ..Security::default()
-        };
-        let settings = Settings {
-            endpoints: endpoints.into_iter().map(|address| address.to_string()).collect(),
-            timeout: timeout_ms(timeout),
-            one_shot,
-            command_bytes_max: COMMAND_BYTES_MAX,
-            seed: rand::rng().random(),
-            secret: rand::rng().random(),
-        };
         let (submit, submissions) = mpsc::unbounded_channel();
-        let mut driver =
-            Driver::new(settings, security, options.state_machine, notices, submissions);
-        if options.fail_fast {
-            driver.core.fail_fast();
-        }
-        (submit, driver)
+        let driver = Driver::new(endpoints, options, submissions);
+        (DriverHandle { submit, _thread: JoinOnDrop(None) }.into_client(), driver.run())
     }
 
     /// Appends a command to the log. Completes when the command is committed and applied. It may have 16 MiB.
