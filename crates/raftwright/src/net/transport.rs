@@ -121,7 +121,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::security::tls::{TlsKey, receive_hello};
+    use crate::security::tls::{TlsKey, answer_hello, receive_hello};
 
     /// Returns both ends of an encrypted connection.
     async fn encrypted_pair() -> (Transport, Transport) {
@@ -129,10 +129,11 @@ mod tests {
         let dialled = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         let [ours, theirs] = [(); 2].map(|()| TlsKey::create().unwrap());
-        let accept = async { theirs.accept(&accepted, receive_hello(&accepted).await?).await };
+        let accept =
+            async { answer_hello(&accepted, receive_hello(&accepted).await?, theirs.server).await };
         let (one, other) = tokio::join!(ours.dial(&dialled), accept);
-        let ((one, their_hash), (other, our_hash)) = (one.unwrap(), other.unwrap());
-        assert_eq!((our_hash, their_hash), (ours.hash(), theirs.hash()));
+        let (one, other) = (one.unwrap(), other.unwrap());
+        assert_eq!((other.peer_key().unwrap(), one.peer_key().unwrap()), (ours.hash, theirs.hash));
         let transport = |stream, tls| Transport { stream, tls: Some(Mutex::new(tls)) };
         (transport(dialled, one), transport(accepted, other))
     }

@@ -4,25 +4,21 @@
 //! clients, but never stops a cluster. Members may have [their own](super::peers), which are loaded in the same way.
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use raftwright_protocol::{Address, UserId};
+use raftwright_protocol::UserId;
 use raftwright_server::notice::Notice;
 use rustls::client::Resumption;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig};
-use tokio::net::TcpStream;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use webpki::{EndEntityCert, KeyUsage};
@@ -30,7 +26,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use crate::runtime::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
-use crate::security::tls::{TlsStream, complete_handshake, invalid_data_error, provider};
+use crate::security::tls::provider;
 use crate::threads::lock;
 
 /// Name of the protocol inside TLS for clients with certificates.
@@ -92,7 +88,7 @@ type FileStamp = Option<(i64, i64, u64, u64)>;
 /// Certificate of a client, with its private key and the certificates of those who issue certificates for
 /// servers.
 #[derive(Clone, Debug)]
-pub struct ClientCertificate(Arc<ClientConfig>);
+pub struct ClientCertificate(pub(super) Arc<ClientConfig>);
 
 impl CertificateFiles {
     fn stamps(&self) -> Vec<FileStamp> {
@@ -243,20 +239,6 @@ impl ClientCertificate {
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
             .map_err(|error| format!("it needs the private key of the client: {error}"))?;
         client_config(chain.clone(), key, issuers.to_vec(), PROTOCOL).map(Self)
-    }
-
-    /// Does the TLS handshake on a connection to the server at this address, whose certificate must
-    /// contain the host name or the IP address.
-    pub(crate) async fn shake_hands(
-        &self,
-        stream: &TcpStream,
-        address: &Address,
-    ) -> io::Result<TlsStream> {
-        let host = address.host().unwrap_or("localhost").to_owned();
-        let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let connection = ClientConnection::new(Arc::clone(&self.0), name);
-        let connection = Connection::from(connection.map_err(invalid_data_error)?);
-        complete_handshake(connection, stream).await
     }
 }
 

@@ -19,7 +19,7 @@ use crate::security::certificates::{
     ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
 };
 use crate::security::local_users::{LocalAccess, is_local};
-use crate::security::peers::PEER_PROTOCOL;
+use crate::security::peers::{PEER_PROTOCOL, host_of};
 use crate::security::policy::{
     DeniedMember, PeerTrust, Purpose, Security, WRONG_PORT, denied, new_connection, refuse,
 };
@@ -203,9 +203,9 @@ impl Security {
             return Err(denied("a server on another machine needs a login, and no secret is set"));
         }
         let key = self.key()?;
-        let (tls, peer) = key.dial(stream).await?;
-        let mut socket = SecuredSocket::new(stream, tls);
-        let proof = self.secret.proof(&key.hash());
+        let mut socket = SecuredSocket::new(stream, key.dial(stream).await?);
+        let peer = socket.tls.peer_key()?;
+        let proof = self.secret.proof(&key.hash);
         socket.send(self.opening(purpose, user, proof).encode()).await?;
         let answer = socket.receive_opening().await?;
         if answer.is_denied {
@@ -288,7 +288,7 @@ impl Security {
             }
             // Members of etcd name no protocol.
             PeerTrust::Certificates(peers) => {
-                let tls = peers.answer(&stream, hello).await?;
+                let tls = tls::answer_hello(&stream, hello, peers.files.own_port_config()).await?;
                 let connection = new_connection(stream, Some(tls), Credential::default())?;
                 Err(refuse_http(Transport::new(connection)?).await?)
             }
@@ -309,7 +309,8 @@ impl Security {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
         let is_denied = matches!(access, LocalAccess::Denied(_));
         let key = self.key()?;
-        let (tls, peer) = key.accept(&stream, hello).await?;
+        let tls = tls::answer_hello(&stream, hello, key.server).await?;
+        let peer = tls.peer_key()?;
         let mut socket = SecuredSocket::new(&stream, tls);
         let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
         let mut given = None;
@@ -338,7 +339,7 @@ impl Security {
             }
             _ => purpose,
         };
-        let proof = secret.clone().unwrap_or_default().proof(&key.hash());
+        let proof = secret.clone().unwrap_or_default().proof(&key.hash);
         let user = match agreed {
             // A client that needs no secret gets in, also with the login for another cluster.
             Purpose::Frames { .. } if secret.is_none() => self.user_without_secret(),
@@ -362,13 +363,14 @@ impl Security {
         Ok(None)
     }
 
-    /// Logs in with a certificate on a connection that this process opened.
+    /// Logs in with a certificate on a connection that this process opened. The certificate of the server must
+    /// contain the host name or the IP address.
     pub(crate) async fn log_in_with(
         certificate: &ClientCertificate,
         stream: TcpStream,
         address: &Address,
     ) -> io::Result<NewConnection> {
-        let tls = certificate.shake_hands(&stream, address).await?;
+        let tls = tls::connect(&stream, host_of(address), Arc::clone(&certificate.0)).await?;
         new_connection(stream, Some(tls), Credential::default())
     }
 
@@ -383,8 +385,7 @@ impl Security {
             self.certificates.as_ref().filter(|_| matches!(self.peers, PeerTrust::Secret));
         let certificates =
             certificates.ok_or_else(|| denied("this server accepts no certificates"))?;
-        let connection = tls::answer_hello(&stream, hello, certificates.own_port_config())?;
-        let tls = tls::complete_handshake(connection, &stream).await?;
+        let tls = tls::answer_hello(&stream, hello, certificates.own_port_config()).await?;
         let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
             let why = "the certificate names no user: it needs a URI or a DNS name";
             let connection = new_connection(stream, Some(tls), Credential::default())?;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use raftwright_protocol::credential::{Credential, incarnation_of_key};
 use raftwright_protocol::{Address, UserId};
-use rustls::ClientConnection;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::Accepted;
 use tokio::net::{TcpStream, lookup_host};
@@ -21,7 +20,7 @@ use crate::security::certificates::{
 };
 use crate::security::handshake::SecuredSocket;
 use crate::security::policy::{denied, new_connection};
-use crate::security::tls::{self, TlsKey, TlsStream};
+use crate::security::tls::{self, TlsKey};
 
 /// Name of the protocol inside TLS between members with certificates.
 pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
@@ -71,10 +70,8 @@ impl PeerCertificates {
         address: &Address,
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
-        let name = ServerName::try_from(host_of(address).to_owned()).map_err(io::Error::other)?;
         let config = self.files.peer_config().ok_or_else(|| denied("no issuer is accepted"))?;
-        let connection = ClientConnection::new(config, name).map_err(tls::invalid_data_error)?;
-        let tls = tls::complete_handshake(connection.into(), &stream).await?;
+        let tls = tls::connect(&stream, host_of(address), config).await?;
         if !tls.speaks(PEER_PROTOCOL) {
             return Err(tls::invalid_data_error(rustls::Error::NoApplicationProtocol));
         }
@@ -92,16 +89,6 @@ impl PeerCertificates {
         new_connection(stream, Some(tls), credential)
     }
 
-    /// Does the rest of the TLS handshake with a dialler that must have a certificate of the issuers.
-    pub(crate) async fn answer(
-        &self,
-        stream: &TcpStream,
-        hello: Accepted,
-    ) -> io::Result<TlsStream> {
-        let connection = tls::answer_hello(stream, hello, self.files.own_port_config())?;
-        tls::complete_handshake(connection, stream).await
-    }
-
     /// Does the rest of the handshake with a member that has dialled this one.
     pub(crate) async fn accept(
         &self,
@@ -109,7 +96,8 @@ impl PeerCertificates {
         hello: Accepted,
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
-        let mut socket = SecuredSocket::new(&stream, self.answer(&stream, hello).await?);
+        let tls = tls::answer_hello(&stream, hello, self.files.own_port_config()).await?;
+        let mut socket = SecuredSocket::new(&stream, tls);
         let host = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
         let credential = receive_key(&mut socket, DIALLER).await?;
         let (certificate, from) = (socket.tls.peer_certificate()?, stream.peer_addr()?.ip());
@@ -139,7 +127,7 @@ impl PeerCertificates {
     }
 }
 
-fn host_of(address: &Address) -> &str {
+pub(super) fn host_of(address: &Address) -> &str {
     address.host().unwrap_or("localhost")
 }
 

@@ -21,9 +21,7 @@ use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
 };
-use rustls::pki_types::{
-    CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{Accepted, AcceptedAlert, Acceptor, AlwaysResolvesServerRawPublicKeys};
 use rustls::sign::CertifiedKey;
@@ -50,10 +48,11 @@ const SLICES_MAX: usize = 64;
 /// A private key, with the TLS settings that use it.
 #[derive(Clone)]
 pub(crate) struct TlsKey {
-    hash: KeyHash,
+    /// Hash of the public key.
+    pub(crate) hash: KeyHash,
     pair: Arc<CertifiedKey>,
     client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
+    pub(crate) server: Arc<ServerConfig>,
 }
 
 /// The TLS part of a connection.
@@ -90,13 +89,13 @@ pub(crate) fn provider() -> CryptoProvider {
 impl TlsKey {
     /// Creates a new key, which is not stored.
     pub(crate) fn create() -> io::Result<Self> {
-        Self::load(create_private_key()?)
+        Self::load(create_private_key()?).map_err(invalid_data_error)
     }
 
     /// Creates the identity of a new data directory, and its key.
     pub(crate) fn with_identity(state_machine: &'static str) -> io::Result<(Self, NewIdentity)> {
         let private_key = create_private_key()?;
-        let key = Self::load(private_key.clone())?;
+        let key = Self::load(private_key.clone()).map_err(invalid_data_error)?;
         let (incarnation, private_key) = (incarnation_of_key(&key.hash), Some(private_key));
         Ok((key, NewIdentity { incarnation, private_key, state_machine: Some(state_machine) }))
     }
@@ -114,11 +113,7 @@ impl TlsKey {
     }
 
     /// Uses a private key that [`create_private_key`] created.
-    fn load(private_key: Vec<u8>) -> io::Result<Self> {
-        Self::configure(private_key).map_err(invalid_data_error)
-    }
-
-    fn configure(private_key: Vec<u8>) -> Result<Self, rustls::Error> {
+    fn load(private_key: Vec<u8>) -> Result<Self, rustls::Error> {
         let provider = Arc::new(provider());
         let private_key = PrivatePkcs8KeyDer::from(private_key).into();
         let key = provider.key_provider.load_private_key(private_key)?;
@@ -148,11 +143,6 @@ impl TlsKey {
         Ok(Self { hash, pair: key, client: Arc::new(client), server: Arc::new(server) })
     }
 
-    /// Returns the hash of the public key.
-    pub(crate) const fn hash(&self) -> KeyHash {
-        self.hash
-    }
-
     /// Returns the public key, and the signature of a message.
     pub(crate) fn sign(&self, message: &[u8]) -> io::Result<(&[u8], Vec<u8>)> {
         let signer = self.pair.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
@@ -161,32 +151,10 @@ impl TlsKey {
         Ok((public_key.as_ref(), signature.map_err(invalid_data_error)?))
     }
 
-    /// Does the TLS handshake on a connection that this process opened. Returns the hash of the other
-    /// end's key, too.
-    pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<(TlsStream, KeyHash)> {
-        let name = ServerName::try_from("raft").map_err(io::Error::other)?;
-        let connection = ClientConnection::new(Arc::clone(&self.client), name);
-        let connection = connection.map_err(invalid_data_error)?.into();
-        Self::complete(connection, stream).await.map_err(explain_http_answer)
-    }
-
-    /// Does the rest of the TLS handshake on a connection that another process opened, after its first
-    /// message. Returns the hash of the other end's key, too.
-    pub(crate) async fn accept(
-        &self,
-        stream: &TcpStream,
-        hello: Accepted,
-    ) -> io::Result<(TlsStream, KeyHash)> {
-        Self::complete(answer_hello(stream, hello, Arc::clone(&self.server))?, stream).await
-    }
-
-    async fn complete(
-        connection: Connection,
-        stream: &TcpStream,
-    ) -> io::Result<(TlsStream, KeyHash)> {
-        let tls = complete_handshake(connection, stream).await?;
-        let hash = hash_of_key(tls.peer_certificate()?);
-        Ok((tls, hash))
+    /// Does the TLS handshake on a connection that this process opened.
+    pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<TlsStream> {
+        let tls = connect(stream, "raft", Arc::clone(&self.client)).await;
+        tls.map_err(explain_http_answer)
     }
 }
 
@@ -223,14 +191,26 @@ pub(crate) async fn receive_hello(stream: &TcpStream) -> io::Result<Accepted> {
     }
 }
 
-/// Begins the answer to the first message of a TLS handshake.
-pub(crate) fn answer_hello(
+/// Does the TLS handshake on a connection that this process opened to `host`.
+pub(crate) async fn connect(
+    stream: &TcpStream,
+    host: &str,
+    config: Arc<ClientConfig>,
+) -> io::Result<TlsStream> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let connection = ClientConnection::new(config, name).map_err(invalid_data_error)?;
+    complete_handshake(connection.into(), stream).await
+}
+
+/// Does the rest of a TLS handshake, after its first message.
+pub(crate) async fn answer_hello(
     stream: &TcpStream,
     hello: Accepted,
     config: Arc<ServerConfig>,
-) -> io::Result<Connection> {
+) -> io::Result<TlsStream> {
     let connection = hello.into_connection(config);
-    connection.map(Connection::from).map_err(|(error, alert)| send_alert(stream, error, alert))
+    let connection = connection.map_err(|(error, alert)| send_alert(stream, error, alert))?;
+    complete_handshake(connection.into(), stream).await
 }
 
 /// Tells the other end why the handshake failed. Returns the reason.
@@ -241,7 +221,7 @@ fn send_alert(stream: &TcpStream, error: rustls::Error, mut alert: AcceptedAlert
 }
 
 /// Exchanges the messages of a TLS handshake until it is complete.
-pub(crate) async fn complete_handshake(
+async fn complete_handshake(
     mut connection: Connection,
     stream: &TcpStream,
 ) -> io::Result<TlsStream> {
@@ -271,6 +251,11 @@ impl TlsStream {
     pub(crate) fn peer_certificate(&self) -> io::Result<&CertificateDer<'static>> {
         let shown = self.connection.peer_certificates().and_then(<[_]>::first);
         shown.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Returns the hash of the other end's bare public key.
+    pub(crate) fn peer_key(&self) -> io::Result<KeyHash> {
+        Ok(hash_of_key(self.peer_certificate()?))
     }
 
     /// Returns `true` if both ends have agreed on this protocol.
@@ -372,9 +357,8 @@ fn hash_of_key(public_key: &[u8]) -> KeyHash {
 
 /// Converts an error of a connection. Its kind is `PermissionDenied` if one end does not accept the
 /// certificate of the other.
-pub(crate) fn invalid_data_error(error: impl Into<rustls::Error>) -> io::Error {
+pub(crate) fn invalid_data_error(error: rustls::Error) -> io::Error {
     use AlertDescription as Alert;
-    let error = error.into();
     let kind = match error {
         rustls::Error::InvalidCertificate(_)
         | rustls::Error::NoCertificatesPresented
@@ -412,18 +396,6 @@ impl Write for Socket<'_> {
     }
 }
 
-impl AnyKey {
-    fn verify(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = SubjectPublicKeyInfoDer::from(key.as_ref());
-        verify_tls13_signature_with_raw_key(message, &key, signature, &self.0)
-    }
-}
-
 /// The error for a signature of an older TLS version, which is never negotiated.
 fn old_version_error() -> rustls::Error {
     rustls::Error::General("only TLS 1.3 is supported".into())
@@ -456,7 +428,7 @@ impl ServerCertVerifier for AnyKey {
         key: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verify(message, key, signature)
+        verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &self.0)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -497,7 +469,7 @@ impl ClientCertVerifier for AnyKey {
         key: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verify(message, key, signature)
+        verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &self.0)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
