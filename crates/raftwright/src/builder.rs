@@ -324,7 +324,7 @@ impl Builder {
         let observed = Observed::new(&self.dir);
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let address = settings.address.clone();
-        let handshakes = HandshakeThreads::start(Arc::clone(&security), &address.to_string());
+        let handshakes = HandshakeThreads::start(Arc::clone(&security));
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));

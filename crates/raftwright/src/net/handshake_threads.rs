@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +22,7 @@ use crate::net::transport::NewConnection;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
 use crate::security::handshake::explain_answer;
-use crate::security::policy::{DeniedMember, PeerTrust, Security};
+use crate::security::policy::{DeniedMember, Security};
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// Time for the handshake of an inbound connection, at most.
@@ -45,30 +45,19 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(10);
 pub(crate) struct HandshakeThreads {
     accepting: RuntimeThread,
     dialling: RuntimeThread,
-    security: Arc<Security>,
-    /// Own address of the server, for refused connections.
-    address: Arc<str>,
+    pub(crate) security: Arc<Security>,
 }
 
-/// Limits of the handshakes with each other machine, so that one machine can neither take all time and
-/// memory for them, nor the places of the others.
-#[derive(Debug, Default)]
-struct HandshakeLimits(Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>);
-
-impl HandshakeLimits {
-    /// Waits until another handshake with this machine may begin. It ends when the permit is dropped.
-    async fn begin(&self, peer: IpAddr) -> Option<OwnedSemaphorePermit> {
-        let limit = {
-            let mut limits = lock(&self.0);
-            if limits.len() >= MACHINES_MAX {
-                limits.retain(|_, limit| Arc::strong_count(limit) > 1);
-            }
-            let limit = limits.entry(peer);
-            Arc::clone(limit.or_insert_with(|| Arc::new(Semaphore::new(HANDSHAKES_MAX))))
-        };
-        // It is never closed.
-        limit.acquire_owned().await.ok()
-    }
+/// What the tasks for inbound connections share.
+struct Acceptor {
+    security: Arc<Security>,
+    /// Own address of the server, for refused connections.
+    address: String,
+    budget: Arc<Budget>,
+    events: UnboundedSender<ReactorEvent>,
+    /// Limits of the handshakes with each other machine, so that one machine can neither take all time and
+    /// memory for them, nor the places of the others.
+    limits: Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>,
 }
 
 /// A thread that runs the tasks of a runtime.
@@ -91,20 +80,15 @@ impl RuntimeThread {
 }
 
 impl HandshakeThreads {
-    pub(crate) fn start(security: Arc<Security>, address: &str) -> io::Result<Self> {
+    pub(crate) fn start(security: Arc<Security>) -> io::Result<Self> {
         let accepting = RuntimeThread::start("raft-accept")?;
         let dialling = RuntimeThread::start("raft-dial")?;
-        Ok(Self { accepting, dialling, security, address: address.into() })
+        Ok(Self { accepting, dialling, security })
     }
 
     /// Returns a runtime for small tasks that end with the node, and do not depend on its event loop.
     pub(crate) const fn runtime(&self) -> &Handle {
         &self.dialling.runtime
-    }
-
-    /// Returns `true` if other machines may connect without a secret or a certificate.
-    pub(crate) fn is_insecure(&self) -> bool {
-        self.security.insecure || matches!(self.security.peers, PeerTrust::Everybody)
     }
 
     /// Sets the cluster of which this server is a member, for the next handshakes. The secret is then that of a cluster.
@@ -124,8 +108,9 @@ impl HandshakeThreads {
     pub(crate) fn accept_from(
         &self,
         listeners: Vec<TcpListener>,
-        budget: &Arc<Budget>,
-        events: &UnboundedSender<ReactorEvent>,
+        address: String,
+        budget: Arc<Budget>,
+        events: UnboundedSender<ReactorEvent>,
     ) -> io::Result<()> {
         let _runtime = self.accepting.runtime.enter();
         for (certificates, users) in self.security.all_certificates() {
@@ -140,32 +125,10 @@ impl HandshakeThreads {
             };
             tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
         }
-        let limits = Arc::<HandshakeLimits>::default();
+        let (security, limits) = (Arc::clone(&self.security), Mutex::default());
+        let acceptor = Arc::new(Acceptor { security, address, budget, events, limits });
         for listener in listeners {
-            let listener = tokio::net::TcpListener::from_std(listener)?;
-            let (security, address) = (Arc::clone(&self.security), Arc::clone(&self.address));
-            let (events, limits) = (events.clone(), Arc::clone(&limits));
-            let budget = Arc::clone(budget);
-            tokio::spawn(async move {
-                loop {
-                    let (stream, place) = next_connection(&listener, &budget, &events).await;
-                    let (security, address) = (Arc::clone(&security), Arc::clone(&address));
-                    let (events, limits) = (events.clone(), Arc::clone(&limits));
-                    tokio::spawn(async move {
-                        let event = tokio::select! {
-                            () = place.displaced() => Some(ReactorEvent::Crowded),
-                            done = accept(stream, &security, &address, &limits) => match done {
-                                Ok(connection) => Some(ReactorEvent::Accepted { connection, place }),
-                                Err(event) => event,
-                            },
-                        };
-                        if let Some(event) = event {
-                            // The node may have ended.
-                            let _sent = events.send(event);
-                        }
-                    });
-                }
-            });
+            tokio::spawn(Arc::clone(&acceptor).run(tokio::net::TcpListener::from_std(listener)?));
         }
         Ok(())
     }
@@ -192,17 +155,12 @@ impl HandshakeThreads {
                 }
                 found
             });
-            let result = match look_up.await {
-                Ok(Ok(found)) => match TcpStream::connect(&*found).await {
-                    Ok(stream) => security
-                        .secure_dialled(stream, &place, with_keys)
-                        .await
-                        .map_err(explain_answer),
-                    Err(error) => Err(error),
-                },
-                Ok(Err(error)) => Err(error),
-                Err(error) => Err(error.into()),
+            let connect = async {
+                let found = look_up.await??;
+                let stream = TcpStream::connect(&*found).await?;
+                security.secure_dialled(stream, &place, with_keys).await.map_err(explain_answer)
             };
+            let result = connect.await;
             if let Err(error) = &result
                 && error.kind() == ErrorKind::PermissionDenied
             {
@@ -216,53 +174,72 @@ impl HandshakeThreads {
     }
 }
 
-/// Waits for the next inbound connection that gets a place. Meanwhile, later ones wait in the queue of the system.
-async fn next_connection(
-    listener: &tokio::net::TcpListener,
-    budget: &Arc<Budget>,
-    events: &UnboundedSender<ReactorEvent>,
-) -> (TcpStream, Place) {
-    loop {
-        let Ok((stream, peer)) = listener.accept().await else {
-            sleep(ACCEPT_RETRY).await;
-            continue;
-        };
-        if let Some(place) = budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
-            return (stream, place);
-        }
-        // The node may have ended.
-        let _sent = events.send(ReactorEvent::Crowded);
-    }
-}
-
-/// Does the handshake on a new inbound connection. The error has the event for the reactor, if there is one.
-async fn accept(
-    stream: TcpStream,
-    security: &Security,
-    address: &str,
-    limits: &HandshakeLimits,
-) -> Result<NewConnection, Option<ReactorEvent>> {
-    let peer = stream.peer_addr().map_err(|_| None)?.ip().to_canonical();
-    // Without this, silent connections would take the handshakes of others.
-    timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await.map_err(|_| None)?.map_err(|_| None)?;
-    let _permit = match peer.is_loopback() {
-        true => None,
-        false => limits.begin(peer).await,
-    };
-    if has_gone(&stream) {
-        return Err(None);
-    }
-    match timeout(HANDSHAKE_MAX, security.secure_accepted(stream, address)).await {
-        Ok(Ok(Some(connection))) => Ok(connection),
-        Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
-            if let Some(cause) = DeniedMember::in_error(&error) {
-                return Err(Some(ReactorEvent::DeniedMember { cause, from: peer }));
+impl Acceptor {
+    /// Accepts connections. While one waits for its place, later ones wait in the queue of the system.
+    async fn run(self: Arc<Self>, listener: tokio::net::TcpListener) {
+        loop {
+            let Ok((stream, peer)) = listener.accept().await else {
+                sleep(ACCEPT_RETRY).await;
+                continue;
+            };
+            match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
+                Some(place) => _ = tokio::spawn(Arc::clone(&self).accept(stream, place)),
+                // The node may have ended.
+                None => _ = self.events.send(ReactorEvent::Crowded),
             }
-            let text = format!("refused a connection from {peer}: {error}");
-            Err(Some(ReactorEvent::Denied { text }))
         }
-        // The other end has got its answer, has gone, or speaks no protocol of this server.
-        _ => Err(None),
+    }
+
+    /// Passes a new connection to the reactor after its handshake, or tells why it was refused.
+    async fn accept(self: Arc<Self>, stream: TcpStream, place: Place) {
+        let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
+        let done = tokio::select! {
+            () = place.displaced() => None,
+            done = self.shake_hands(stream, from) => Some(done),
+        };
+        let event = match done {
+            None => ReactorEvent::Crowded,
+            Some(Ok(Some(connection))) => ReactorEvent::Accepted { connection, place },
+            Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                let text = format!("refused a connection from {from}: {error}");
+                match DeniedMember::in_error(&error) {
+                    Some(cause) => ReactorEvent::DeniedMember { cause, from },
+                    None => ReactorEvent::Denied { text },
+                }
+            }
+            // The other end has got its answer, has gone, or speaks no protocol of this server.
+            Some(_) => return,
+        };
+        // The node may have ended.
+        let _sent = self.events.send(event);
+    }
+
+    async fn shake_hands(
+        &self,
+        stream: TcpStream,
+        peer: IpAddr,
+    ) -> io::Result<Option<NewConnection>> {
+        // Without this, silent connections would take the handshakes of others.
+        let Ok(Ok(_)) = timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await else {
+            return Ok(None);
+        };
+        let _permit = match peer.is_loopback() {
+            true => None,
+            // It is never closed.
+            false => self.limit_of(peer).acquire_owned().await.ok(),
+        };
+        if has_gone(&stream) {
+            return Ok(None);
+        }
+        timeout(HANDSHAKE_MAX, self.security.secure_accepted(stream, &self.address)).await?
+    }
+
+    fn limit_of(&self, peer: IpAddr) -> Arc<Semaphore> {
+        let mut limits = lock(&self.limits);
+        if limits.len() >= MACHINES_MAX {
+            limits.retain(|_, limit| Arc::strong_count(limit) > 1);
+        }
+        Arc::clone(limits.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(HANDSHAKES_MAX))))
     }
 }
 

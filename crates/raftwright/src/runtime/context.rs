@@ -132,7 +132,8 @@ impl NodeContext {
 
     /// Accepts connections from these listening sockets for as long as the node runs.
     pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
-        self.handshakes.accept_from(listeners, &self.budget, &self.outside_sender)
+        let (address, budget) = (self.settings.address.to_string(), Arc::clone(&self.budget));
+        self.handshakes.accept_from(listeners, address, budget, self.outside_sender.clone())
     }
 
     /// Tells the operator about a refused connection, unless the same refusal was reported before.

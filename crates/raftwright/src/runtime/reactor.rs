@@ -597,7 +597,7 @@ impl<'a> Reactor<'a> {
         stats.member_data.clone_from(&self.context.settings.member_data);
         stats.state_machine = self.context.settings.state_machine.into();
         stats.probes = self.prober.results();
-        stats.insecure = self.context.handshakes.is_insecure();
+        stats.insecure = self.context.handshakes.security.trusts_everybody();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
         if let Some(workers) = &self.workers {
             stats.free_log_bytes = workers.spares.free_bytes();

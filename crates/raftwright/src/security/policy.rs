@@ -128,7 +128,7 @@ pub(crate) enum Purpose {
 
 impl Security {
     /// Returns `true` if the servers that this process dials need not prove anything.
-    pub(super) const fn trusts_everybody(&self) -> bool {
+    pub(crate) const fn trusts_everybody(&self) -> bool {
         self.insecure || matches!(self.peers, PeerTrust::Everybody)
     }
 
