@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::pin::pin;
 use std::time::Duration;
 
 use raftwright_protocol::Address;
@@ -48,14 +47,13 @@ impl ListenAddress {
         self,
         context: &mut NodeContext,
     ) -> Result<Option<Vec<TcpListener>>, Failure> {
-        let Self { address, is_bound, listeners } = self;
-        let listeners = match listeners {
-            Some(listeners) => listeners,
-            None => match wait_for_name(context, &address).await? {
-                Some(listeners) => listeners,
-                None => return Ok(None),
-            },
-        };
+        let Self { address, is_bound, mut listeners } = self;
+        if listeners.is_none() {
+            let host = address.host().unwrap_or_default();
+            context.tell_unresolved(host, "this server is to listen there");
+            listeners = context.unless_stopped(wait_for_name(&address)).await.transpose()?;
+        }
+        let Some(listeners) = listeners else { return Ok(None) };
         let is_local = |listener: &TcpListener| {
             listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
         };
@@ -73,30 +71,13 @@ impl ListenAddress {
 }
 
 /// Looks up the host name of the node's listening address until it resolves, then listens.
-async fn wait_for_name(
-    context: &mut NodeContext,
-    address: &Address,
-) -> Result<Option<Vec<TcpListener>>, Failure> {
-    context.tell_unresolved(address.host().unwrap_or_default(), "this server is to listen there");
-    let mut listening = pin!(async {
-        loop {
-            sleep(NAME_RETRY).await;
-            let wanted = address.clone();
-            match spawn_blocking(move || listen(&wanted)).await {
-                Ok(Ok(None)) => {}
-                Ok(done) => return done,
-                Err(_) => return Err(Failure::for_panicked_thread()),
-            }
-        }
-    });
+async fn wait_for_name(address: &Address) -> Result<Vec<TcpListener>, Failure> {
     loop {
-        tokio::select! {
-            done = &mut listening => return done,
-            Some(incoming) = context.next() => {
-                if context.stops_without_server(incoming) {
-                    return Ok(None);
-                }
-            }
+        sleep(NAME_RETRY).await;
+        let wanted = address.clone();
+        let listening = spawn_blocking(move || listen(&wanted)).await;
+        if let Some(listeners) = listening.map_err(|_| Failure::for_panicked_thread())?? {
+            return Ok(listeners);
         }
     }
 }
@@ -130,8 +111,7 @@ fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
             format!("cannot listen at {address}: {error}"),
         )
     };
-    if !address.is_hostless() {
-        let host = address.host().unwrap_or_default();
+    if let Some(host) = address.host() {
         let Ok(found) = (host, address.port()).to_socket_addrs() else { return Ok(None) };
         return found.map(listen_at).collect::<io::Result<_>>().map(Some).map_err(failed);
     }

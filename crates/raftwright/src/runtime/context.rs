@@ -2,6 +2,7 @@
 //! events.
 
 use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::Arc;
 
 use raftwright_core::Time;
@@ -102,18 +103,25 @@ impl NodeContext {
         self.membership.set(Membership { state, members: Vec::new() });
     }
 
-    /// Handles an event while there is no server yet. Inbound connections are closed, and requests
-    /// get no answer. Returns `true` if the node is asked to stop.
-    pub(crate) fn stops_without_server(&mut self, event: ReactorEvent) -> bool {
-        let ReactorEvent::NodeRequest(request) = event else { return false };
-        match request {
-            NodeRequest::WatchLeadership(watch) => self.leadership.watch(watch),
-            NodeRequest::WatchMembership(watch) => self.membership.watch(watch),
-            NodeRequest::SetFaults(faults) => self.faults.set(faults, &self.sender),
-            NodeRequest::SetMonitor(monitor) => self.monitor = Some(monitor),
-            request => return matches!(request, NodeRequest::Stop),
+    /// Waits for `work` while there is no server yet. Inbound connections are closed, and requests
+    /// get no answer. Returns `None` if the node is asked to stop.
+    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        loop {
+            let event = tokio::select! {
+                done = &mut work => return Some(done),
+                Some(event) = self.next() => event,
+            };
+            let ReactorEvent::NodeRequest(request) = event else { continue };
+            match request {
+                NodeRequest::WatchLeadership(watch) => self.leadership.watch(watch),
+                NodeRequest::WatchMembership(watch) => self.membership.watch(watch),
+                NodeRequest::SetFaults(faults) => self.faults.set(faults, &self.sender),
+                NodeRequest::SetMonitor(monitor) => self.monitor = Some(monitor),
+                NodeRequest::Stop => return None,
+                _ => {}
+            }
         }
-        false
     }
 
     /// Waits for the reactor's next event.

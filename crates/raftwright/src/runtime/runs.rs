@@ -12,7 +12,7 @@ use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
@@ -136,16 +136,8 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
             }
             other => return Ok(Some(other?)),
         }
-        let again = Instant::now() + NO_SPACE_RETRY;
-        while Instant::now() < again {
-            tokio::select! {
-                Some(incoming) = context.next() => {
-                    if context.stops_without_server(incoming) {
-                        return Ok(None);
-                    }
-                }
-                () = sleep_until(again) => {}
-            }
+        if context.unless_stopped(sleep(NO_SPACE_RETRY)).await.is_none() {
+            return Ok(None);
         }
     }
 }
