@@ -329,7 +329,7 @@ impl Builder {
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         let (events, checks) =
-            (context.outside_sender(), Checks::new(context.handshakes.runtime().clone()));
+            (context.outside_sender.clone(), Checks::new(context.handshakes.runtime().clone()));
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };

@@ -510,16 +510,6 @@ impl<M> fmt::Debug for Node<M> {
     }
 }
 
-impl Leadership {
-    /// Returns the state of a node that learned of a leader, which may be itself.
-    pub(crate) fn of(leader: &str, term: u64, is_own: bool) -> Self {
-        match is_own {
-            true => Self::Leader { term },
-            false => Self::Follower { leader: leader.to_owned(), term },
-        }
-    }
-}
-
 /// Returns the error of an operation whose node or client has ended.
 pub(crate) fn ended_error(what: &str) -> ClientError {
     ClientError::new(Outcome::Unknown, None, what)

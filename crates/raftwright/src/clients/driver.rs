@@ -245,7 +245,7 @@ impl Driver {
     /// Queues a frame on the client's connection.
     fn push(&self, frame: &Frame) {
         if let Some(connection) = &self.connection {
-            connection.push(frame.encode());
+            connection.push(frame.encode(), None);
         }
     }
 

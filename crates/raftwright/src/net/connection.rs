@@ -117,11 +117,6 @@ pub(crate) enum FlushResult {
 }
 
 impl Outbox {
-    /// Queues a frame to be written to the socket.
-    fn push_frame(&mut self, frame: EncodedFrame) {
-        frame.into_slices().for_each(|slice| self.push(slice));
-    }
-
     /// Queues bytes to be written to the socket.
     fn push(&mut self, slice: Bytes) {
         self.waiting += slice.len();
@@ -203,17 +198,15 @@ impl Connection {
     }
 
     /// Queues a frame to be written to the socket.
-    pub(crate) fn push(&self, frame: EncodedFrame) {
-        lock(&self.out).push_frame(frame);
-    }
-
-    /// Queues a frame whose last bytes are the log entries after `prev` up to `through`.
-    pub(crate) fn push_entries(&self, frame: EncodedFrame, prev: Index, through: Index) {
+    /// If it ends with log entries, `entries` is the index before the first and that of the last.
+    pub(crate) fn push(&self, frame: EncodedFrame, entries: Option<(Index, Index)>) {
         let mut out = lock(&self.out);
         let start = out.queued;
-        out.push_frame(frame);
-        let end = out.queued;
-        out.marks.push_back(EntryRangeMark { start, end, prev, through });
+        frame.into_slices().for_each(|slice| out.push(slice));
+        if let Some((prev, through)) = entries {
+            let end = out.queued;
+            out.marks.push_back(EntryRangeMark { start, end, prev, through });
+        }
     }
 
     /// Returns the number of bytes that wait to be written to the socket.
@@ -408,7 +401,7 @@ mod tests {
         let size = 32 * 1024 * 1024;
         let frame =
             EncodedFrame { head: Bytes::from_static(b"head"), trailer: vec![vec![0; size].into()] };
-        connection.push_entries(frame, Index(6), Index(7));
+        connection.push(frame, Some((Index(6), Index(7))));
         assert_eq!(connection.flush(), FlushResult::Blocked);
         let mut told = vec![connection.take_sent().unwrap()];
         other.set_nonblocking(true).unwrap();
@@ -472,7 +465,7 @@ mod tests {
         while budget.bytes() < 1 << 20 {
             let_readers_deliver().await;
         }
-        (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode()));
+        (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode(), None));
         assert_eq!(connection.flush(), FlushResult::Blocked);
         assert!(budget.bytes() > (1 << 20) + connection.waiting());
         connection.close();

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftwright_core::Index;
 use raftwright_protocol::credential::Credential;
@@ -46,8 +45,7 @@ impl Sockets {
         Ok((id, credential))
     }
 
-    /// Queues a frame on a connection. If it ends with log entries, `entries` is the index before
-    /// the first and that of the last.
+    /// Queues a frame on a connection: see [`Connection::push`].
     pub(crate) fn push(
         &mut self,
         id: ConnectionId,
@@ -55,10 +53,7 @@ impl Sockets {
         entries: Option<(Index, Index)>,
     ) {
         let Some(connection) = self.connections.get(&id) else { return };
-        match entries {
-            Some((prev, through)) => connection.push_entries(frame, prev, through),
-            None => connection.push(frame),
-        }
+        connection.push(frame, entries);
         if !connection.touched.replace(true) {
             self.touched.insert(id);
         }
@@ -116,37 +111,15 @@ impl Sockets {
         }
     }
 
-    /// Allows the connection to deliver more frames.
-    pub(crate) fn resume(&self, id: ConnectionId) {
+    /// Calls `act` with a connection, if it is open.
+    pub(crate) fn with(&self, id: ConnectionId, act: impl FnOnce(&Connection)) {
         if let Some(connection) = self.connections.get(&id) {
-            connection.resume();
+            act(connection);
         }
     }
 
-    /// Raises the limit on the size of received frames on a connection.
-    pub(crate) fn allow_large_frames(&self, id: ConnectionId) {
-        if let Some(connection) = self.connections.get(&id) {
-            connection.allow_large_frames();
-        }
-    }
-
-    /// Lets a connection fail if the other end takes no data for `time_limit` milliseconds.
-    pub(crate) fn set_user_timeout(&self, id: ConnectionId, time_limit: u64) {
-        if let Some(connection) = self.connections.get(&id) {
-            connection.set_user_timeout(Duration::from_millis(time_limit));
-        }
-    }
-
-    /// Connects to the address of another server.
-    pub(crate) fn dial(
-        &mut self,
-        context: &NodeContext,
-        dial: DialId,
-        address: String,
-        with_keys: bool,
-    ) {
-        let events = context.sender.clone();
-        let task = context.handshakes.dial(dial, address, with_keys, events);
+    /// Keeps the task of an attempt to connect.
+    pub(crate) fn add_dial(&mut self, dial: DialId, task: AbortHandle) {
         self.dials.insert(dial, task);
     }
 

@@ -13,7 +13,6 @@ use raftwright_server::notice::{Notice, escaped};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
 use crate::budget::Budget;
 use crate::changes::{Membership, Watched};
@@ -41,7 +40,7 @@ pub(crate) struct NodeContext {
     pub(crate) membership: Watched<Membership>,
     /// Events from outside: inbound connections, and requests of the program.
     outside: mpsc::UnboundedReceiver<ReactorEvent>,
-    outside_sender: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) outside_sender: mpsc::UnboundedSender<ReactorEvent>,
     /// Events of the current run: from its connections, dials and threads. Events of earlier runs
     /// are dropped.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
@@ -81,11 +80,6 @@ impl NodeContext {
             last_connection: 0,
             reported: Reported::default(),
         }
-    }
-
-    /// Returns a sender for requests of the program.
-    pub(crate) fn outside_sender(&self) -> mpsc::UnboundedSender<ReactorEvent> {
-        self.outside_sender.clone()
     }
 
     /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.
@@ -187,18 +181,13 @@ impl NodeContext {
 
     /// Emits a notice about another server or a client, and records it as an event.
     fn report_peer_problem(&self, notice: &Notice) {
-        self.observed.event("notice", escaped(&notice.to_string()).into_owned());
+        self.observed.event("notice", escaped(&notice.to_string()).into_owned(), None);
         notice::emit(notice);
     }
 
     /// Returns the time since the node started.
     pub(crate) fn now(&self) -> Time {
         self.faults.now()
-    }
-
-    /// Converts a time since the node's start to an [`Instant`].
-    pub(crate) fn to_instant(&self, time: Time) -> Instant {
-        self.faults.to_instant(time)
     }
 
     /// Returns the number of a new connection. Zero stands for the program itself.

@@ -133,9 +133,7 @@ impl Windows {
 /// Returns an empty histogram of durations. Its error of one percent is small enough; its range
 /// grows as needed.
 fn histogram() -> Histogram<u64> {
-    let mut histogram = Histogram::new(2).unwrap_or_else(|_| unreachable!("2 digits are allowed"));
-    histogram.auto(true);
-    histogram
+    Histogram::new(2).expect("2 digits are allowed")
 }
 
 impl Observed {
@@ -188,18 +186,8 @@ impl Observed {
         self.syncs.record([micros]);
     }
 
-    /// Records an event of the node, for its status.
-    pub(crate) fn event(&self, kind: &str, text: String) {
-        self.record_event(kind, text, None);
-    }
-
-    /// Records a vote of this node as an event.
-    pub(crate) fn vote(&self, candidate: NodeId, term: Term, text: String) {
-        self.record_event("vote", text, Some((candidate, term)));
-    }
-
     /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
-    fn record_event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
+    pub(crate) fn event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
         let mut events = lock(&self.events);
         events.last += 1;
@@ -279,7 +267,7 @@ mod tests {
     #[test]
     fn long_events_are_told_one_answer_after_the_other() {
         let observed = Observed::new(Path::new("data"));
-        (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000)));
+        (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000), None));
         let (mut last, mut told) = (0, 0);
         loop {
             let events = observed.events_after(last);

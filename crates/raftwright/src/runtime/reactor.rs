@@ -29,7 +29,7 @@ use tokio::time::sleep_until;
 use crate::budget::Place;
 use crate::clients::batch::{Call, Caller, deliver};
 use crate::clients::driver::Submission;
-use crate::net::connection::let_readers_deliver;
+use crate::net::connection::{Connection, let_readers_deliver};
 use crate::net::dial::no_connection;
 use crate::net::sockets::Sockets;
 use crate::net::transport::NewConnection;
@@ -163,7 +163,7 @@ impl<'a> Reactor<'a> {
                 return;
             }
         }
-        let at = self.context.to_instant(deadline.unwrap_or_default());
+        let at = self.context.faults.to_instant(deadline.unwrap_or_default());
         let wake = Arc::clone(&self.wal_wake);
         tokio::select! {
             biased;
@@ -479,17 +479,20 @@ impl<'a> Reactor<'a> {
                 self.calls.answer(to, &frame);
                 self.sockets.push(to, frame, entries);
             }
-            Action::Resume(id) => self.sockets.resume(id),
-            Action::AllowLargeFrames(id) => self.sockets.allow_large_frames(id),
+            Action::Resume(id) => self.sockets.with(id, Connection::resume),
+            Action::AllowLargeFrames(id) => self.sockets.with(id, Connection::allow_large_frames),
             Action::SetUserTimeout(id) => {
-                self.sockets.set_user_timeout(id, 2 * self.context.settings.election_timeout)
+                let limit = Duration::from_millis(2 * self.context.settings.election_timeout);
+                self.sockets.with(id, |connection| connection.set_user_timeout(limit));
             }
             Action::Close(id) => {
                 self.context.faults.remove(id);
                 self.close(id);
             }
             Action::Dial { dial, address, with_keys } => {
-                self.sockets.dial(self.context, dial, address, with_keys);
+                let NodeContext { handshakes, sender, .. } = &*self.context;
+                let task = handshakes.dial(dial, address, with_keys, sender.clone());
+                self.sockets.add_dial(dial, task);
             }
             Action::CancelDial(dial) => self.sockets.end_dial(dial),
             Action::Write { write_id, write } => {
@@ -521,29 +524,32 @@ impl<'a> Reactor<'a> {
                 self.context.clients.handle_reply(now, request, *reply);
             }
             Action::Report { origin, reply } => self.send_report(origin, *reply),
-            Action::Tell(notice) => {
-                match &notice {
-                    Notice::Leads { address, term, own } => {
-                        self.context.leadership.set(Leadership::of(address, *term, *own));
-                        let now = self.context.now();
-                        self.context.clients.handle_new_leader(now);
-                    }
-                    Notice::NoLeader { .. } => self.context.leadership.set(Leadership::Unknown),
-                    _ => {}
-                }
-                notice::emit(&notice);
-            }
+            Action::Tell(notice) => self.tell(&notice),
             Action::TellRefused(refused) => self.context.tell_refused(&refused),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
             Action::RecordEvent(kind, text) => {
                 notice::emit_event(kind, &text);
-                self.context.observed.event(kind, text);
+                self.context.observed.event(kind, text, None);
             }
             Action::RecordVote { candidate, term, text } => {
                 notice::emit_event("vote", &text);
-                self.context.observed.vote(candidate, term, text);
+                self.context.observed.event("vote", text, Some((candidate, term)));
             }
         }
+    }
+
+    /// Emits a notice of the server, and passes a change of the leader on.
+    fn tell(&mut self, notice: &Notice) {
+        if let Notice::Leads { ref address, term, own } = *notice {
+            self.context.leadership.set(match own {
+                true => Leadership::Leader { term },
+                false => Leadership::Follower { leader: address.clone(), term },
+            });
+            self.context.clients.handle_new_leader(self.context.now());
+        } else if let Notice::NoLeader { .. } = notice {
+            self.context.leadership.set(Leadership::Unknown);
+        }
+        notice::emit(notice);
     }
 
     /// Passes work to a member's threads. Only members order such work.
