@@ -46,7 +46,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Settings of a node that is not started yet. See [`node`].
 pub struct Builder {
     pub(crate) dir: PathBuf,
-    pub(crate) listen: Option<Address>,
+    listen: Option<Address>,
     bind: Option<Address>,
     pub(crate) cluster: Vec<Address>,
     cluster_state: Option<ClusterState>,
@@ -297,8 +297,8 @@ impl Builder {
         let address = self.checked_address()?;
         self.obtain_secret(&address)?;
         stopping::wait_for(&self.dir);
-        let disk =
-            Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
+        let disk = RealDisk::open(&self.dir);
+        let disk = Arc::new(disk.map_err(|error| Failure::of_directory("use", &self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
         refuse_fenced(&dir, &self.dir)?;
@@ -325,7 +325,7 @@ impl Builder {
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let address = settings.address.clone();
         let handshakes = HandshakeThreads::start(Arc::clone(&security));
-        let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
+        let handshakes = handshakes.map_err(Failure::cannot("start a thread"))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         let (events, checks) =
@@ -348,7 +348,7 @@ impl Builder {
         let heartbeat = self.election_timeout / 10;
         let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
-        let end = end.map_err(|error| thread_failure(&error))?;
+        let end = end.map_err(Failure::cannot("start a thread"))?;
         let (last_client, readers) = (PROGRAM.into(), Default::default());
         let shared = SharedHandle {
             events,
@@ -386,24 +386,24 @@ impl Builder {
         }
     }
 
+    pub(crate) fn own_address(&self) -> Result<&Address, Failure> {
+        self.listen.as_ref().ok_or_else(|| Failure::usage("a node needs an address to listen at"))
+    }
+
     /// Returns the node's own address, if the settings are valid.
     fn checked_address(&self) -> Result<Address, Failure> {
-        let usage = |what: String| Failure { class: FailureClass::Usage, what };
-        let address = self
-            .listen
-            .clone()
-            .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
+        let address = self.own_address()?.clone();
         if !self.security.secret.user().is_root() {
             let what = "this is the secret of a user; a node needs that of the cluster";
-            return Err(usage(what.into()));
+            return Err(Failure::usage(what));
         }
         if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
-            return Err(usage(format!(
+            return Err(Failure::usage(format!(
                 "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
             )));
         }
         if self.election_timeout < Duration::from_millis(50) {
-            return Err(usage(format!(
+            return Err(Failure::usage(format!(
                 "an election timeout of {} ms is too short: it has to be at least 50 ms",
                 self.election_timeout.as_millis()
             )));
@@ -452,24 +452,19 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     let what = format!(
         "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
     );
-    Err(Failure { class: FailureClass::Usage, what })
+    Err(Failure::usage(what))
 }
 
 /// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
 fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
-    let Some(file) = dir.fence_file().map_err(|error| disk_failure(path, &error))? else {
-        return Ok(());
-    };
+    let file = dir.fence_file().map_err(|error| Failure::of_directory("use", path, &error))?;
+    let Some(file) = file else { return Ok(()) };
     let what = format!(
         "this server has stopped serving, because an older cluster has a member at its address; only if that \
          cluster is obsolete, stop its members and remove {}",
         file.display()
     );
     Err(Failure { class: FailureClass::Identity, what })
-}
-
-pub(crate) fn thread_failure(error: &std::io::Error) -> Failure {
-    Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
 }
 
 /// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
@@ -492,14 +487,6 @@ fn open_data_dir(
     let dir = DataDir::open_with(disk, holder, new)?;
     let key = TlsKey::of_directory(&dir).map_err(failed)?;
     Ok((dir, key.unwrap_or(new_key)))
-}
-
-/// Returns the failure of a node whose data directory cannot be created or opened.
-fn disk_failure(dir: &std::path::Path, error: &std::io::Error) -> Failure {
-    Failure::new(
-        FailureClass::Directory,
-        format!("cannot use the data directory {}: {error}", dir.display()),
-    )
 }
 
 impl From<OpenError> for Failure {

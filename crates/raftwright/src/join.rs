@@ -57,8 +57,8 @@ pub(crate) fn prepare_secret(
             Some(given)
         }
         None if secret.is_empty() => {
-            let what = "a node with a join token needs a file for the secret of the cluster".into();
-            return Err(Failure { class: FailureClass::Usage, what });
+            let what = "a node with a join token needs a file for the secret of the cluster";
+            return Err(Failure::usage(what));
         }
         // The join token may have been used before.
         _ => is_new.then(|| redeem(token).ok()).flatten(),

@@ -79,6 +79,7 @@ mod threads;
 mod workers;
 
 use std::io;
+use std::path::Path;
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
@@ -220,6 +221,21 @@ impl Failure {
     #[must_use]
     pub fn new(class: FailureClass, what: impl Into<String>) -> Self {
         Self { class, what: what.into() }
+    }
+
+    fn usage(what: impl Into<String>) -> Self {
+        Self::new(FailureClass::Usage, what)
+    }
+
+    /// Returns a function that turns an error of the system into a failure. `doing` names the action that failed.
+    fn cannot(doing: &str) -> impl FnOnce(io::Error) -> Self {
+        move |error| Self::new(FailureClass::Disk, format!("cannot {doing}: {error}"))
+    }
+
+    /// Returns the failure of an action on a data directory.
+    fn of_directory(action: &str, dir: &Path, error: &io::Error) -> Self {
+        let what = format!("cannot {action} the data directory {}: {error}", dir.display());
+        Self::new(FailureClass::Directory, what)
     }
 
     /// Returns the failure of a node whose thread panicked.

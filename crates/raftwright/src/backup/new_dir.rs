@@ -11,7 +11,7 @@ use raftwright_server::storage::recovery::RecoveryError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{AsOwner, NewCluster};
-use crate::{Failure, FailureClass};
+use crate::Failure;
 
 /// A complete data directory beside its final path. It is removed on drop, unless it was put there.
 pub(super) struct NewDataDir<'a> {
@@ -30,12 +30,13 @@ impl<'a> NewDataDir<'a> {
         let made = Self { temporary, path: &new.dir };
         let opened = RealDisk::open(&made.temporary)
             .and_then(|disk| Ok((disk, AsOwner::of(made.path, Some(&made.temporary))?)));
-        let (disk, _as_owner) = opened.map_err(|error| cannot("create", made.path, &error))?;
+        let (disk, _as_owner) =
+            opened.map_err(|error| Failure::of_directory("create", made.path, &error))?;
         // The rename would fail, after a recovery has changed the database.
         let device = |path: &Path| Some(path.metadata().ok()?.dev());
         if device(made.path).is_some_and(|own| Some(own) != device(&made.temporary)) {
             let why = io::Error::other("it is a mount point; use a directory below it");
-            return Err(cannot("replace", made.path, &why));
+            return Err(Failure::of_directory("replace", made.path, &why));
         }
         fill(Arc::new(disk), LockHolder { pid: process::id(), address: new.address.clone() })?;
         Ok(made)
@@ -44,14 +45,14 @@ impl<'a> NewDataDir<'a> {
     /// Gives the directory its final path, where there must be nothing but an empty one.
     pub(super) fn put_in_place(self) -> Result<(), Failure> {
         let put = fs::rename(&self.temporary, self.path).and_then(|()| sync_parent(self.path));
-        put.map_err(|error| cannot("create", self.path, &error))
+        put.map_err(|error| Failure::of_directory("create", self.path, &error))
     }
 
     /// Replaces the old directory in a single step, because a node that found none would start as a new one.
     /// Returns the path where the old one is kept.
     pub(super) fn replace_old(mut self) -> Result<PathBuf, Failure> {
         let path = self.path;
-        let failed = |error| cannot("replace", path, &error);
+        let failed = |error| Failure::of_directory("replace", path, &error);
         exchange(&self.temporary, path).map_err(failed)?;
         // From here on this is the only copy of the old data, and must never be removed.
         let old = mem::take(&mut self.temporary);
@@ -67,12 +68,6 @@ impl Drop for NewDataDir<'_> {
         // Nothing needs the directory, and it is gone already if it was put in place.
         drop(fs::remove_dir_all(&self.temporary));
     }
-}
-
-/// Returns the failure of an action on a data directory.
-pub(super) fn cannot(action: &str, dir: &Path, error: &io::Error) -> Failure {
-    let what = format!("cannot {action} the data directory {}: {error}", dir.display());
-    Failure::new(FailureClass::Directory, what)
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {

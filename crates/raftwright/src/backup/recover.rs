@@ -17,7 +17,7 @@ use raftwright_server::storage::recovery::{
 };
 use raftwright_server::{DynStateMachine, Hosted};
 
-use super::new_dir::{NewDataDir, cannot};
+use super::new_dir::NewDataDir;
 use super::save::open_member_dir;
 use super::{AsOwner, NewCluster, ReadProgress, random_token};
 use crate::runtime::stopping;
@@ -179,7 +179,7 @@ fn lock_member_dir(dir: &Path, name: &'static str) -> Result<(DataDir, Option<As
     // Opening for writing changes the directory: first make sure that it is a member's.
     let (me, _) = open_member_dir(dir)?;
     let opened = RealDisk::open(dir).and_then(|disk| Ok((disk, AsOwner::of(dir, None)?)));
-    let (disk, as_owner) = opened.map_err(|error| cannot("open", dir, &error))?;
+    let (disk, as_owner) = opened.map_err(|error| Failure::of_directory("open", dir, &error))?;
     let holder = LockHolder { pid: process::id(), address: me.address };
     let expected =
         NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: Some(name) };

@@ -16,7 +16,7 @@ use raftwright_server::storage::recovery::{
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{DynStateMachine, Hosted};
 
-use super::new_dir::{NewDataDir, cannot, parent_of};
+use super::new_dir::{NewDataDir, parent_of};
 use super::save::file_name;
 use super::{AsOwner, NewCluster, random_token};
 use crate::join::file_failure;
@@ -124,10 +124,9 @@ impl Builder {
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
-        let usage = |what: &str| Failure::new(FailureClass::Usage, what);
+        let usage = |what: &str| Failure::usage(what);
         let not_listed = move || usage("the initial members must include the address to listen at");
-        let own =
-            self.listen.as_ref().ok_or_else(|| usage("a node needs an address to listen at"))?;
+        let own = self.own_address()?;
         let all = if self.cluster.is_empty() { vec![own.clone()] } else { self.cluster.clone() };
         let all = AddressList::new(all).map_err(|error| usage(&error.to_string()))?.into_vec();
         let own = all.iter().find(|one| one.is_same_address(own)).ok_or_else(not_listed)?;
@@ -219,7 +218,9 @@ fn check_unused(dir: &Path) -> Result<(), Failure> {
             let what = format!("{}: not empty; nothing was changed", dir.display());
             Err(Failure::new(FailureClass::Identity, what))
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(cannot("create", dir, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Failure::of_directory("create", dir, &error))
+        }
         _ => Ok(()),
     }
 }

@@ -11,7 +11,6 @@ use tokio::sync::oneshot;
 
 use super::ReadProgress;
 use super::new_dir::parent_of;
-use crate::builder::thread_failure;
 use crate::threads::lock;
 use crate::{Failure, FailureClass, Node, StateMachine};
 
@@ -75,7 +74,7 @@ impl<M: StateMachine> Node<M> {
         let (done, result) = oneshot::channel();
         let save = move || done.send(save_at_least(at, &snapshots, &file));
         let started = thread::Builder::new().name("raft-backup".into()).spawn(save);
-        started.map_err(|error| thread_failure(&error))?;
+        started.map_err(Failure::cannot("start a thread"))?;
         result.await.unwrap_or_else(|_| Err(Failure::for_panicked_thread()))
     }
 }
@@ -130,9 +129,7 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
 /// Returns the name of a file in its directory.
 pub(super) fn file_name(file: &Path) -> Result<&str, Failure> {
     let name = file.file_name().and_then(|name| name.to_str()).filter(|_| !file.is_dir());
-    name.ok_or_else(|| {
-        Failure::new(FailureClass::Usage, format!("'{}' is not a file name", file.display()))
-    })
+    name.ok_or_else(|| Failure::usage(format!("'{}' is not a file name", file.display())))
 }
 
 impl From<InspectError> for Failure {

@@ -44,7 +44,7 @@ use crate::workers::helper::{HelperJob, Read};
 use crate::workers::output::OutputThread;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
-use crate::{Failure, FailureClass, Leadership, Membership};
+use crate::{Failure, Leadership, Membership};
 
 /// Number of times, at most, that the sockets are read before a cycle.
 const TURNS_MAX: u32 = 32;
@@ -562,12 +562,8 @@ impl<'a> Reactor<'a> {
     /// Writes into the data directory who this server is. The node ends if that fails.
     fn store_identity(&mut self, write: impl FnOnce(&mut DataDir) -> io::Result<()>) {
         if let Err(error) = write(self.dir) {
-            self.failure = Some(Failure {
-                class: FailureClass::Disk,
-                what: format!(
-                    "cannot write the identity of this server into its data directory: {error}"
-                ),
-            });
+            let doing = "write the identity of this server into its data directory";
+            self.failure = Some(Failure::cannot(doing)(error));
         }
     }
 

@@ -42,13 +42,8 @@ pub(crate) async fn run(
     listen_address: ListenAddress,
 ) -> Result<(), Failure> {
     let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
-    context.accept_from(listeners).map_err(system_failure("watch sockets"))?;
+    context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
     run_node(context, resources).await
-}
-
-/// Returns a function that turns an I/O error into a failure. `doing` names the action that failed.
-fn system_failure(doing: &str) -> impl FnOnce(std::io::Error) -> Failure {
-    move |error| Failure { class: FailureClass::Disk, what: format!("cannot {doing}: {error}") }
 }
 
 /// Runs the node's server. When the server becomes a member or is removed, it starts anew.
@@ -69,12 +64,12 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
                 }
                 if let Some((apply, lines)) = fresh.take() {
                     let (mark, lost) = read_shown_mark(&dir, log.recovered.last_index)
-                        .map_err(system_failure("read or write which lines were shown"))?;
+                        .map_err(Failure::cannot("read or write which lines were shown"))?;
                     lost.iter().for_each(notice::emit);
                     let new = Machine::new(apply, mark.index(), initial_membership(&me));
                     machine = Some(new.with_newest_format(context.settings.newest_format));
                     let started = OutputThread::start(mark, lines);
-                    output = Some(started.map_err(system_failure("start a thread"))?);
+                    output = Some(started.map_err(Failure::cannot("start a thread"))?);
                 }
                 let Some(machine) = machine.take() else { return Ok(()) };
                 let (machine, damaged) = load_state(&log.recovered, &log.snapshots, machine)?;
@@ -118,7 +113,7 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
 /// Writes the state of a removed member into the data directory.
 fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
     dir.set_identity(state)
-        .map_err(system_failure("write into the data directory that it was removed"))
+        .map_err(Failure::cannot("write into the data directory that it was removed"))
 }
 
 /// Opens the log of a member. On a full disk, waits for space: the member's promises are in its
@@ -156,7 +151,7 @@ fn check_own_address(
     if settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
         if !settings.is_own_address(&me.address) {
             me.address = settings.address.to_string();
-            dir.set_identity(NodeState::Member(me.clone())).map_err(system_failure(
+            dir.set_identity(NodeState::Member(me.clone())).map_err(Failure::cannot(
                 "write the member's new address into the data directory",
             ))?;
         }
@@ -204,11 +199,11 @@ fn create_member(
     let member = Member::new(start).map_err(Failure::from)?;
     let spares = log.spares.clone();
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
-        .map_err(system_failure("start a thread"))?;
+        .map_err(Failure::cannot("start a thread"))?;
     let disk = Arc::clone(dir.disk());
     let helper = helper::start(log.reader, log.spares, disk, context.sender.clone())
-        .map_err(system_failure("start a thread"))?;
+        .map_err(Failure::cannot("start a thread"))?;
     let snapshots = snapshots::start(log.snapshots, context.sender.clone())
-        .map_err(system_failure("start a thread"))?;
+        .map_err(Failure::cannot("start a thread"))?;
     Ok((member, Workers { wal, helper, snapshots, spares }))
 }

@@ -7,7 +7,10 @@ pub(super) const SEED_VARIABLE: &str = "RAFTWRIGHT_SEED";
 
 /// The first entry at which two state machines differ, or at which one fails. Its text also has the command and what
 /// differs. `Debug` prints that text too, for `unwrap` and for tests that return the error.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "entry {entry}: {what}\n  likely cause: {cause}\n  to repeat this check, set {SEED_VARIABLE}={seed}"
+)]
 pub struct CheckError {
     /// Seed of the commands. To repeat the check, set the environment variable `RAFTWRIGHT_SEED` to it.
     pub seed: u64,
@@ -61,18 +64,8 @@ impl fmt::Display for Cause {
     }
 }
 
-impl fmt::Display for CheckError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, entry, cause, what } = self;
-        writeln!(f, "entry {entry}: {what}")?;
-        write!(f, "  likely cause: {cause}\n  to repeat this check, set {SEED_VARIABLE}={seed}")
-    }
-}
-
 impl fmt::Debug for CheckError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
-
-impl std::error::Error for CheckError {}

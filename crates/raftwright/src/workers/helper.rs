@@ -68,12 +68,16 @@ impl Helper {
     /// Reads log entries back from disk.
     fn read(&self, read: &Read) -> ReactorEvent {
         let Read { request, first, last, bytes_max } = *read;
+        let failed = |class, error: ReadError| ReactorEvent::WorkFailed {
+            failure: Failure::new(class, error.to_string()),
+        };
         match self.reader.read(first, last, bytes_max) {
             Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read.into()) },
             // The entries were removed after they were requested. The requester then asks for what
             // is there.
             Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
-            Err(error) => ReactorEvent::WorkFailed { failure: failure(&error) },
+            Err(error @ ReadError::Io { .. }) => failed(FailureClass::Disk, error),
+            Err(error @ ReadError::Corrupt { .. }) => failed(FailureClass::Damaged, error),
         }
     }
 
@@ -113,15 +117,6 @@ impl Helper {
         }
         ReactorEvent::Spare { result }
     }
-}
-
-/// Converts an error in reading the log to the failure that ends the node.
-fn failure(error: &ReadError) -> Failure {
-    let class = match error {
-        ReadError::Io { .. } => FailureClass::Disk,
-        ReadError::Missing { .. } | ReadError::Corrupt { .. } => FailureClass::Damaged,
-    };
-    Failure { class, what: error.to_string() }
 }
 
 /// Returns the size of all files in the data directory. Files that cannot be read count as zero.
