@@ -30,7 +30,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::node_threads;
 use crate::runtime::notice;
 use crate::runtime::observe::Observed;
-use crate::runtime::runs::{self, NodeResources};
+use crate::runtime::runs;
 use crate::runtime::stopping;
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
@@ -341,13 +341,11 @@ impl Builder {
         }
         let state = machine.view();
         let database = machine.is_on_disk().then(|| state.clone());
-        let (machine, lines) = (Box::new(machine), self.lines);
-        let resources = NodeResources { dir, machine, lines, limits };
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = close_after(runs::run(context, resources, listen_address), database);
-        let end = node_threads::start(jobs, heartbeat, running);
+        let run = runs::run(context, dir, Box::new(machine), self.lines, limits, listen_address);
+        let end = node_threads::start(jobs, heartbeat, close_after(run, database));
         let end = end.map_err(Failure::cannot("start a thread"))?;
         let (last_client, readers) = (PROGRAM.into(), Default::default());
         let shared = SharedHandle {

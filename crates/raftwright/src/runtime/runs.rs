@@ -27,28 +27,17 @@ use crate::{Failure, FailureClass};
 /// Pause between two attempts to open the log on a full disk.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
-/// Data directory, state machine and settings that a node keeps when its server starts anew.
-pub(crate) struct NodeResources {
-    pub(crate) dir: DataDir,
-    pub(crate) machine: Box<dyn DynStateMachine>,
-    pub(crate) lines: Lines,
-    pub(crate) limits: Limits,
-}
-
-/// Runs a node until it ends.
+/// Runs a node until it ends. When its server becomes a member or is removed, it starts anew.
 pub(crate) async fn run(
     mut context: NodeContext,
-    resources: NodeResources,
+    mut dir: DataDir,
+    machine: Box<dyn DynStateMachine>,
+    lines: Lines,
+    limits: Limits,
     listen_address: ListenAddress,
 ) -> Result<(), Failure> {
     let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
     context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
-    run_node(context, resources).await
-}
-
-/// Runs the node's server. When the server becomes a member or is removed, it starts anew.
-async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<(), Failure> {
-    let NodeResources { mut dir, machine, lines, limits } = resources;
     let mut output = None;
     let mut fresh = Some((machine, lines));
     let mut machine = None;
@@ -91,14 +80,12 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
         match reactor.run().await? {
             Next::Stop(None) => return Ok(()),
             Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
-            Next::Misfit(what) => {
-                return Err(Failure { class: FailureClass::InitialMembers, what });
-            }
+            Next::Misfit(what) => return Err(Failure::new(FailureClass::InitialMembers, what)),
             Next::Halted(Halt::TooNew(what)) => {
-                return Err(Failure { class: FailureClass::TooNew, what });
+                return Err(Failure::new(FailureClass::TooNew, what));
             }
             Next::Halted(Halt::StateMachine(what)) => {
-                return Err(Failure { class: FailureClass::StateMachine, what });
+                return Err(Failure::new(FailureClass::StateMachine, what));
             }
             Next::Live(Some(left)) => {
                 let (state, kept) = *left;
@@ -148,24 +135,21 @@ fn check_own_address(
     machine: &Machine,
 ) -> Result<(), Failure> {
     let settings = &context.settings;
-    if settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
-        if !settings.is_own_address(&me.address) {
-            me.address = settings.address.to_string();
-            dir.set_identity(NodeState::Member(me.clone())).map_err(Failure::cannot(
-                "write the member's new address into the data directory",
-            ))?;
-        }
-        return Ok(());
-    }
-    Err(Failure {
-        class: FailureClass::OtherAddress,
-        what: format!(
+    if !settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
+        let what = format!(
             "{}: belongs to the member at {}, and this server is to listen at {}",
             dir.disk().path(".").display(),
             me.address,
             settings.address
-        ),
-    })
+        );
+        return Err(Failure::new(FailureClass::OtherAddress, what));
+    }
+    if !settings.is_own_address(&me.address) {
+        me.address = settings.address.to_string();
+        dir.set_identity(NodeState::Member(me.clone()))
+            .map_err(Failure::cannot("write the member's new address into the data directory"))?;
+    }
+    Ok(())
 }
 
 /// Creates a member from its log, and starts the threads that work for it.
@@ -196,7 +180,7 @@ fn create_member(
         seed: rand::random(),
         now: context.now(),
     };
-    let member = Member::new(start).map_err(Failure::from)?;
+    let member = Member::new(start)?;
     let spares = log.spares.clone();
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
         .map_err(Failure::cannot("start a thread"))?;
