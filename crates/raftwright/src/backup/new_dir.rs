@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, mem, process};
 
-use raftwright_log::{Disk, LockHolder, RealDisk};
-use raftwright_server::storage::recovery::RecoveryError;
+use raftwright_core::Term;
+use raftwright_log::{LockHolder, RealDisk};
+use raftwright_server::replica::Machine;
+use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_member_directory};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{AsOwner, NewCluster};
@@ -20,11 +22,14 @@ pub(super) struct NewDataDir<'a> {
 }
 
 impl<'a> NewDataDir<'a> {
-    /// Creates the directory, and lets `fill` write it. If root does this, it belongs to the owner of the final
+    /// Creates the directory, with the state of `machine`. If root does this, it belongs to the owner of the final
     /// path, or else of its parent.
     pub(super) fn make(
         new: &'a NewCluster,
-        fill: impl FnOnce(Arc<dyn Disk>, LockHolder) -> Result<(), RecoveryError>,
+        members: &InitialMembers,
+        machine: &Machine,
+        term: Term,
+        state: FirstState<'_>,
     ) -> Result<Self, Failure> {
         let temporary = path_beside(&new.dir, &format!("making-{}", rand::random::<u32>()));
         let made = Self { temporary, path: &new.dir };
@@ -38,7 +43,8 @@ impl<'a> NewDataDir<'a> {
             let why = io::Error::other("it is a mount point; use a directory below it");
             return Err(Failure::of_directory("replace", made.path, &why));
         }
-        fill(Arc::new(disk), LockHolder { pid: process::id(), address: new.address.clone() })?;
+        let holder = LockHolder { pid: process::id(), address: new.address.clone() };
+        create_member_directory(Arc::new(disk), holder, members, machine, new.at, term, state)?;
         Ok(made)
     }
 

@@ -12,9 +12,7 @@ use raftwright_core::{Index, Term};
 use raftwright_log::{DataDir, Inspection, LockHolder, NewIdentity, RealDisk, inspect};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Machine, initial_membership};
-use raftwright_server::storage::recovery::{
-    FirstState, InitialMembers, Origin, apply_whole_log, create_member_directory,
-};
+use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin, apply_whole_log};
 use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::NewDataDir;
@@ -153,18 +151,7 @@ impl Recovery {
             );
             return Err(Failure::new(FailureClass::Refused, what));
         }
-        let made = NewDataDir::make(new, |disk, holder| {
-            create_member_directory(
-                disk,
-                holder,
-                initial_members,
-                machine,
-                new.at,
-                *term,
-                FirstState::Snapshot,
-            )
-        });
-        made?.replace_old()
+        NewDataDir::make(new, initial_members, machine, *term, FirstState::Snapshot)?.replace_old()
     }
 }
 

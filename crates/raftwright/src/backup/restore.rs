@@ -10,9 +10,7 @@ use bytes::Bytes;
 use raftwright_core::{LogId, Membership};
 use raftwright_log::{RealDisk, SnapshotReader, Snapshots};
 use raftwright_server::replica::Machine;
-use raftwright_server::storage::recovery::{
-    FirstState, InitialMembers, Origin, create_member_directory,
-};
+use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin};
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{DynStateMachine, Hosted};
 
@@ -175,18 +173,7 @@ impl Restore {
         // It is opened now, because the owner of the directory may have no access to it.
         let mut source = source.as_ref().map(SnapshotReader::contents).transpose()?;
         let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
-        let made = NewDataDir::make(&new, |disk, holder| {
-            create_member_directory(
-                disk,
-                holder,
-                &initial_members,
-                &machine,
-                new.at,
-                new.at.term,
-                state,
-            )
-        });
-        let made = made?;
+        let made = NewDataDir::make(&new, &initial_members, &machine, new.at.term, state)?;
         if let Some(file) = secret_file {
             let create = |_as_owner| Secret::create_file(&file);
             let created = AsOwner::of(&new.dir, None).and_then(create);
