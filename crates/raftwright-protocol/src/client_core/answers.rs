@@ -3,7 +3,6 @@
 use raftwright_core::Time;
 
 use super::link::backoff;
-use super::operation::AnswerVerdict;
 use super::{
     ClientCore, ClientError, ClientNotice, LEFT_SESSIONS_MAX, Op, OpId, Output, Session, Success,
 };
@@ -47,37 +46,59 @@ impl ClientCore {
         }
     }
 
+    /// Ends an operation after a server's answer, or lets it be sent again.
     pub(super) fn answered(&mut self, now: Time, id: OpId, reply: Reply, out: &mut Vec<Output>) {
         let worth_waiting = match &reply.answer {
             Answer::Refused(refusal) => self.is_worth_retrying(&refusal.reason),
             _ => false,
         };
-        if let Answer::Refused(Refusal { reason: Reason::SessionExpired { session }, .. }) =
-            reply.answer
-            && self.session == Session::Open(session)
-        {
-            self.session = Session::None;
-        }
         let Some(op) = self.ops.get_mut(&id) else { return };
-        match op.decide_after_answer(reply.answer, worth_waiting) {
-            AnswerVerdict::Success(answer) => {
-                let (contacted, forwarded_to) = (self.endpoint(), reply.forwarded_to);
-                self.finish_operation(id, Ok(Success { answer, contacted, forwarded_to }), out);
-            }
-            AnswerVerdict::Failure(error) => self.finish_operation(id, Err(error), out),
-            AnswerVerdict::NewSession => {
-                self.free_write_slot(id);
-                self.fresh.push_front(id);
-            }
-            AnswerVerdict::Again(reason) => {
-                let attempts = op.attempts - 1;
-                if matches!(reason, Reason::ChangeInProgress) {
-                    self.restart_operation_timeout(now, id);
-                }
-                let at = self.wait_for(now, attempts, reason, out);
-                self.retries.insert((at, id));
+        op.request = None;
+        if let Answer::Refused(Refusal { outcome, reason }) = &reply.answer {
+            op.attempts += 1;
+            op.last_reason = Some(reason.clone());
+            op.unknown |= *outcome == Outcome::Unknown && !op.is_read();
+            if let Reason::SessionExpired { session } = *reason
+                && self.session == Session::Open(session)
+            {
+                self.session = Session::None;
             }
         }
+        let result = match reply.answer {
+            Answer::Refused(Refusal { reason, .. }) => match reason {
+                // The withdrawal is in the log and holds for every attempt.
+                Reason::Withdrawn { .. } => Err(ClientError::refused(reason)),
+                Reason::SessionExpired { .. } if op.op == Op::EndSession => {
+                    Ok(Answer::SessionEnded)
+                }
+                // The write is sent again in a new session.
+                Reason::SessionExpired { .. } if !op.unknown => {
+                    self.free_write_slot(id);
+                    return self.fresh.push_front(id);
+                }
+                _ if worth_waiting && (op.may_repeat() || !op.unknown) => {
+                    let attempts = op.attempts - 1;
+                    if matches!(reason, Reason::ChangeInProgress) {
+                        self.restart_operation_timeout(now, id);
+                    }
+                    let at = self.wait_for(now, attempts, reason, out);
+                    self.retries.insert((at, id));
+                    return;
+                }
+                // An earlier attempt may have been carried out, so the outcome of the operation is
+                // unknown.
+                _ if op.unknown => {
+                    Err(ClientError { outcome: Outcome::Unknown, ..ClientError::refused(reason) })
+                }
+                _ => Err(ClientError::refused(reason)),
+            },
+            answer if op.is_answered_by(&answer) => Ok(answer),
+            _ if op.is_read() => Err(ClientError::unexpected_answer(Outcome::NotApplied)),
+            _ => Err(ClientError::unexpected_answer(Outcome::Unknown)),
+        };
+        let forwarded_to = reply.forwarded_to;
+        let success = |answer| Success { answer, contacted: self.endpoint(), forwarded_to };
+        self.finish_operation(id, result.map(success), out);
     }
 
     /// Returns `true` if the client should repeat a request that was refused for this reason.

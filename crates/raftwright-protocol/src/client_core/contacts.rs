@@ -8,7 +8,7 @@ use crate::request::Reason;
 pub(super) struct EndpointResults(Vec<(String, EndpointResult)>);
 
 #[derive(Debug)]
-enum EndpointResult {
+pub(super) enum EndpointResult {
     /// Not contacted since the last success.
     Untried,
     /// No connection could be made, for this reason.
@@ -24,29 +24,11 @@ impl EndpointResults {
         Self(endpoints.iter().map(|name| (name.clone(), EndpointResult::Untried)).collect())
     }
 
-    pub(super) fn record_unreachable_endpoint(&mut self, endpoint: usize, error: &str) {
-        self.set_result(endpoint, EndpointResult::Unreachable(error.into()));
-    }
-
-    pub(super) fn record_silent_endpoint(&mut self, endpoint: usize) {
-        self.set_result(endpoint, EndpointResult::Silent);
-    }
-
-    pub(super) fn refused(&mut self, endpoint: usize, reason: &Reason) {
-        self.set_result(endpoint, EndpointResult::Refused(reason.clone()));
-    }
-
     /// Returns `true` if no server lets this client in.
     pub(super) fn are_all_denied(&self) -> bool {
-        let is_denied = |result: &EndpointResult| {
-            matches!(
-                result,
-                EndpointResult::Refused(
-                    Reason::Denied { .. } | Reason::OtherStateMachine { .. } | Reason::Invalid(_)
-                )
-            )
-        };
-        self.0.iter().all(|(_, result)| is_denied(result))
+        self.0.iter().all(
+            |(_, result)| matches!(result, EndpointResult::Refused(reason) if is_denial(reason)),
+        )
     }
 
     /// Clears the recorded failures of all servers after a success: they explain nothing any more.
@@ -54,7 +36,7 @@ impl EndpointResults {
         self.0.iter_mut().for_each(|(_, contact)| *contact = EndpointResult::Untried);
     }
 
-    fn set_result(&mut self, endpoint: usize, result: EndpointResult) {
+    pub(super) fn set(&mut self, endpoint: usize, result: EndpointResult) {
         if let Some((_, last)) = self.0.get_mut(endpoint) {
             *last = result;
         }
@@ -127,6 +109,11 @@ impl EndpointResults {
         }
         format!("the cluster has no leader: {answers}, {} {verb} not", join_names(&silent))
     }
+}
+
+/// Returns `true` if a server that refuses for this reason does not let the client in at all.
+pub(super) const fn is_denial(reason: &Reason) -> bool {
+    matches!(reason, Reason::Denied { .. } | Reason::OtherStateMachine { .. } | Reason::Invalid(_))
 }
 
 const NO_LEADER: u8 = 2;

@@ -32,7 +32,7 @@ pub(super) struct ServerLink {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Down { dial_from: Time },
-    Dialling { since: Option<Time> },
+    Dialling { since: Time },
     Up { heard: Time, pinged: Time, leaving: bool },
 }
 
@@ -82,7 +82,7 @@ impl ServerLink {
     pub(super) fn next_deadline(&self, asking: bool) -> Option<Time> {
         match self.state {
             State::Down { dial_from } => (self.endpoints > 0).then_some(dial_from),
-            State::Dialling { since } => since.map(|since| since + self.dial_timeout()),
+            State::Dialling { since } => Some(since + self.dial_timeout()),
             State::Up { heard, pinged, .. } => {
                 asking.then(|| (heard + self.time_limit).min(pinged + self.ping_interval()))
             }
@@ -93,7 +93,7 @@ impl ServerLink {
     pub(super) fn dial(&mut self, now: Time) -> Option<usize> {
         match self.state {
             State::Down { dial_from } if dial_from <= now && self.endpoints > 0 => {
-                self.state = State::Dialling { since: Some(now) };
+                self.state = State::Dialling { since: now };
                 Some(self.at)
             }
             _ => None,
@@ -171,9 +171,7 @@ impl ServerLink {
     pub(super) fn is_silent(&self, now: Time, asking: bool) -> bool {
         match self.state {
             State::Down { .. } => false,
-            State::Dialling { since } => {
-                since.is_some_and(|since| now - since >= self.dial_timeout())
-            }
+            State::Dialling { since } => now - since >= self.dial_timeout(),
             State::Up { heard, .. } => asking && now - heard >= self.time_limit,
         }
     }

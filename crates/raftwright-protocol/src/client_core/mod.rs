@@ -37,7 +37,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raftwright_core::{Random, RequestId, Time};
 
-use self::contacts::EndpointResults;
+use self::contacts::{EndpointResult, EndpointResults};
 use self::link::ServerLink;
 use self::operation::PendingOperation;
 use crate::request::{Answer, Outcome, Reason, Reply, Request};
@@ -224,18 +224,12 @@ impl ClientCore {
             }
             _ => (0, 0),
         };
-        match &op {
-            _ if size > limit => {
-                let (limit, size) = (limit as u64, size as u64);
-                let refused = ClientError::refused(Reason::TooLarge { limit, size });
-                out.push(Output::Done(id, Err(refused)));
-                return;
-            }
-            Op::EndSession if !matches!(self.session, Session::Open(_)) => {
-                out.push(Output::Done(id, Ok(Box::new(session_ended(String::new())))));
-                return;
-            }
-            _ => {}
+        if size > limit {
+            let reason = Reason::TooLarge { limit: limit as u64, size: size as u64 };
+            return out.push(Output::Done(id, Err(ClientError::refused(reason))));
+        }
+        if matches!(op, Op::EndSession) && !matches!(self.session, Session::Open(_)) {
+            return out.push(Output::Done(id, Ok(Box::new(session_ended(String::new())))));
         }
         let request = RequestId(self.random.next_u128());
         let queue = if op.is_write() { &mut self.fresh } else { &mut self.ready };
@@ -286,7 +280,7 @@ impl ClientCore {
     /// Handles a failed connection attempt: the server cannot be reached, or refused the client's
     /// hello.
     pub fn refused(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
-        self.contacts.record_unreachable_endpoint(self.link.endpoint(), error);
+        self.record(EndpointResult::Unreachable(error.into()));
         if self.fails_fast {
             while let Some((&id, op)) = self.ops.first_key_value() {
                 let error = ClientError { what: error.into(), ..op.timeout_error(&self.contacts) };
@@ -304,7 +298,7 @@ impl ClientCore {
     /// [`Reason::OtherStateMachine`], or [`Reason::Invalid`] if it speaks another protocol. If all
     /// servers do this, the operations end, because further attempts do not help.
     pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
-        self.contacts.refused(self.link.endpoint(), reason);
+        self.record(EndpointResult::Refused(reason.clone()));
         if self.contacts.are_all_denied() {
             for id in self.ops.keys().copied().collect::<Vec<_>>() {
                 self.time_out_operation(id, out);
@@ -329,7 +323,7 @@ impl ClientCore {
         if in_flight > 0 {
             out.push(Output::Notice(ClientNotice::Lost { endpoint, in_flight }));
         }
-        self.contacts.record_unreachable_endpoint(self.link.endpoint(), "the connection was lost");
+        self.record(EndpointResult::Unreachable("the connection was lost".into()));
         self.link.failed(now, &mut self.random);
         if let Session::Registering { attempts, .. } = self.session {
             self.session = Session::Wanted { from: now, attempts };
@@ -383,7 +377,7 @@ impl ClientCore {
         self.link.answered();
         match &reply.answer {
             Answer::Refused(refusal) if self.is_worth_retrying(&refusal.reason) => {
-                self.contacts.refused(self.link.endpoint(), &refusal.reason);
+                self.record(EndpointResult::Refused(refusal.reason.clone()));
             }
             _ => self.contacts.clear_failures(),
         }
@@ -393,10 +387,7 @@ impl ClientCore {
             self.handle_registration_answer(now, attempts, reply.answer, out);
         } else if let Some(id) = self.in_flight.remove(&request) {
             self.end_server_time_limit(id);
-            if let Some(op) = self.ops.get_mut(&id) {
-                op.request = None;
-                self.answered(now, id, reply, out);
-            }
+            self.answered(now, id, reply, out);
         }
         self.send_pending_operations(now, out);
     }
@@ -418,6 +409,10 @@ impl ClientCore {
             }
         }
         self.send_pending_operations(now, out);
+    }
+
+    fn record(&mut self, result: EndpointResult) {
+        self.contacts.set(self.link.endpoint(), result);
     }
 
     fn endpoint(&self) -> String {

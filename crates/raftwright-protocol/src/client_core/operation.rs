@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::{RequestId, Time};
 
-use super::contacts::EndpointResults;
+use super::contacts::{EndpointResults, is_denial};
 use super::{ClientError, Session};
 use crate::request::{Answer, MemberChange, Outcome, Reason, Repeat, Request};
 use crate::users::AdminCommand;
@@ -65,16 +65,6 @@ pub(super) struct PendingOperation {
     pub(super) share_end: Option<Time>,
     /// Number of servers that did not answer in time.
     pub(super) moves: u64,
-}
-
-/// The client's next step after a server's answer: end the operation, or send it again.
-pub(super) enum AnswerVerdict {
-    Success(Answer),
-    Failure(ClientError),
-    /// Send the write again in a new session.
-    NewSession,
-    /// Send the request again unchanged, after a pause.
-    Again(Reason),
 }
 
 impl PendingOperation {
@@ -150,45 +140,6 @@ impl PendingOperation {
         })
     }
 
-    /// Decides after a server's answer if the client's operation ends or is sent again.
-    pub(super) fn decide_after_answer(
-        &mut self,
-        answer: Answer,
-        worth_waiting: bool,
-    ) -> AnswerVerdict {
-        let refusal = match answer {
-            Answer::Refused(refusal) => refusal,
-            answer if self.is_answered_by(&answer) => return AnswerVerdict::Success(answer),
-            _ => {
-                let outcome = if self.is_read() { Outcome::NotApplied } else { Outcome::Unknown };
-                return AnswerVerdict::Failure(ClientError::unexpected_answer(outcome));
-            }
-        };
-        self.attempts += 1;
-        self.last_reason = Some(refusal.reason.clone());
-        self.unknown |= refusal.outcome == Outcome::Unknown && !self.is_read();
-        match refusal.reason {
-            // The withdrawal is in the log and holds for every attempt.
-            reason @ Reason::Withdrawn { .. } => {
-                AnswerVerdict::Failure(ClientError::refused(reason))
-            }
-            Reason::SessionExpired { .. } if self.op == Op::EndSession => {
-                AnswerVerdict::Success(Answer::SessionEnded)
-            }
-            Reason::SessionExpired { .. } if !self.unknown => AnswerVerdict::NewSession,
-            reason if worth_waiting && (self.may_repeat() || !self.unknown) => {
-                AnswerVerdict::Again(reason)
-            }
-            // An earlier attempt may have been carried out, so the outcome of the operation is
-            // unknown.
-            reason if self.unknown => AnswerVerdict::Failure(ClientError {
-                outcome: Outcome::Unknown,
-                ..ClientError::refused(reason)
-            }),
-            reason => AnswerVerdict::Failure(ClientError::refused(reason)),
-        }
-    }
-
     /// Returns the error for an operation that timed out: its possible outcome and the cause.
     pub(super) fn timeout_error(&self, contacts: &EndpointResults) -> ClientError {
         let timeout = self.timeout;
@@ -206,16 +157,9 @@ impl PendingOperation {
         };
         let own = || self.last_reason.clone().map(|reason| (reason.clone(), reason.to_string()));
         let (reason, what) = match (contacts.refusal().or_else(own), contacts.describe_failures()) {
-            (
-                Some((
-                    reason @ (Reason::NoLeader
-                    | Reason::Denied { .. }
-                    | Reason::Invalid(_)
-                    | Reason::OtherStateMachine { .. }),
-                    why,
-                )),
-                _,
-            ) => (Some(reason), why),
+            (Some((reason, why)), _) if reason == Reason::NoLeader || is_denial(&reason) => {
+                (Some(reason), why)
+            }
             (Some((reason, why)), _) => (Some(reason), format!("no success {within}: {why}")),
             (None, Some(why)) if self.sent => (None, format!("no answer {within}: {why}")),
             (None, Some(why)) => (None, format!("no server was reached {within}: {why}")),
@@ -224,7 +168,7 @@ impl PendingOperation {
         ClientError { outcome, reason, what, request: None }
     }
 
-    fn is_answered_by(&self, answer: &Answer) -> bool {
+    pub(super) fn is_answered_by(&self, answer: &Answer) -> bool {
         match &self.op {
             Op::Write(_) | Op::Administer(_) => matches!(answer, Answer::Written { .. }),
             Op::EndSession => matches!(answer, Answer::SessionEnded),

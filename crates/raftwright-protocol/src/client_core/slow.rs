@@ -3,6 +3,7 @@
 
 use raftwright_core::Time;
 
+use super::contacts::EndpointResult;
 use super::operation::PendingOperation;
 use super::{ClientCore, ClientNotice, OpId, Output};
 
@@ -70,7 +71,7 @@ impl ClientCore {
             }
             self.ready.push_back(id);
         }
-        self.contacts.record_silent_endpoint(self.link.endpoint());
+        self.record(EndpointResult::Silent);
         out.push(Output::Notice(ClientNotice::Slow { endpoint: self.endpoint() }));
         self.link.leave_server_when_idle();
     }
