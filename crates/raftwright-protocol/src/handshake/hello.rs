@@ -188,21 +188,7 @@ pub fn check_hello(
     credential: Credential,
     hello: &Hello,
 ) -> Result<Welcome, Box<HelloRefused>> {
-    // The versions of different state machines cannot be compared.
-    let protocol =
-        check_state_machine(known, &hello.from).and_then(|()| check_protocol(known, hello));
-    let verdict = protocol.and_then(|protocol| {
-        check_identity(credential, hello)?;
-        check_target(known, hello)?;
-        match hello.role {
-            Role::Client => check_cluster(known, &hello.from)?,
-            Role::InitialMember => check_initial_member(known, hello)?,
-            Role::Admission => check_cluster(known, &hello.from)?,
-            Role::Peer | Role::Snapshot => check_peer(known, hello)?,
-        }
-        Ok(protocol)
-    });
-    match verdict {
+    match check_dialler(known, credential, hello) {
         Ok(protocol) => Ok(Welcome {
             protocol,
             from: known.own.clone(),
@@ -257,71 +243,49 @@ fn create_refusal(
     Box::new(HelloRefused { reason, refuser: known.own.clone(), refused: of.clone() })
 }
 
-/// Chooses the protocol version of a connection. Members must support the cluster's format version.
-/// Clients, and servers that look for their cluster, may be older.
-fn check_protocol(known: &HandshakeState<'_>, hello: &Hello) -> Result<u32, HelloReason> {
-    let theirs = hello.protocol;
-    let ours = known.formats.versions_for_role(hello.role);
-    ours.newest_common(theirs).ok_or(HelloReason::Unsupported { ours, theirs })
-}
-
-/// Checks that a server has the key of the data directory that it names.
-fn check_identity(credential: Credential, hello: &Hello) -> Result<(), HelloReason> {
-    match hello.role {
-        Role::Client => Ok(()),
-        _ if credential.allows(hello.from.incarnation) => Ok(()),
-        _ => Err(HelloReason::NoKey),
+/// Checks that the sender of a hello may connect. Returns the protocol version of the connection.
+fn check_dialler(
+    known: &HandshakeState<'_>,
+    credential: Credential,
+    hello: &Hello,
+) -> Result<u32, HelloReason> {
+    let (own, from, role) = (known.own, &hello.from, hello.role);
+    // The commands of one state machine may be valid for another by chance, and would change its data.
+    // Their versions cannot be compared, so this comes first.
+    if !from.state_machine.is_empty() && from.state_machine != own.state_machine {
+        return Err(HelloReason::OtherStateMachine);
     }
-}
-
-/// Checks that both ends mean the same state machine. The commands of one may be valid for another by
-/// chance, and would change its data.
-fn check_state_machine(known: &HandshakeState<'_>, from: &PeerIdentity) -> Result<(), HelloReason> {
-    let fits = from.state_machine.is_empty() || from.state_machine == known.own.state_machine;
-    if fits { Ok(()) } else { Err(HelloReason::OtherStateMachine) }
-}
-
-/// Checks that the dialler reached the server that it meant, and not itself.
-fn check_target(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
-    let (own, from) = (known.own, &hello.from);
-    if hello.role != Role::Client && from.incarnation == own.incarnation {
+    // Members must support the cluster's format version. Clients, and servers that look for their
+    // cluster, may be older.
+    let (ours, theirs) = (known.formats.versions_for_role(role), hello.protocol);
+    let protocol = ours.newest_common(theirs).ok_or(HelloReason::Unsupported { ours, theirs })?;
+    if role != Role::Client && !credential.allows(from.incarnation) {
+        return Err(HelloReason::NoKey);
+    }
+    if role != Role::Client && from.incarnation == own.incarnation {
         // Both ends use one directory. If the start is the same too, they are one process;
         // otherwise the directory was copied.
-        let same_start = from.epoch == own.epoch && from.nonce == own.nonce;
-        return Err(if same_start {
-            HelloReason::Itself
-        } else {
-            HelloReason::DuplicateIdentity { epoch: own.epoch, nonce: own.nonce }
-        });
+        let same_start = from.boot() == own.boot();
+        return Err(if same_start { HelloReason::Itself } else { own.boot().duplicate() });
     }
     if !hello.to.matches(own) {
         return Err(HelloReason::WrongNode { believed: hello.to.clone() });
     }
-    Ok(())
-}
-
-/// Checks that both ends of a connection belong to the same cluster, if both belong to one.
-fn check_cluster(known: &HandshakeState<'_>, from: &PeerIdentity) -> Result<(), HelloReason> {
-    match (known.own.cluster, from.cluster) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err(HelloReason::WrongCluster),
-        _ => Ok(()),
+    match (role, known.membership_state) {
+        (Role::Peer | Role::Snapshot | Role::InitialMember, MembershipState::Removed { at }) => {
+            Err(HelloReason::AcceptorRemoved { at })
+        }
+        (Role::Peer | Role::Snapshot, MembershipState::New) => Err(HelloReason::New),
+        (Role::Peer | Role::Snapshot, MembershipState::Member) => {
+            check_member(known, role, from, EarlierStarts::Named(&hello.starts)).map(|()| protocol)
+        }
+        (Role::Client | Role::Admission | Role::InitialMember, _) => {
+            match (own.cluster, from.cluster) {
+                (Some(ours), Some(theirs)) if ours != theirs => Err(HelloReason::WrongCluster),
+                _ => Ok(protocol),
+            }
+        }
     }
-}
-
-fn check_initial_member(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
-    if let MembershipState::Removed { at } = known.membership_state {
-        return Err(HelloReason::AcceptorRemoved { at });
-    }
-    check_cluster(known, &hello.from)
-}
-
-fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
-    match known.membership_state {
-        MembershipState::New => return Err(HelloReason::New),
-        MembershipState::Removed { at } => return Err(HelloReason::AcceptorRemoved { at }),
-        MembershipState::Member => {}
-    }
-    check_member(known, hello.role, &hello.from, EarlierStarts::Named(&hello.starts))
 }
 
 /// Checks that the server at the other end of a connection is a valid peer of this member: not
@@ -353,20 +317,16 @@ fn check_member(
         // This member may lag, and know only the invitation of the other one.
         member.filter(|member| !member.is_invited()).map(|member| member.incarnation)
     };
-    match expected {
-        Some(expected) if expected != other.incarnation => {
-            Err(HelloReason::IncarnationMismatch { known: expected })
-        }
-        _ => {
-            let Some(seen) = known.peers.get(&id) else { return Ok(()) };
-            match seen.compare_start(&other.boot()) {
-                // `raftwright_server::server::binding` finds out if the other process of the two still runs.
-                Err(HelloReason::DuplicateIdentity { .. }) if role == Role::Peer => Ok(()),
-                Err(reason) => Err(reason),
-                Ok(true) => earlier.check_last_start(seen.start()),
-                Ok(false) => Ok(()),
-            }
-        }
+    if let Some(known) = expected.filter(|expected| *expected != other.incarnation) {
+        return Err(HelloReason::IncarnationMismatch { known });
+    }
+    let Some(seen) = known.peers.get(&id) else { return Ok(()) };
+    match seen.compare_start(&other.boot()) {
+        // `raftwright_server::server::binding` finds out if the other process of the two still runs.
+        Err(HelloReason::DuplicateIdentity { .. }) if role == Role::Peer => Ok(()),
+        Err(reason) => Err(reason),
+        Ok(true) => earlier.check_last_start(seen.start()),
+        Ok(false) => Ok(()),
     }
 }
 
