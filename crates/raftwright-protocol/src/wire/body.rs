@@ -8,19 +8,12 @@ use super::frame::{EncodedFrame, Kind, REPORT_BYTES_MAX, RawFrame};
 use super::pb::{self};
 use super::{Frame, WireError, client, message, peer, refused, snapshot};
 use crate::address::Address;
-use crate::session::ClientId;
-use crate::users::UserId;
-
-/// Sender of a forwarded request. Its frame contains the fields of `Frame::Forward` with these names.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sender {
-    pub(super) client: u64,
-    pub(super) owner: ClientId,
-    pub(super) user: UserId,
-}
 
 /// Maximum length of an address in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
+
+/// A value that was received and has passed its validation, or the reason why it has not.
+pub(super) type Decoded<T> = Result<T, WireError>;
 
 /// Decodes and validates the fields of a frame. The kind is named in errors.
 #[derive(Clone, Copy)]
@@ -37,8 +30,14 @@ pub(super) fn encode_u128(value: u128) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
 
+/// Returns the error for a value that only a newer version knows. A required field that is absent must have had
+/// such a value: it counts as zero.
+pub(super) const fn unknown(what: &'static str, value: u32) -> WireError {
+    WireError::Unsupported { what, value: value as u64 }
+}
+
 impl Fields {
-    pub(super) fn decode<B: prost::Message + Default>(self, body: Bytes) -> Result<B, WireError> {
+    pub(super) fn decode<B: prost::Message + Default>(self, body: Bytes) -> Decoded<B> {
         B::decode(body).map_err(|error| WireError::Body { kind: self.0, why: error.to_string() })
     }
 
@@ -48,46 +47,36 @@ impl Fields {
 
     /// Checks the length of an address in a client's request. A refusal repeats the address and
     /// must fit into a frame's body.
-    pub(super) fn client_given_address(self, address: String) -> Result<String, WireError> {
+    pub(super) fn client_given_address(self, address: String) -> Decoded<String> {
         if address.len() > ADDRESS_BYTES_MAX {
             return Err(self.invalid("an address that is too long"));
         }
         Ok(address)
     }
 
-    /// Returns a required field of a received message. If it is absent, a newer version must have
-    /// sent a value that this one does not know: returns an error.
-    pub(super) fn require_known<T>(
-        self,
-        value: Option<T>,
-        what: &'static str,
-    ) -> Result<T, WireError> {
-        value.ok_or(WireError::Unsupported { what, value: 0 })
-    }
-
-    pub(super) fn decode_u128(self, bytes: &[u8]) -> Result<u128, WireError> {
+    pub(super) fn decode_u128(self, bytes: &[u8]) -> Decoded<u128> {
         let bytes = bytes
             .try_into()
             .map_err(|_| self.invalid("an identity whose length is not 16 bytes"))?;
         Ok(u128::from_be_bytes(bytes))
     }
 
-    pub(super) fn checked_number(self, value: u64) -> Result<u64, WireError> {
+    pub(super) fn checked_number(self, value: u64) -> Decoded<u64> {
         if value >= NUMBER_MAX {
             return Err(self.invalid("a number that is too large"));
         }
         Ok(value)
     }
 
-    pub(super) fn index(self, value: u64) -> Result<Index, WireError> {
+    pub(super) fn index(self, value: u64) -> Decoded<Index> {
         self.checked_number(value).map(Index)
     }
 
-    pub(super) fn term(self, value: u64) -> Result<Term, WireError> {
+    pub(super) fn term(self, value: u64) -> Decoded<Term> {
         self.checked_number(value).map(Term)
     }
 
-    pub(super) fn node_id(self, value: u64) -> Result<NodeId, WireError> {
+    pub(super) fn node_id(self, value: u64) -> Decoded<NodeId> {
         match self.checked_number(value)? {
             0 => Err(self.invalid("node id 0")),
             id => Ok(NodeId(id)),
@@ -96,14 +85,14 @@ impl Fields {
 
     /// Checks that a received text is an address without whitespace, because it is written into the
     /// file NODE.
-    pub(super) fn address(self, text: String) -> Result<String, WireError> {
+    pub(super) fn address(self, text: String) -> Decoded<String> {
         if text.parse::<Address>().is_err() || text.contains(char::is_whitespace) {
             return Err(self.invalid("an initial member without a valid address"));
         }
         Ok(text)
     }
 
-    pub(super) fn log_id(self, body: Option<pb::LogId>) -> Result<LogId, WireError> {
+    pub(super) fn log_id(self, body: Option<pb::LogId>) -> Decoded<LogId> {
         let body = body.unwrap_or_default();
         let id = LogId { index: self.index(body.index)?, term: self.term(body.term)? };
         // Only the position before the first entry has term 0.
@@ -119,12 +108,12 @@ impl Fields {
         trailer: Bytes,
         crc: u32,
         damaged: &'static str,
-    ) -> Result<Bytes, WireError> {
+    ) -> Decoded<Bytes> {
         if crc == crc32c::crc32c(&trailer) { Ok(trailer) } else { Err(self.invalid(damaged)) }
     }
 
     /// Decodes a report from the trailer. Ids, terms and indexes check their own ranges.
-    pub(super) fn report<T: DeserializeOwned>(self, json: Bytes, crc: u32) -> Result<T, WireError> {
+    pub(super) fn report<T: DeserializeOwned>(self, json: Bytes, crc: u32) -> Decoded<T> {
         if json.len() > REPORT_BYTES_MAX {
             return Err(self.invalid("a report that is too large"));
         }
@@ -136,7 +125,7 @@ impl Fields {
         })
     }
 
-    pub(super) fn no_trailer(self, trailer: &Bytes) -> Result<(), WireError> {
+    pub(super) fn no_trailer(self, trailer: &Bytes) -> Decoded<()> {
         if trailer.is_empty() { Ok(()) } else { Err(self.invalid("bytes after its body")) }
     }
 }
@@ -144,9 +133,10 @@ impl Fields {
 impl RawFrame {
     /// Decodes and validates the contents of a received frame.
     pub fn decode(self) -> Result<Frame, WireError> {
-        let fields = Fields(self.kind);
+        let Self { kind, body, trailer } = self;
+        let fields = Fields(kind);
         let trailed = matches!(
-            self.kind,
+            kind,
             Kind::Message
                 | Kind::Request
                 | Kind::Reply
@@ -155,43 +145,26 @@ impl RawFrame {
                 | Kind::SnapshotChunk
         );
         if !trailed {
-            fields.no_trailer(&self.trailer)?;
+            fields.no_trailer(&trailer)?;
         }
-        match self.kind {
-            Kind::Hello => peer::decode_hello(fields, self.body).map(Frame::Hello),
-            Kind::Welcome => peer::decode_welcome(fields, self.body).map(Frame::Welcome),
-            Kind::Refused => Ok(Frame::Refused(refused::decode_refused(fields, self.body)?.into())),
-            Kind::Bootstrap => peer::decode_report(fields, self.body).map(Frame::Bootstrap),
-            Kind::Admit => peer::decode_admit(fields, self.body).map(Frame::Admit),
-            Kind::Message => message::decode(fields, self.body, self.trailer).map(Frame::Message),
-            Kind::Request => client::decode_request(fields, self.body, self.trailer)
-                .map(|(id, _, request)| Frame::Request { id, request }),
-            Kind::Forward => client::decode_request(fields, self.body, self.trailer).map(
-                |(id, Sender { client, owner, user }, request)| Frame::Forward {
-                    id,
-                    client,
-                    owner,
-                    user,
-                    request,
-                },
-            ),
-            Kind::Reply => client::decode_reply(fields, self.body, self.trailer)
-                .map(|(id, reply)| Frame::Reply { id, reply }),
-            Kind::ForwardReply => client::decode_reply(fields, self.body, self.trailer)
-                .map(|(id, reply)| Frame::ForwardReply { id, reply }),
-            Kind::Ping => {
-                fields.decode::<pb::Ping>(self.body).map(|body| Frame::Ping { nonce: body.nonce })
+        Ok(match kind {
+            Kind::Hello => Frame::Hello(peer::decode_hello(fields, body)?),
+            Kind::Welcome => Frame::Welcome(peer::decode_welcome(fields, body)?),
+            Kind::Refused => Frame::Refused(refused::decode_refused(fields, body)?.into()),
+            Kind::Bootstrap => Frame::Bootstrap(peer::decode_report(fields, body)?),
+            Kind::Admit => Frame::Admit(peer::decode_admit(fields, body)?),
+            Kind::Message => Frame::Message(message::decode(fields, body, trailer)?),
+            Kind::Request | Kind::Forward => client::decode_request(fields, body, trailer)?,
+            Kind::Reply | Kind::ForwardReply => client::decode_reply(fields, body, trailer)?,
+            Kind::Ping => Frame::Ping { nonce: fields.decode::<pb::Ping>(body)?.nonce },
+            Kind::Pong => Frame::Pong { nonce: fields.decode::<pb::Ping>(body)?.nonce },
+            Kind::SnapshotOffer => snapshot::decode_offer(fields, body)?,
+            Kind::SnapshotWant => {
+                Frame::SnapshotWant { offset: fields.decode::<pb::SnapshotWant>(body)?.offset }
             }
-            Kind::Pong => {
-                fields.decode::<pb::Ping>(self.body).map(|body| Frame::Pong { nonce: body.nonce })
-            }
-            Kind::SnapshotOffer => snapshot::decode_offer(fields, self.body),
-            Kind::SnapshotWant => fields
-                .decode::<pb::SnapshotWant>(self.body)
-                .map(|body| Frame::SnapshotWant { offset: body.offset }),
-            Kind::SnapshotChunk => snapshot::decode_chunk(fields, self.body, self.trailer),
-            Kind::SnapshotAnswer => snapshot::decode_answer(fields, self.body),
-        }
+            Kind::SnapshotChunk => snapshot::decode_chunk(fields, body, trailer)?,
+            Kind::SnapshotAnswer => snapshot::decode_answer(fields, body)?,
+        })
     }
 }
 
@@ -223,36 +196,31 @@ impl Frame {
     /// [`super::encode_message`], which takes the entries from the log without a copy.
     #[must_use]
     pub fn encode(&self) -> EncodedFrame {
+        let kind = self.kind();
         match self {
-            Self::Hello(hello) => seal(Kind::Hello, &pb::Hello::from(hello)),
-            Self::Welcome(welcome) => seal(Kind::Welcome, &pb::Welcome::from(welcome)),
-            Self::Refused(refused) => seal(Kind::Refused, &pb::Refused::from(refused.as_ref())),
-            Self::Bootstrap(report) => seal(Kind::Bootstrap, &pb::Bootstrap::from(report)),
-            Self::Admit(admit) => seal(Kind::Admit, &pb::Admit::from(admit)),
+            Self::Hello(hello) => seal(kind, &pb::Hello::from(hello)),
+            Self::Welcome(welcome) => seal(kind, &pb::Welcome::from(welcome)),
+            Self::Refused(refused) => seal(kind, &pb::Refused::from(refused.as_ref())),
+            Self::Bootstrap(report) => seal(kind, &pb::Bootstrap::from(report)),
+            Self::Admit(admit) => seal(kind, &pb::Admit::from(admit)),
             Self::Message(message) => message::reencode_message(message),
             Self::Request { id, request } => {
-                client::encode_request(Kind::Request, *id, Sender::default(), request)
+                client::encode_request(kind, pb::Request { id: *id, ..Default::default() }, request)
             }
-            Self::Reply { id, reply } => client::encode_reply(Kind::Reply, *id, reply),
-            Self::Forward { id, client, owner, user, request } => {
-                let sender = Sender { client: *client, owner: *owner, user: *user };
-                client::encode_request(Kind::Forward, *id, sender, request)
+            &Self::Forward { id, client, owner, user, ref request } => {
+                let owner = owner.is_known().then(|| encode_u128(owner.0));
+                let user = (!user.is_root()).then(|| encode_u128(user.0));
+                let body = pb::Request { id, ask: None, client, owner, user };
+                client::encode_request(kind, body, request)
             }
-            Self::ForwardReply { id, reply } => {
-                client::encode_reply(Kind::ForwardReply, *id, reply)
+            Self::Reply { id, reply } | Self::ForwardReply { id, reply } => {
+                client::encode_reply(kind, *id, reply)
             }
-            Self::Ping { nonce } => seal(Kind::Ping, &pb::Ping { nonce: *nonce }),
-            Self::Pong { nonce } => seal(Kind::Pong, &pb::Ping { nonce: *nonce }),
-            Self::SnapshotOffer { term, info } => {
-                seal(Kind::SnapshotOffer, &pb::SnapshotOffer::of(*term, info))
-            }
-            Self::SnapshotWant { offset } => {
-                seal(Kind::SnapshotWant, &pb::SnapshotWant { offset: *offset })
-            }
+            Self::Ping { nonce } | Self::Pong { nonce } => seal(kind, &pb::Ping { nonce: *nonce }),
+            Self::SnapshotOffer { term, info } => seal(kind, &pb::SnapshotOffer::of(*term, info)),
+            Self::SnapshotWant { offset } => seal(kind, &pb::SnapshotWant { offset: *offset }),
             Self::SnapshotChunk { offset, bytes } => snapshot::encode_chunk(*offset, bytes),
-            Self::SnapshotAnswer(answer) => {
-                seal(Kind::SnapshotAnswer, &pb::SnapshotAnswer::from(answer))
-            }
+            Self::SnapshotAnswer(answer) => seal(kind, &pb::SnapshotAnswer::from(answer)),
         }
     }
 }

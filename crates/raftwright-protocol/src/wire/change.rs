@@ -2,8 +2,7 @@
 
 use raftwright_core::RequestId;
 
-use super::WireError;
-use super::body::{Fields, encode_u128};
+use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::pb::{self};
 use crate::request::{Changed, MemberChange, MemberName, Request};
 
@@ -26,7 +25,7 @@ impl pb::Change {
         self,
         fields: Fields,
         change: impl FnOnce(String) -> MemberChange,
-    ) -> Result<Request, WireError> {
+    ) -> Decoded<Request> {
         let request = RequestId(fields.decode_u128(&self.request)?);
         let address = fields.client_given_address(self.address)?;
         Ok(Request::Change { request, change: change(address) })
@@ -36,7 +35,7 @@ impl pb::Change {
         self,
         fields: Fields,
         change: impl FnOnce(MemberName, String) -> MemberChange,
-    ) -> Result<Request, WireError> {
+    ) -> Decoded<Request> {
         let request = RequestId(fields.decode_u128(&self.request)?);
         let name = match self.id {
             Some(id) => MemberName::Id(fields.node_id(id)?),
@@ -67,7 +66,7 @@ impl From<&Changed> for pb::Changed {
 }
 
 impl pb::Changed {
-    pub(super) fn validate(self, fields: Fields) -> Result<Changed, WireError> {
+    pub(super) fn validate(self, fields: Fields) -> Decoded<Changed> {
         let id = fields.node_id(self.id)?;
         let address = self.address;
         Ok(match self.kind {
@@ -82,10 +81,7 @@ impl pb::Changed {
                 Changed::Replaced { id, address, old, old_address }
             }
             8 => Changed::Updated { id, address },
-            kind => {
-                let what = "the end of a membership change of kind";
-                return Err(WireError::Unsupported { what, value: u64::from(kind) });
-            }
+            kind => return Err(unknown("the end of a membership change of kind", kind)),
         })
     }
 }

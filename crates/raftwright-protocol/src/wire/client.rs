@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::WireError;
-use super::body::{Fields, Sender, encode_u128};
+use super::Frame;
+use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::frame::{EncodedFrame, Kind};
 use super::pb::reply::Answer as AnswerVariant;
-use super::pb::request::Ask as RequestVariant;
+use super::pb::request::Ask;
 use super::pb::{self, Empty};
 use super::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
 use crate::report::Sections;
@@ -24,156 +24,124 @@ use crate::users::UserId;
 const DAMAGED_COMMAND: &str = "a command that was damaged on the way";
 pub(super) const DAMAGED_RESPONSE: &str = "a response that was damaged on the way";
 
-/// Encodes a client's request as a frame of this kind. A follower that forwards the request adds its
-/// sender. A large command is not copied.
-pub(super) fn encode_request(
-    kind: Kind,
-    id: u64,
-    Sender { client, owner, user }: Sender,
-    request: &Request,
-) -> EncodedFrame {
+/// Encodes a client's request as a frame of this kind. `body` has its id, and the sender of a
+/// forwarded one. A large command is not copied.
+pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -> EncodedFrame {
     let mut trailer = Bytes::new();
     let ask = match request {
-        Request::Register { one_shot } => {
-            RequestVariant::Register(pb::Register { one_shot: *one_shot })
+        Request::Register { one_shot } => Ask::Register(pb::Register { one_shot: *one_shot }),
+        &Request::Write { session, sequence, lowest_unacknowledged, ref command } => {
+            let command_crc = attach(command.clone(), &mut trailer);
+            Ask::Write(pb::Write { session, sequence, lowest_unacknowledged, command_crc })
         }
-        Request::Write { session, sequence, lowest_unacknowledged, command } => {
-            trailer = command.clone();
-            RequestVariant::Write(pb::Write {
-                session: *session,
-                sequence: *sequence,
-                lowest_unacknowledged: *lowest_unacknowledged,
-                command_crc: crc32c::crc32c(command),
-            })
-        }
-        Request::EndSession { session } => RequestVariant::EndSession(*session),
+        Request::EndSession { session } => Ask::EndSession(*session),
         Request::Read { query, consistency, wait } => {
-            trailer = query.clone();
-            RequestVariant::Read(pb::Read::of(query, *consistency, *wait))
+            Ask::Read(pb::Read::of(attach(query.clone(), &mut trailer), *consistency, *wait))
         }
-        Request::Members => RequestVariant::Members(Empty {}),
+        Request::Members => Ask::Members(Empty {}),
         Request::Change { request, change } => {
             let body = pb::Change::of(*request, change);
             match change {
-                MemberChange::Add(_) => RequestVariant::AddMember(body),
-                MemberChange::AddLearner(_) => RequestVariant::AddLearner(body),
-                MemberChange::Invite { is_learner: false, .. } => RequestVariant::InviteVoter(body),
-                MemberChange::Invite { .. } => RequestVariant::InviteLearner(body),
-                MemberChange::Remove(_) => RequestVariant::RemoveMember(body),
-                MemberChange::Demote(_) => RequestVariant::DemoteMember(body),
-                MemberChange::Replace { .. } => RequestVariant::ReplaceMember(body),
-                MemberChange::Update { .. } => RequestVariant::UpdateMember(body),
+                MemberChange::Add(_) => Ask::AddMember(body),
+                MemberChange::AddLearner(_) => Ask::AddLearner(body),
+                MemberChange::Invite { is_learner: false, .. } => Ask::InviteVoter(body),
+                MemberChange::Invite { .. } => Ask::InviteLearner(body),
+                MemberChange::Remove(_) => Ask::RemoveMember(body),
+                MemberChange::Demote(_) => Ask::DemoteMember(body),
+                MemberChange::Replace { .. } => Ask::ReplaceMember(body),
+                MemberChange::Update { .. } => Ask::UpdateMember(body),
             }
         }
-        Request::Transfer { to } => RequestVariant::Transfer(pb::Transfer { to: to.clone() }),
-        Request::Snapshot => RequestVariant::Snapshot(Empty {}),
+        Request::Transfer { to } => Ask::Transfer(pb::Transfer { to: to.clone() }),
+        Request::Snapshot => Ask::Snapshot(Empty {}),
         &Request::Report(Sections { events_after, tail, diagnosis, top_seconds }) => {
-            RequestVariant::Report(pb::Sections { events_after, tail, diagnosis, top_seconds })
+            Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds })
         }
-        Request::Init => RequestVariant::Init(Empty {}),
-        Request::Verify => RequestVariant::Verify(Empty {}),
-        Request::Hash { at } => RequestVariant::Hash(at.0),
-        Request::Refill { member } => RequestVariant::Refill(member.clone()),
-        Request::Result(request) => RequestVariant::Result((*request).into()),
-        Request::FinishUpgrade => RequestVariant::FinishUpgrade(Empty {}),
-        Request::Administer { session, sequence, lowest_unacknowledged, command } => {
-            trailer = encode_admin_command(command);
-            RequestVariant::Administer(pb::Write {
-                session: *session,
-                sequence: *sequence,
-                lowest_unacknowledged: *lowest_unacknowledged,
-                command_crc: crc32c::crc32c(&trailer),
-            })
+        Request::Init => Ask::Init(Empty {}),
+        Request::Verify => Ask::Verify(Empty {}),
+        Request::Hash { at } => Ask::Hash(at.0),
+        Request::Refill { member } => Ask::Refill(member.clone()),
+        Request::Result(request) => Ask::Result((*request).into()),
+        Request::FinishUpgrade => Ask::FinishUpgrade(Empty {}),
+        &Request::Administer { session, sequence, lowest_unacknowledged, ref command } => {
+            let command_crc = attach(encode_admin_command(command), &mut trailer);
+            Ask::Administer(pb::Write { session, sequence, lowest_unacknowledged, command_crc })
         }
-        Request::Users { audit_records } => RequestVariant::Users(*audit_records),
+        Request::Users { audit_records } => Ask::Users(*audit_records),
     };
-    let owner = owner.is_known().then(|| encode_u128(owner.0));
-    let user = (!user.is_root()).then(|| encode_u128(user.0));
-    let body = pb::Request { id, ask: Some(ask), client, owner, user };
-    EncodedFrame::seal_small(kind, &body, trailer)
+    EncodedFrame::seal_small(kind, &pb::Request { ask: Some(ask), ..body }, trailer)
 }
 
-pub(super) fn decode_request(
-    fields: Fields,
-    body: Bytes,
-    trailer: Bytes,
-) -> Result<(u64, Sender, Request), WireError> {
+pub(super) fn decode_request(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Frame> {
     let body: pb::Request = fields.decode(body)?;
     let owner = body.owner.map(|owner| fields.decode_u128(&owner)).transpose()?;
     let user = body.user.map(|user| fields.decode_u128(&user)).transpose()?;
-    let ask = fields.require_known(body.ask, "a request")?;
+    let ask = body.ask.ok_or_else(|| unknown("a request", 0))?;
     let request = decode_ask(fields, ask, trailer)?;
     let owner = owner.map_or_else(ClientId::default, ClientId);
     let user = user.map_or(UserId::ROOT, UserId);
-    Ok((body.id, Sender { client: body.client, owner, user }, request))
+    Ok(match fields.0 {
+        Kind::Forward => Frame::Forward { id: body.id, client: body.client, owner, user, request },
+        _ => Frame::Request { id: body.id, request },
+    })
 }
 
-fn decode_ask(fields: Fields, ask: RequestVariant, trailer: Bytes) -> Result<Request, WireError> {
-    let has_trailer = matches!(
-        ask,
-        RequestVariant::Write(_) | RequestVariant::Read(_) | RequestVariant::Administer(_)
-    );
+fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
+    let has_trailer = matches!(ask, Ask::Write(_) | Ask::Read(_) | Ask::Administer(_));
     if !has_trailer {
         fields.no_trailer(&trailer)?;
     }
     Ok(match ask {
-        RequestVariant::Register(pb::Register { one_shot }) => Request::Register { one_shot },
-        RequestVariant::Write(write) => Request::Write {
+        Ask::Register(pb::Register { one_shot }) => Request::Register { one_shot },
+        Ask::Write(write) => Request::Write {
             session: write.session,
             sequence: write.sequence,
             lowest_unacknowledged: write.lowest_unacknowledged,
             command: fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?,
         },
-        RequestVariant::EndSession(session) => Request::EndSession { session },
-        RequestVariant::Read(read) => read.validate(fields, trailer)?,
-        RequestVariant::Members(Empty {}) => Request::Members,
-        RequestVariant::AddMember(body) => body.into_add_request(fields, MemberChange::Add)?,
-        RequestVariant::AddLearner(body) => {
-            body.into_add_request(fields, MemberChange::AddLearner)?
-        }
-        RequestVariant::InviteVoter(body) => body.into_add_request(fields, invite(false))?,
-        RequestVariant::InviteLearner(body) => body.into_add_request(fields, invite(true))?,
-        RequestVariant::RemoveMember(body) => {
+        Ask::EndSession(session) => Request::EndSession { session },
+        Ask::Read(read) => read.validate(fields, trailer)?,
+        Ask::Members(Empty {}) => Request::Members,
+        Ask::AddMember(body) => body.into_add_request(fields, MemberChange::Add)?,
+        Ask::AddLearner(body) => body.into_add_request(fields, MemberChange::AddLearner)?,
+        Ask::InviteVoter(body) => body.into_add_request(fields, invite(false))?,
+        Ask::InviteLearner(body) => body.into_add_request(fields, invite(true))?,
+        Ask::RemoveMember(body) => {
             body.into_member_request(fields, |name, _| MemberChange::Remove(name))?
         }
-        RequestVariant::DemoteMember(body) => {
+        Ask::DemoteMember(body) => {
             body.into_member_request(fields, |name, _| MemberChange::Demote(name))?
         }
-        RequestVariant::ReplaceMember(body) => {
+        Ask::ReplaceMember(body) => {
             body.into_member_request(fields, |old, new| MemberChange::Replace { old, new })?
         }
-        RequestVariant::UpdateMember(body) => {
-            body.into_member_request(fields, |member, address| MemberChange::Update {
-                member,
-                address,
-            })?
-        }
-        RequestVariant::Transfer(pb::Transfer { to }) => {
+        Ask::UpdateMember(body) => body.into_member_request(fields, |member, address| {
+            MemberChange::Update { member, address }
+        })?,
+        Ask::Transfer(pb::Transfer { to }) => {
             Request::Transfer { to: to.map(|to| fields.client_given_address(to)).transpose()? }
         }
-        RequestVariant::Snapshot(Empty {}) => Request::Snapshot,
-        RequestVariant::Report(pb::Sections { events_after, tail, diagnosis, top_seconds }) => {
+        Ask::Snapshot(Empty {}) => Request::Snapshot,
+        Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds }) => {
             Request::Report(Sections { events_after, tail, diagnosis, top_seconds })
         }
-        RequestVariant::Init(Empty {}) => Request::Init,
-        RequestVariant::Verify(Empty {}) => Request::Verify,
-        RequestVariant::Hash(at) => Request::Hash { at: fields.index(at)? },
-        RequestVariant::Refill(member) => {
-            Request::Refill { member: fields.client_given_address(member)? }
-        }
-        RequestVariant::Result(token) => Request::Result(token.validate(fields)?),
-        RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
-        RequestVariant::Administer(write) => {
+        Ask::Init(Empty {}) => Request::Init,
+        Ask::Verify(Empty {}) => Request::Verify,
+        Ask::Hash(at) => Request::Hash { at: fields.index(at)? },
+        Ask::Refill(member) => Request::Refill { member: fields.client_given_address(member)? },
+        Ask::Result(token) => Request::Result(token.validate(fields)?),
+        Ask::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
+        Ask::Administer(write) => {
             let trailer = fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?;
             let command = decode_admin_command(&trailer);
             Request::Administer {
                 session: write.session,
                 sequence: write.sequence,
                 lowest_unacknowledged: write.lowest_unacknowledged,
-                command: fields.require_known(command, "a command for users and roles")?,
+                command: command.ok_or_else(|| unknown("a command for users and roles", 0))?,
             }
         }
-        RequestVariant::Users(audit_records) => Request::Users { audit_records },
+        Ask::Users(audit_records) => Request::Users { audit_records },
     })
 }
 
@@ -183,14 +151,13 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
     let answer = match &reply.answer {
         Answer::Registered { session } => AnswerVariant::Registered(*session),
         Answer::Written { at, response } => {
-            trailer = response.clone();
-            let response_crc = crc32c::crc32c(response);
+            let response_crc = attach(response.clone(), &mut trailer);
             AnswerVariant::Written(pb::Written { at: Some((*at).into()), response_crc })
         }
         Answer::SessionEnded => AnswerVariant::SessionEnded(Empty {}),
-        Answer::Read(answer) => {
-            trailer = answer.response.clone();
-            AnswerVariant::Read(answer.into())
+        &Answer::Read(ReadAnswer { ref response, applied, version, stale }) => {
+            let (applied, response_crc) = (applied.0, attach(response.clone(), &mut trailer));
+            AnswerVariant::Read(pb::ReadAnswer { applied, version, stale, response_crc })
         }
         Answer::Members(view) => AnswerVariant::Members(encode_report(view, &mut trailer)),
         Answer::Changed(changed) => AnswerVariant::Changed(changed.into()),
@@ -206,10 +173,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
             AnswerVariant::WriteResult(write_result.into())
         }
         Answer::UpgradeFinished { format } => AnswerVariant::UpgradeFinished(*format),
-        Answer::Users(view) => {
-            trailer = encode_users(view);
-            AnswerVariant::Users(crc32c::crc32c(&trailer))
-        }
+        Answer::Users(view) => AnswerVariant::Users(attach(encode_users(view), &mut trailer)),
         Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
         Answer::Verified(result) => AnswerVariant::Verified(encode_report(result, &mut trailer)),
         Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
@@ -222,17 +186,19 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
 
 /// Writes a report into the trailer, and returns its checksum.
 fn encode_report(report: &impl Serialize, trailer: &mut Bytes) -> u32 {
-    *trailer = serde_json::to_vec(report).expect("all keys of a report are strings").into();
+    let json = serde_json::to_vec(report).expect("all keys of a report are strings");
+    attach(json.into(), trailer)
+}
+
+/// Makes these bytes the trailer, and returns their checksum.
+fn attach(bytes: Bytes, trailer: &mut Bytes) -> u32 {
+    *trailer = bytes;
     crc32c::crc32c(trailer)
 }
 
-pub(super) fn decode_reply(
-    fields: Fields,
-    body: Bytes,
-    trailer: Bytes,
-) -> Result<(u64, Reply), WireError> {
+pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Frame> {
     let body: pb::Reply = fields.decode(body)?;
-    let answer = fields.require_known(body.answer, "an answer")?;
+    let answer = body.answer.ok_or_else(|| unknown("an answer", 0))?;
     if !matches!(
         answer,
         AnswerVariant::Written(_)
@@ -253,7 +219,10 @@ pub(super) fn decode_reply(
             response: fields.checked_trailer(trailer, response_crc, DAMAGED_RESPONSE)?,
         },
         AnswerVariant::SessionEnded(Empty {}) => Answer::SessionEnded,
-        AnswerVariant::Read(answer) => Answer::Read(answer.validate(fields, trailer)?),
+        AnswerVariant::Read(pb::ReadAnswer { applied, version, stale, response_crc }) => {
+            let response = fields.checked_trailer(trailer, response_crc, DAMAGED_RESPONSE)?;
+            Answer::Read(ReadAnswer { response, applied: fields.index(applied)?, version, stale })
+        }
         AnswerVariant::Members(crc) => Answer::Members(fields.report(trailer, crc)?),
         AnswerVariant::Changed(changed) => Answer::Changed(changed.validate(fields)?),
         AnswerVariant::Transferred(to) => Answer::Transferred { to },
@@ -268,7 +237,7 @@ pub(super) fn decode_reply(
         AnswerVariant::Users(crc) => {
             let damaged = "a list of users that was damaged on the way";
             let trailer = fields.checked_trailer(trailer, crc, damaged)?;
-            let view = fields.require_known(decode_users(&trailer), "a list of users")?;
+            let view = decode_users(&trailer).ok_or_else(|| unknown("a list of users", 0))?;
             Answer::Users(Box::new(view))
         }
         AnswerVariant::Initialized(cluster) => {
@@ -279,54 +248,36 @@ pub(super) fn decode_reply(
         AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };
-    Ok((body.id, Reply { answer, forwarded_to: body.forwarded_to }))
+    let (id, reply) = (body.id, Reply { answer, forwarded_to: body.forwarded_to });
+    Ok(match fields.0 {
+        Kind::ForwardReply => Frame::ForwardReply { id, reply },
+        _ => Frame::Reply { id, reply },
+    })
 }
 
 impl pb::Read {
-    fn of(query: &Bytes, consistency: Consistency, wait: Option<WaitCondition>) -> Self {
+    fn of(query_crc: u32, consistency: Consistency, wait: Option<WaitCondition>) -> Self {
         Self {
             consistency: match consistency {
                 Consistency::Linearizable => 1,
                 Consistency::Local => 2,
             },
-            query_crc: crc32c::crc32c(query),
+            query_crc,
             wait: wait.map(|WaitCondition { after, within }| pb::WaitCondition { after, within }),
         }
     }
 
-    fn validate(self, fields: Fields, query: Bytes) -> Result<Request, WireError> {
+    fn validate(self, fields: Fields, query: Bytes) -> Decoded<Request> {
         let damaged = "a question that was damaged on the way";
         let query = fields.checked_trailer(query, self.query_crc, damaged)?;
         let consistency = match self.consistency {
             1 => Consistency::Linearizable,
             2 => Consistency::Local,
-            other => {
-                let value = u64::from(other);
-                return Err(WireError::Unsupported { what: "a read of consistency", value });
-            }
+            other => return Err(unknown("a read of consistency", other)),
         };
         let wait =
             self.wait.map(|pb::WaitCondition { after, within }| WaitCondition { after, within });
         Ok(Request::Read { query, consistency, wait })
-    }
-}
-
-impl From<&ReadAnswer> for pb::ReadAnswer {
-    fn from(answer: &ReadAnswer) -> Self {
-        Self {
-            applied: answer.applied.0,
-            version: answer.version,
-            stale: answer.stale,
-            response_crc: crc32c::crc32c(&answer.response),
-        }
-    }
-}
-
-impl pb::ReadAnswer {
-    fn validate(self, fields: Fields, response: Bytes) -> Result<ReadAnswer, WireError> {
-        let response = fields.checked_trailer(response, self.response_crc, DAMAGED_RESPONSE)?;
-        let Self { version, stale, .. } = self;
-        Ok(ReadAnswer { response, applied: fields.index(self.applied)?, version, stale })
     }
 }
 

@@ -11,7 +11,7 @@ use raftwright_core::{
 };
 
 use super::WireError;
-use super::body::{Fields, encode_u128};
+use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::frame::Kind;
 use super::pb::pending_change::Kind as ChangeKindBody;
 use super::pb::{self};
@@ -66,8 +66,7 @@ pub fn decode_membership(payload: &Bytes) -> Result<Membership, WireError> {
     let (&version, _) =
         payload.split_first().ok_or(fields.invalid("an empty configuration entry"))?;
     if version != MEMBERSHIP_VERSION {
-        let what = "a configuration entry of version";
-        return Err(WireError::Unsupported { what, value: u64::from(version) });
+        return Err(unknown("a configuration entry of version", version.into()));
     }
     if payload.len() > MEMBERSHIP_BYTES_MAX {
         return Err(fields.invalid("a configuration entry that is too large"));
@@ -97,7 +96,7 @@ fn outcome_body((request, outcome): &(RequestId, ChangeOutcome)) -> pb::ChangeOu
 }
 
 impl pb::Membership {
-    fn validate(self, fields: Fields) -> Result<Membership, WireError> {
+    fn validate(self, fields: Fields) -> Decoded<Membership> {
         let mut members = BTreeMap::new();
         for body in self.members {
             let id = fields.node_id(body.id)?;
@@ -131,7 +130,7 @@ fn voters_of(
     fields: Fields,
     members: &BTreeMap<NodeId, Member>,
     ids: &[u64],
-) -> Result<BTreeSet<NodeId>, WireError> {
+) -> Decoded<BTreeSet<NodeId>> {
     let voters: BTreeSet<NodeId> = ids.iter().copied().map(NodeId).collect();
     if voters.is_empty() {
         return Err(fields.invalid("a configuration in which nobody votes"));
@@ -146,8 +145,8 @@ fn voters_of(
 }
 
 impl pb::PendingChange {
-    fn validate(self, fields: Fields) -> Result<PendingChange, WireError> {
-        let kind = match fields.require_known(self.kind, "a kind of membership change")? {
+    fn validate(self, fields: Fields) -> Decoded<PendingChange> {
+        let kind = match self.kind.ok_or_else(|| unknown("a kind of membership change", 0))? {
             ChangeKindBody::Promote(id) => ChangeKind::Promote(fields.node_id(id)?),
             ChangeKindBody::Remove(id) => ChangeKind::Remove(fields.node_id(id)?),
             ChangeKindBody::Demote(id) => ChangeKind::Demote(fields.node_id(id)?),
@@ -160,7 +159,7 @@ impl pb::PendingChange {
 }
 
 impl pb::ChangeOutcome {
-    fn validate(self, fields: Fields) -> Result<(RequestId, ChangeOutcome), WireError> {
+    fn validate(self, fields: Fields) -> Decoded<(RequestId, ChangeOutcome)> {
         let id = fields.node_id(self.id)?;
         let address = self.address;
         let outcome = match self.kind {
@@ -173,10 +172,7 @@ impl pb::ChangeOutcome {
                 let (old, old_address) = (fields.node_id(self.old)?, self.old_address);
                 ChangeOutcome::Replaced { id, address, old, old_address }
             }
-            kind => {
-                let what = "an outcome of a membership change of kind";
-                return Err(WireError::Unsupported { what, value: u64::from(kind) });
-            }
+            kind => return Err(unknown("an outcome of a membership change of kind", kind)),
         };
         Ok((RequestId(fields.decode_u128(&self.request)?), outcome))
     }

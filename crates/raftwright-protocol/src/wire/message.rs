@@ -5,18 +5,16 @@ use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Message, ReadIndex, ReadIndexResponse,
     ReadRefused, RequestVote, VoteRefusal, VoteResponse,
 };
+use raftwright_log::ENTRY_HEADER_BYTES;
 
-use super::body::Fields;
+use super::body::{Decoded, Fields, unknown};
 use super::frame::{EncodedFrame, Kind};
 use super::pb::append_entries_response::Result as ResultBody;
 use super::pb::peer_message::Content;
 use super::pb::read_index_response::Result as ReadResultBody;
 use super::pb::vote_response::Refusal as VoteRefusalBody;
 use super::pb::{self, Empty};
-use super::{AppendHead, LogDigest, PeerContent, PeerMessage, WireError};
-
-/// Minimum size of an encoded entry in bytes: its header in the log's format.
-const ENTRY_BYTES_MIN: u64 = 32;
+use super::{AppendHead, LogDigest, PeerContent, PeerMessage};
 
 /// Encodes a Raft message as a frame. `entries` contains exactly the encoded entries of an
 /// `AppendEntries`, in any number of slices. They are not copied.
@@ -84,14 +82,10 @@ fn seal_append(
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
 }
 
-pub(super) fn decode(
-    fields: Fields,
-    body: Bytes,
-    trailer: Bytes,
-) -> Result<PeerMessage, WireError> {
+pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
     let free_log_bytes = body.free_log_bytes;
-    let content = fields.require_known(body.content, "a message")?;
+    let content = body.content.ok_or_else(|| unknown("a message", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;
     }
@@ -122,14 +116,14 @@ pub(super) fn decode(
 }
 
 impl pb::LogDigest {
-    fn validate(self, fields: Fields) -> Result<LogDigest, WireError> {
+    fn validate(self, fields: Fields) -> Decoded<LogDigest> {
         let Self { through, value, time } = self;
         Ok(LogDigest { through: fields.index(through)?, value, time: fields.checked_number(time)? })
     }
 }
 
 impl pb::AppendEntries {
-    fn validate(self, fields: Fields, trailer: &Bytes) -> Result<AppendHead, WireError> {
+    fn validate(self, fields: Fields, trailer: &Bytes) -> Decoded<AppendHead> {
         let head = AppendHead {
             term: fields.term(self.term)?,
             prev_log_id: fields.log_id(self.prev_log_id)?,
@@ -140,7 +134,7 @@ impl pb::AppendEntries {
         if self.bytes != trailer.len() as u64 {
             return Err(fields.invalid("fewer or more bytes of entries than it says"));
         }
-        if u64::from(self.count) * ENTRY_BYTES_MIN > self.bytes {
+        if u64::from(self.count) * ENTRY_HEADER_BYTES as u64 > self.bytes {
             return Err(fields.invalid("more entries than its bytes can hold"));
         }
         if self.count == 0 && self.bytes > 0 {
@@ -164,7 +158,7 @@ impl From<&RequestVote> for pb::RequestVote {
 }
 
 impl pb::RequestVote {
-    fn validate(self, fields: Fields) -> Result<RequestVote, WireError> {
+    fn validate(self, fields: Fields) -> Decoded<RequestVote> {
         Ok(RequestVote {
             term: fields.term(self.term)?,
             last_log_id: fields.log_id(self.last_log_id)?,
@@ -188,12 +182,12 @@ impl From<&VoteResponse> for pb::VoteResponse {
 }
 
 impl pb::VoteResponse {
-    fn validate(self, fields: Fields) -> Result<VoteResponse, WireError> {
+    fn validate(self, fields: Fields) -> Decoded<VoteResponse> {
         let refusal = match (self.granted, self.refusal) {
             (true, None) => None,
             (true, Some(_)) => return Err(fields.invalid("a vote granted and refused at once")),
             (false, refusal) => {
-                Some(match fields.require_known(refusal, "a reason to refuse a vote")? {
+                Some(match refusal.ok_or_else(|| unknown("a reason to refuse a vote", 0))? {
                     VoteRefusalBody::StaleTerm(Empty {}) => VoteRefusal::StaleTerm,
                     VoteRefusalBody::AlreadyVoted(id) => {
                         VoteRefusal::AlreadyVoted { candidate: fields.node_id(id)? }
@@ -232,8 +226,8 @@ impl From<&AppendEntriesResponse> for pb::AppendEntriesResponse {
 }
 
 impl pb::AppendEntriesResponse {
-    fn validate(self, fields: Fields) -> Result<AppendEntriesResponse, WireError> {
-        let result = match fields.require_known(self.result, "a result of an append")? {
+    fn validate(self, fields: Fields) -> Decoded<AppendEntriesResponse> {
+        let result = match self.result.ok_or_else(|| unknown("a result of an append", 0))? {
             ResultBody::Match(index) => AppendResult::Match(fields.index(index)?),
             ResultBody::Conflict(conflict) => AppendResult::Conflict {
                 prev_index: fields.index(conflict.prev_index)?,
@@ -265,8 +259,8 @@ impl From<&ReadIndexResponse> for pb::ReadIndexResponse {
 }
 
 impl pb::ReadIndexResponse {
-    fn validate(self, fields: Fields) -> Result<ReadIndexResponse, WireError> {
-        let result = match fields.require_known(self.result, "an answer to a read")? {
+    fn validate(self, fields: Fields) -> Decoded<ReadIndexResponse> {
+        let result = match self.result.ok_or_else(|| unknown("an answer to a read", 0))? {
             ReadResultBody::Index(index) => Ok(fields.index(index)?),
             ReadResultBody::NotLeader(0) => Err(ReadRefused::NotLeader { leader: None }),
             ReadResultBody::NotLeader(id) => {

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_log::is_state_machine_name;
 
-use super::body::{Fields, encode_u128};
+use super::Admit;
+use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::pb::bootstrap::View as ViewBody;
 use super::pb::{self, Empty};
-use super::{Admit, WireError};
 use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use crate::status::{MEMBER_DATA_BYTES_MAX, MembershipState, member_data_bytes};
@@ -32,7 +32,7 @@ impl From<&Hello> for pb::Hello {
     }
 }
 
-pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Result<Hello, WireError> {
+pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Decoded<Hello> {
     let body: pb::Hello = fields.decode(body)?;
     let role = match body.role {
         1 => Role::Peer,
@@ -40,7 +40,7 @@ pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Result<Hello, WireErr
         3 => Role::InitialMember,
         4 => Role::Admission,
         5 => Role::Snapshot,
-        role => return Err(WireError::Unsupported { what: "role", value: u64::from(role) }),
+        role => return Err(unknown("role", role)),
     };
     Ok(Hello {
         protocol: decode_protocols(fields, body.protocol)?,
@@ -63,7 +63,7 @@ impl From<&Welcome> for pb::Welcome {
     }
 }
 
-pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Result<Welcome, WireError> {
+pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Decoded<Welcome> {
     let body: pb::Welcome = fields.decode(body)?;
     Ok(Welcome {
         protocol: body.protocol,
@@ -80,10 +80,7 @@ impl From<Protocols> for pb::Protocols {
     }
 }
 
-pub(super) fn decode_protocols(
-    fields: Fields,
-    body: Option<pb::Protocols>,
-) -> Result<Protocols, WireError> {
+pub(super) fn decode_protocols(fields: Fields, body: Option<pb::Protocols>) -> Decoded<Protocols> {
     let body = body.unwrap_or_default();
     if body.min > body.max {
         return Err(fields.invalid("a range of protocols that ends before it begins"));
@@ -110,7 +107,7 @@ impl From<&PeerIdentity> for pb::PeerIdentity {
 pub(super) fn decode_peer_identity(
     fields: Fields,
     body: Option<pb::PeerIdentity>,
-) -> Result<PeerIdentity, WireError> {
+) -> Decoded<PeerIdentity> {
     let body = body.ok_or(fields.invalid("the identity of a server or client is missing"))?;
     if !body.state_machine.is_empty() && !is_state_machine_name(&body.state_machine) {
         return Err(fields.invalid("the name of a state machine is not valid"));
@@ -157,7 +154,7 @@ impl From<pb::Start> for raftwright_log::Boot {
 pub(super) fn decode_expected_identity(
     fields: Fields,
     body: pb::ExpectedIdentity,
-) -> Result<ExpectedIdentity, WireError> {
+) -> Decoded<ExpectedIdentity> {
     Ok(ExpectedIdentity {
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
         incarnation: body.incarnation.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
@@ -179,13 +176,13 @@ impl From<MembershipState> for pb::MembershipState {
 fn decode_membership_state(
     fields: Fields,
     body: Option<pb::MembershipState>,
-) -> Result<MembershipState, WireError> {
+) -> Decoded<MembershipState> {
     let body = body.unwrap_or_default();
     match body.kind {
         1 => Ok(MembershipState::New),
         2 => Ok(MembershipState::Member),
         3 => Ok(MembershipState::Removed { at: fields.index(body.removed_at)? }),
-        kind => Err(WireError::Unsupported { what: "membership state", value: u64::from(kind) }),
+        kind => Err(unknown("membership state", kind)),
     }
 }
 
@@ -221,9 +218,9 @@ impl From<&Report> for pb::Bootstrap {
     }
 }
 
-pub(super) fn decode_report(fields: Fields, body: Bytes) -> Result<Report, WireError> {
+pub(super) fn decode_report(fields: Fields, body: Bytes) -> Decoded<Report> {
     let body: pb::Bootstrap = fields.decode(body)?;
-    let view = match fields.require_known(body.view, "an initial member's view")? {
+    let view = match body.view.ok_or_else(|| unknown("an initial member's view", 0))? {
         ViewBody::Gathering(view) => {
             let mut initial_members = BTreeMap::new();
             for initial_member in view.initial_members {
@@ -261,7 +258,7 @@ impl From<&Admit> for pb::Admit {
     }
 }
 
-pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Result<Admit, WireError> {
+pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Decoded<Admit> {
     let body: pb::Admit = fields.decode(body)?;
     let at = fields.index(body.at)?;
     if at == Index(0) {
@@ -291,15 +288,12 @@ fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<pb::InitialMe
 fn decode_initial_members(
     fields: Fields,
     bodies: Vec<pb::InitialMember>,
-) -> Result<Vec<InitialMember>, WireError> {
-    let initial_members = bodies
-        .into_iter()
-        .map(|body| {
-            let incarnation = fields.decode_u128(&body.incarnation)?;
-            let address = fields.address(body.address)?;
-            Ok(InitialMember { address, incarnation })
-        })
-        .collect::<Result<Vec<_>, WireError>>()?;
+) -> Decoded<Vec<InitialMember>> {
+    let mut initial_members = Vec::new();
+    for body in bodies {
+        let incarnation = fields.decode_u128(&body.incarnation)?;
+        initial_members.push(InitialMember { address: fields.address(body.address)?, incarnation });
+    }
     let in_order = initial_members.is_sorted_by(|first, second| first.address < second.address);
     if initial_members.is_empty() || !in_order {
         return Err(fields.invalid("a list of initial members that is empty or out of order"));

@@ -1,7 +1,6 @@
 //! Refusal of a request, part of a `Reply`.
 
-use super::WireError;
-use super::body::Fields;
+use super::body::{Decoded, Fields};
 use super::pb::refusal::Reason as ReasonBody;
 use super::pb::{self, Empty};
 use crate::request::{InitObstacle, Outcome, Reason, Refusal};
@@ -20,7 +19,7 @@ impl From<&Refusal> for pb::Refusal {
 }
 
 impl pb::Refusal {
-    pub(super) fn validate(self, fields: Fields) -> Result<Refusal, WireError> {
+    pub(super) fn validate(self, fields: Fields) -> Decoded<Refusal> {
         let outcome = if self.outcome == 1 { Outcome::NotApplied } else { Outcome::Unknown };
         let reason = match self.reason {
             Some(reason) => reason.validate(fields)?,
@@ -85,7 +84,7 @@ impl From<&Reason> for ReasonBody {
 }
 
 impl ReasonBody {
-    fn validate(self, fields: Fields) -> Result<Reason, WireError> {
+    fn validate(self, fields: Fields) -> Decoded<Reason> {
         Ok(match self {
             Self::NoLeader(Empty {}) => Reason::NoLeader,
             Self::NotLeader(pb::NotLeader { leader }) => Reason::NotLeader { leader },

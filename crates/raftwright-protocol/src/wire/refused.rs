@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use super::WireError;
-use super::body::{Fields, encode_u128};
+use super::body::{Decoded, Fields, encode_u128};
 use super::pb::refused::Reason as HelloReasonBody;
 use super::pb::{self, Empty};
 use super::peer::{decode_expected_identity, decode_peer_identity, decode_protocols};
@@ -50,7 +49,7 @@ impl From<&HelloRefused> for pb::Refused {
     }
 }
 
-pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Result<HelloRefused, WireError> {
+pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefused> {
     let body: pb::Refused = fields.decode(body)?;
     let reason = match body.reason {
         Some(HelloReasonBody::Unsupported(range)) => HelloReason::Unsupported {

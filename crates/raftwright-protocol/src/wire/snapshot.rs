@@ -4,10 +4,10 @@ use bytes::Bytes;
 use raftwright_core::Term;
 use raftwright_log::SnapshotInfo;
 
-use super::body::Fields;
+use super::body::{Decoded, Fields, unknown};
 use super::frame::{EncodedFrame, Kind};
 use super::pb::{self};
-use super::{Frame, SnapshotAnswer, WireError};
+use super::{Frame, SnapshotAnswer};
 
 impl pb::SnapshotOffer {
     pub(super) fn of(term: Term, info: &SnapshotInfo) -> Self {
@@ -16,7 +16,7 @@ impl pb::SnapshotOffer {
     }
 }
 
-pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Result<Frame, WireError> {
+pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Decoded<Frame> {
     let pb::SnapshotOffer { term, id, file_bytes, bytes, checksum } = fields.decode(body)?;
     let (term, id) = (fields.term(term)?, fields.log_id(id)?);
     if id.index.0 == 0 || id.term > term || file_bytes > bytes {
@@ -32,7 +32,7 @@ pub(super) fn encode_chunk(offset: u64, bytes: &Bytes) -> EncodedFrame {
     EncodedFrame::seal(Kind::SnapshotChunk, &body, vec![bytes.clone()])
 }
 
-pub(super) fn decode_chunk(fields: Fields, body: Bytes, bytes: Bytes) -> Result<Frame, WireError> {
+pub(super) fn decode_chunk(fields: Fields, body: Bytes, bytes: Bytes) -> Decoded<Frame> {
     let pb::SnapshotChunk { offset, crc } = fields.decode(body)?;
     if bytes.is_empty() || crc != crc32c::crc32c(&bytes) {
         return Err(fields.invalid("a piece that was damaged on the way"));
@@ -55,7 +55,7 @@ impl From<&SnapshotAnswer> for pb::SnapshotAnswer {
     }
 }
 
-pub(super) fn decode_answer(fields: Fields, body: Bytes) -> Result<Frame, WireError> {
+pub(super) fn decode_answer(fields: Fields, body: Bytes) -> Decoded<Frame> {
     let pb::SnapshotAnswer { kind, commit_index, term, why } = fields.decode(body)?;
     Ok(Frame::SnapshotAnswer(match kind {
         1 => SnapshotAnswer::Installed,
@@ -63,9 +63,6 @@ pub(super) fn decode_answer(fields: Fields, body: Bytes) -> Result<Frame, WireEr
         3 => SnapshotAnswer::StaleTerm { term: fields.term(term)? },
         4 => SnapshotAnswer::Useless(why),
         5 => SnapshotAnswer::NoRoom(why),
-        kind => {
-            let value = u64::from(kind);
-            return Err(WireError::Unsupported { what: "an answer to a snapshot", value });
-        }
+        kind => return Err(unknown("an answer to a snapshot", kind)),
     }))
 }

@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use super::WireError;
-use super::body::{Fields, encode_u128};
+use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::client::DAMAGED_RESPONSE;
 use super::pb::{self};
 use crate::session::{RequestName, RequestToken, WriteResult};
@@ -16,7 +15,7 @@ impl From<RequestToken> for pb::RequestToken {
 }
 
 impl pb::RequestToken {
-    pub(super) fn validate(self, fields: Fields) -> Result<RequestToken, WireError> {
+    pub(super) fn validate(self, fields: Fields) -> Decoded<RequestToken> {
         let Self { session, sequence, secret } = self;
         let secret = secret.map_or(Ok(0), |secret| fields.decode_u128(&secret))?;
         Ok(RequestToken { name: RequestName { session, sequence }, secret })
@@ -36,11 +35,7 @@ impl From<&WriteResult> for pb::WriteResult {
 }
 
 impl pb::WriteResult {
-    pub(super) fn validate(
-        self,
-        fields: Fields,
-        response: Bytes,
-    ) -> Result<WriteResult, WireError> {
+    pub(super) fn validate(self, fields: Fields, response: Bytes) -> Decoded<WriteResult> {
         if self.kind == 1 {
             let response = fields.checked_trailer(response, self.response_crc, DAMAGED_RESPONSE)?;
             return Ok(WriteResult::Applied { at: fields.log_id(self.at)?, response });
@@ -50,10 +45,7 @@ impl pb::WriteResult {
             2 => Ok(WriteResult::Withdrawn { at: fields.log_id(self.at)? }),
             3 => Ok(WriteResult::Forgotten),
             4 => Ok(WriteResult::Expired),
-            kind => {
-                let value = u64::from(kind);
-                Err(WireError::Unsupported { what: "the result of a write of kind", value })
-            }
+            kind => Err(unknown("the result of a write of kind", kind)),
         }
     }
 }
