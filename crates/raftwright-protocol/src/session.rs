@@ -66,10 +66,7 @@ impl ClientId {
         if secret == 0 {
             return Self::default();
         }
-        let hash = Sha256::new().chain_update(CLIENT_ID_DOMAIN).chain_update(secret.to_be_bytes());
-        let hash: [u8; 32] = hash.finalize().into();
-        let half = hash.first_chunk().copied().unwrap_or_default();
-        Self(u128::from_be_bytes(half))
+        Self(u128::from_be_bytes(short_hash(&[CLIENT_ID_DOMAIN, &secret.to_be_bytes()])))
     }
 
     /// Encodes a client's id for snapshots: 16 bytes, or none for a client without a secret.
@@ -140,4 +137,10 @@ impl FromStr for RequestToken {
         })?;
         Ok(Self { name: name.parse()?, secret })
     }
+}
+
+/// Returns the first bytes of the SHA-256 hash of these parts.
+pub(crate) fn short_hash<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    let hash = parts.iter().fold(Sha256::new(), Sha256::chain_update).finalize();
+    std::array::from_fn(|at| hash[at])
 }

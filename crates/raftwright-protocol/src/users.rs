@@ -9,7 +9,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use raftwright_core::Index;
-use sha2::{Digest, Sha256};
+
+use crate::session::short_hash;
 
 /// Role that allows everything, including the administration of the cluster. It always exists.
 pub const ROOT_ROLE: &str = "root";
@@ -54,21 +55,14 @@ impl UserId {
     /// logins stay invalid.
     #[must_use]
     pub fn new_number(index: u64, date_ms: u64, name: &str) -> u64 {
-        let hash = Sha256::new()
-            .chain_update(NUMBER_DOMAIN)
-            .chain_update(index.to_be_bytes())
-            .chain_update(date_ms.to_be_bytes())
-            .chain_update(name);
-        let hash: [u8; 32] = hash.finalize().into();
-        u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()).max(1)
+        let parts = [NUMBER_DOMAIN, &index.to_be_bytes(), &date_ms.to_be_bytes(), name.as_bytes()];
+        u64::from_be_bytes(short_hash(&parts)).max(1)
     }
 
     /// Returns the id of a user with a certificate for this name.
     #[must_use]
     pub fn of_certificate(name: &str) -> Self {
-        let hash: [u8; 32] =
-            Sha256::new().chain_update(CERTIFICATE_DOMAIN).chain_update(name).finalize().into();
-        let half = hash.first_chunk().copied().unwrap_or_default();
+        let half = short_hash(&[CERTIFICATE_DOMAIN, name.as_bytes()]);
         Self(u128::from_be_bytes(half) | CERTIFICATE_BIT)
     }
 
