@@ -8,7 +8,7 @@ use crate::interface::membership::{Change, ChangeKind, ChangeOutcome, ChangeRefu
 use crate::interface::message::{
     AppendResult, Message, ReadIndexResponse, ReadRefused, RequestVote, VoteRefusal, VoteResponse,
 };
-use crate::interface::output::{Output, Persist, ProposeRefused, RoleKind, SnapshotRefused};
+use crate::interface::output::{Output, Persist, RoleKind, SnapshotRefused};
 use crate::interface::status::Status;
 use crate::interface::types::{EntryKind, EntryMeta, NodeId};
 
@@ -224,15 +224,6 @@ impl fmt::Display for Persist {
 }
 
 impl fmt::Display for ReadRefused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotLeader { leader } => write!(f, "not leader, leader={}", OrNone(*leader)),
-            Self::HandingOver { to } => write!(f, "handing over to {to}"),
-        }
-    }
-}
-
-impl fmt::Display for ProposeRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader } => write!(f, "not leader, leader={}", OrNone(*leader)),

@@ -182,20 +182,8 @@ pub struct Persist {
     pub last: Index,
 }
 
-/// Reason for refusing to append clients' commands to the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProposeRefused {
-    /// This member does not lead.
-    NotLeader {
-        /// Current leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// Leadership is being transferred.
-    HandingOver {
-        /// Target of the transfer.
-        to: NodeId,
-    },
-}
+/// Reason for refusing to append clients' commands to the log. The reasons are those for a read.
+pub type ProposeRefused = ReadRefused;
 
 /// Reason for refusing to install a leader's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
