@@ -10,27 +10,19 @@ use crate::interface::message::{
 };
 use crate::interface::output::{Output, Persist, RoleKind, SnapshotRefused};
 use crate::interface::status::Status;
-use crate::interface::types::{EntryKind, EntryMeta, NodeId};
+use crate::interface::types::{EntryKind, NodeId};
 
-/// Displays an optional value; `None` becomes "none".
-struct OrNone<T>(Option<T>);
-
-impl<T: fmt::Display> fmt::Display for OrNone<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(value) => value.fmt(f),
-            None => f.write_str("none"),
-        }
-    }
+/// Displays an optional id; `None` becomes "none".
+fn or_none(id: Option<NodeId>) -> impl fmt::Display {
+    fmt::from_fn(move |f| match id {
+        Some(id) => write!(f, "{id}"),
+        None => f.write_str("none"),
+    })
 }
 
 /// Displays the number of a round of reads as ` round=3`, or nothing if there has been none.
-struct Round(u64);
-
-impl fmt::Display for Round {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 == 0 { Ok(()) } else { write!(f, " round={}", self.0) }
-    }
+fn round(number: u64) -> impl fmt::Display {
+    fmt::from_fn(move |f| if number == 0 { Ok(()) } else { write!(f, " round={number}") })
 }
 
 /// Displays member ids as a list: `[n1 n2]`.
@@ -58,7 +50,7 @@ impl fmt::Display for Input {
             Self::Propose { sizes } => write!(f, "propose {}", sizes.len()),
             Self::Read { requests } => write!(f, "read {}", requests.len()),
             Self::ChangeMembership { request, change } => write!(f, "change {change} {request}"),
-            Self::TransferLeadership { to } => write!(f, "transfer to {}", OrNone(*to)),
+            Self::TransferLeadership { to } => write!(f, "transfer to {}", or_none(*to)),
             Self::Link { peer, direction, up } => {
                 let direction =
                     if *direction == Direction::Outbound { "outbound" } else { "inbound" };
@@ -95,7 +87,7 @@ impl fmt::Display for Message {
                     let index = prev.index.0 + 1 + i as u64;
                     write!(f, "{}{index}@{}", if i == 0 { "" } else { " " }, entry.term)?;
                 }
-                write!(f, "] commit={}{}", append.commit_index, Round(append.round))
+                write!(f, "] commit={}{}", append.commit_index, round(append.round))
             }
             Self::AppendEntriesResponse(response) => write!(
                 f,
@@ -104,7 +96,7 @@ impl fmt::Display for Message {
                 response.result,
                 response.last_index,
                 response.commit_index,
-                Round(response.round)
+                round(response.round)
             ),
             Self::TimeoutNow { term } => write!(f, "TimeoutNow term={term}"),
             Self::ReadIndex(asked) => {
@@ -181,7 +173,7 @@ impl fmt::Display for Output {
             }
             Self::SnapshotRefused { at, why } => write!(f, "snapshot {at} refused: {why}"),
             Self::RoleChanged { role, term, leader } => {
-                write!(f, "{role} term={term} leader={}", OrNone(*leader))
+                write!(f, "{role} term={term} leader={}", or_none(*leader))
             }
             Self::MembershipChanged { index, membership } => {
                 write!(f, "membership {index} {membership}")
@@ -193,10 +185,10 @@ impl fmt::Display for Output {
                 write!(f, "change refused {request}: {refused}")
             }
             Self::ChangeUnknown { request, leader } => {
-                write!(f, "change unknown {request} leader={}", OrNone(*leader))
+                write!(f, "change unknown {request} leader={}", or_none(*leader))
             }
             Self::TransferEnded { to, told } => {
-                write!(f, "transfer ended to={}{}", OrNone(*to), if *told { " told" } else { "" })
+                write!(f, "transfer ended to={}{}", or_none(*to), if *told { " told" } else { "" })
             }
             Self::Removed { at } => write!(f, "removed at {at}"),
             Self::Alarm { peer, what } => write!(f, "alarm {peer} {what}"),
@@ -226,7 +218,7 @@ impl fmt::Display for Persist {
 impl fmt::Display for ReadRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader { leader } => write!(f, "not leader, leader={}", OrNone(*leader)),
+            Self::NotLeader { leader } => write!(f, "not leader, leader={}", or_none(*leader)),
             Self::HandingOver { to } => write!(f, "handing over to {to}"),
         }
     }
@@ -260,12 +252,6 @@ impl fmt::Display for EntryKind {
             Self::Command => f.write_str("command"),
             Self::Membership(membership) => membership.fmt(f),
         }
-    }
-}
-
-impl fmt::Display for EntryMeta {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "@{} {}", self.term, self.kind)
     }
 }
 
@@ -320,7 +306,7 @@ impl fmt::Display for ChangeOutcome {
 impl fmt::Display for ChangeRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader { leader } => write!(f, "not leader, leader={}", OrNone(*leader)),
+            Self::NotLeader { leader } => write!(f, "not leader, leader={}", or_none(*leader)),
             Self::ChangeInProgress { request } => write!(f, "change in progress {request}"),
             Self::LeaderNotReady => f.write_str("leader not ready"),
             Self::HandingOver { to } => write!(f, "handing over to {to}"),
@@ -339,7 +325,7 @@ impl fmt::Display for ChangeRefused {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let leader = OrNone(self.leader);
+        let leader = or_none(self.leader);
         write!(f, "{} {} term={} leader={leader}", self.id, self.role, self.term)?;
         write!(f, " last={} durable={}", self.last_log_id, self.durable_index)?;
         write!(f, " commit={}", self.commit_index)?;
