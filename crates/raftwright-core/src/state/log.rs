@@ -8,7 +8,7 @@ use crate::interface::types::{EntryKind, EntryMeta, Index, LogId, NoTerm, Term};
 
 /// Index, term, size and kind of the log's entries, without their payloads, which the core does not
 /// need.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct LogMetadata {
     /// Last compacted entry; the log begins after it.
     start: LogId,
@@ -35,14 +35,7 @@ pub(crate) struct EntryComparison {
 
 impl LogMetadata {
     pub(crate) fn restore(start: LogId, last: Index, term_starts: Vec<(Index, Term)>) -> Self {
-        let mut log = Self {
-            start: LogId::default(),
-            term_starts,
-            last,
-            sizes: VecDeque::new(),
-            non_commands: BTreeMap::new(),
-            bytes: 0,
-        };
+        let mut log = Self { term_starts, last, ..Self::default() };
         log.compact(start);
         log
     }

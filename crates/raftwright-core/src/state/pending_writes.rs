@@ -10,7 +10,7 @@ use crate::interface::output::Persist;
 use crate::interface::types::{HardState, Index, LogId, Term, Time, WriteId};
 
 /// Numbers of the disk writes that the core requested, and of those that are durable.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct PendingWrites {
     issued: WriteId,
     durable: WriteId,
@@ -36,19 +36,8 @@ struct PendingWrite {
 }
 
 impl PendingWrites {
-    pub(crate) const fn restore(term: Term, last: Index) -> Self {
-        Self {
-            issued: WriteId(0),
-            durable: WriteId(0),
-            pending: VecDeque::new(),
-            durable_index: last,
-            durable_term: term,
-            hard_state: WriteId(0),
-            handed_over: last,
-            hard_state_changed: false,
-            written_from: None,
-            reset: None,
-        }
+    pub(crate) fn restore(term: Term, last: Index) -> Self {
+        Self { durable_index: last, durable_term: term, handed_over: last, ..Self::default() }
     }
 
     pub(crate) const fn durable_index(&self) -> Index {

@@ -14,7 +14,7 @@ use crate::state::links::{Link, can_send_to};
 use crate::state::log::LogMetadata;
 
 /// The leader's state of replication to one peer.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct PeerProgress {
     /// Index up to which the peer's log is durable and equal (paper, figure 2: matchIndex), as
     /// reported on this connection, because a restarted peer may have lost the end of its log with
@@ -54,10 +54,11 @@ pub(crate) struct PeerProgress {
 }
 
 /// Phase of replication to a peer. It decides how much is sent before the peer answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum ProgressState {
     /// The leader does not know where the logs agree: it sends one message, then waits for the
     /// answer.
+    #[default]
     Probe,
     /// The logs agree: the leader sends as much as the window allows (thesis 10.2.2).
     Replicate,
@@ -119,25 +120,8 @@ impl SendContext<'_> {
 }
 
 impl PeerProgress {
-    pub(crate) const fn new(next_index: Index) -> Self {
-        Self {
-            match_index: Index(0),
-            confirmed: Index(0),
-            next_index,
-            state: ProgressState::Probe,
-            pause: None,
-            inflight: Inflight { appends: VecDeque::new(), bytes: 0 },
-            answered: None,
-            received_part_at: None,
-            sent: None,
-            commit_sent: Index(0),
-            commit_index: Index(0),
-            round_sent: 0,
-            round: 0,
-            accepted: (Index(0), 0),
-            installing: false,
-            removal: None,
-        }
+    pub(crate) fn new(next_index: Index) -> Self {
+        Self { next_index, ..Self::default() }
     }
 
     /// Resets the replication state of a peer whose connection came up or went down.
