@@ -146,14 +146,10 @@ impl PendingWrites {
     /// Records that every disk write up to `write_id` is durable.
     pub(crate) fn confirm_writes(&mut self, write_id: WriteId) {
         assert!(write_id <= self.issued, "{write_id} was never issued");
-        while let Some(&operation) = self.pending.front() {
-            if operation.write_id > write_id {
-                break;
-            }
+        while let Some(operation) = self.pending.pop_front_if(|it| it.write_id <= write_id) {
             self.durable = operation.write_id;
             self.durable_index = self.durable_index.max(operation.last_index);
             self.durable_term = self.durable_term.max(operation.term);
-            self.pending.pop_front();
         }
     }
 

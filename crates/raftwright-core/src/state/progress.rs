@@ -324,12 +324,8 @@ impl Inflight {
     }
 
     pub(crate) fn acknowledge(&mut self, index: Index) {
-        while let Some(&(last, bytes)) = self.appends.front() {
-            if last > index {
-                break;
-            }
+        while let Some((_, bytes)) = self.appends.pop_front_if(|(last, _)| *last <= index) {
             self.bytes -= bytes;
-            self.appends.pop_front();
         }
     }
 
