@@ -2,11 +2,7 @@
 //! that a peer sends may make this member panic.
 
 use crate::interface::message::{AppendEntries, AppendResult, Message};
-use crate::interface::types::{Index, LogId, Snapshot, Term};
-
-/// Upper limit of terms and indexes. No real one comes near it, and additions above it do not
-/// overflow.
-const LIMIT: u64 = 1 << 62;
+use crate::interface::types::{Index, LogId, NUMBER_MAX, Snapshot, Term};
 
 /// Largest accepted distance of a peer's term above the own one. Elections count up by one: a
 /// larger jump is an error or an attack, and used terms never become free again.
@@ -14,7 +10,7 @@ const TERM_JUMP_MAX: u64 = 1 << 32;
 
 /// Highest first term that a new member accepts from its cluster, because it has no term to compare
 /// with. Half of all terms are then still free.
-const FIRST_TERM_MAX: u64 = LIMIT / 2;
+const FIRST_TERM_MAX: u64 = NUMBER_MAX / 2;
 
 /// Returns an error if a peer's `term` is implausibly far ahead of the own term.
 pub(crate) fn check_term(own: Term, term: Term) -> Result<(), &'static str> {
@@ -33,7 +29,7 @@ impl Message {
     }
 
     fn is_valid(&self) -> bool {
-        if self.term() == Term(0) || self.term().0 > LIMIT {
+        if self.term() == Term(0) || self.term().0 > NUMBER_MAX {
             return matches!(self, Self::PreVoteResponse(_)) && self.term() == Term(0);
         }
         match self {
@@ -42,14 +38,14 @@ impl Message {
             }
             Self::AppendEntries(append) => append.is_valid(),
             Self::AppendEntriesResponse(response) => match response.result {
-                AppendResult::Match(index) => index.0 <= LIMIT,
+                AppendResult::Match(index) => index.0 <= NUMBER_MAX,
                 AppendResult::Conflict { prev_index, hint } => {
-                    is_valid_log_id(hint) && hint.index <= prev_index && prev_index.0 <= LIMIT
+                    is_valid_log_id(hint) && hint.index <= prev_index && prev_index.0 <= NUMBER_MAX
                 }
                 AppendResult::StaleTerm => true,
             },
             Self::ReadIndexResponse(response) => {
-                response.result.is_ok_and(|index| index.0 <= LIMIT) || response.result.is_err()
+                response.result.is_ok_and(|index| index.0 <= NUMBER_MAX) || response.result.is_err()
             }
             Self::PreVoteResponse(_)
             | Self::RequestVoteResponse(_)
@@ -82,14 +78,15 @@ impl AppendEntries {
 /// that is not newer than its last entry.
 pub(crate) fn is_valid_snapshot(term: Term, snapshot: &Snapshot) -> bool {
     let at = snapshot.at;
-    let placed = is_valid_log_id(at) && at.index > Index(0) && at.term <= term && term.0 <= LIMIT;
+    let placed =
+        is_valid_log_id(at) && at.index > Index(0) && at.term <= term && term.0 <= NUMBER_MAX;
     placed && snapshot.membership_index <= at.index && !snapshot.membership.voters.is_empty()
 }
 
 /// Returns `true` if index and term of a log id are both zero ("before the log") or both positive,
 /// and the index is within the limit.
 const fn is_valid_log_id(id: LogId) -> bool {
-    (id.index.0 == 0) == (id.term.0 == 0) && id.index.0 <= LIMIT
+    (id.index.0 == 0) == (id.term.0 == 0) && id.index.0 <= NUMBER_MAX
 }
 
 #[cfg(test)]
@@ -101,6 +98,6 @@ mod tests {
         let is_taken = |own: u64, term: u64| check_term(Term(own), Term(term)).is_ok();
         assert!(is_taken(7, 7 + TERM_JUMP_MAX) && !is_taken(7, 8 + TERM_JUMP_MAX));
         assert!(is_taken(0, FIRST_TERM_MAX) && !is_taken(0, FIRST_TERM_MAX + 1));
-        assert!(is_taken(LIMIT, 1), "older terms are judged elsewhere");
+        assert!(is_taken(NUMBER_MAX, 1), "older terms are judged elsewhere");
     }
 }

@@ -7,9 +7,7 @@
 use std::fmt::Write as _;
 use std::io;
 
-use raftwright_core::{Index, NodeId};
-
-use crate::format::entry::NUMBER_MAX;
+use raftwright_core::{Index, NUMBER_MAX, NodeId};
 
 /// State of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

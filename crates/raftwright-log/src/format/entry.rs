@@ -11,7 +11,7 @@
 use std::iter;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raftwright_core::{Index, Term};
+use raftwright_core::{Index, NUMBER_MAX, Term};
 use thiserror::Error;
 
 use crate::format::le;
@@ -21,10 +21,6 @@ pub const ENTRY_HEADER_BYTES: usize = 32;
 
 /// Size limit of a payload in bytes: a bound for lengths that are read from outside.
 pub const ENTRY_PAYLOAD_BYTES_MAX: usize = 1 << 30;
-
-/// Upper bound for terms, indexes and other counters that are read, so that counting on from them
-/// cannot overflow. No log comes near it.
-pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Kind of a log entry, such as a command or a configuration. Unknown kinds are stored and passed
 /// on; only applying them is refused.

@@ -7,10 +7,9 @@
 
 use std::sync::Arc;
 
-use raftwright_core::{HardState, Index, LogId, NodeId, Term};
+use raftwright_core::{HardState, Index, LogId, NUMBER_MAX, NodeId, Term};
 
 use crate::disk::DiskFile;
-use crate::format::entry::NUMBER_MAX;
 use crate::format::le;
 
 /// Size of a page in bytes. Blocks begin at multiples of it; a copy of the header takes one page.

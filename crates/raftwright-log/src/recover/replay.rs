@@ -8,12 +8,12 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use raftwright_core::{HardState, Index, LogId};
+use raftwright_core::{HardState, Index, LogId, NUMBER_MAX};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::format::block::{BlockHeader, Flags};
-use crate::format::entry::{Kind, NUMBER_MAX, RawEntries};
+use crate::format::entry::{Kind, RawEntries};
 use crate::format::segment::{
     Boot, DATA_OFFSET, PEER_BYTES, PEERS_MAX, SegmentFile, SegmentHeader, decode_peers,
 };

@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 
-use raftwright_core::{HardState, Index};
+use raftwright_core::{HardState, Index, NUMBER_MAX};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags};
-use crate::format::entry::NUMBER_MAX;
 use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, segment_name};
 
 /// Bytes to read at once.

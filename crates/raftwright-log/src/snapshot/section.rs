@@ -5,10 +5,11 @@
 use std::io;
 use std::path::PathBuf;
 
+use raftwright_core::NUMBER_MAX;
+
 use super::streamed::StreamedFile;
 use crate::disk::{Disk, DiskFile};
 use crate::error::SnapshotError;
-use crate::format::entry::NUMBER_MAX;
 use crate::format::le;
 
 /// Size of the file's header in bytes.
