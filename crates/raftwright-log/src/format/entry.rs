@@ -64,74 +64,22 @@ pub struct Entry {
 }
 
 /// Reason why bytes are not valid encoded log entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum EntryError {
-    /// The bytes end within an entry.
-    #[error("entry cut short at byte {at}")]
-    Short {
-        /// Byte offset of the entry.
-        at: usize,
-    },
-    /// The header does not match its checksum.
-    #[error("entry header checksum mismatch at byte {at}")]
-    HeaderChecksum {
-        /// Byte offset of the entry.
-        at: usize,
-    },
-    /// The payload does not match its checksum.
-    #[error("payload checksum mismatch of entry {index} at byte {at}")]
-    PayloadChecksum {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Index of the entry.
-        index: Index,
-    },
-    /// Bytes that must be zero are not.
-    #[error("entry {index} at byte {at} has bytes set that must be zero")]
-    NotZero {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Index of the entry.
-        index: Index,
-    },
-    /// The payload is longer than the limit.
-    #[error("entry {index} at byte {at} claims a payload of {length} bytes")]
-    TooLong {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Index of the entry.
-        index: Index,
-        /// Payload length in the header, in bytes.
-        length: u64,
-    },
-    /// The indexes are not consecutive.
-    #[error("entry {found} where entry {expected} belongs, at byte {at}")]
-    NotContiguous {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Expected index.
-        expected: Index,
-        /// Index in the header.
-        found: Index,
-    },
-    /// The index or the term is too large for any log.
-    #[error("entry {index} of term {term} at byte {at} is beyond all counting")]
-    BeyondCounting {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Index of the entry.
-        index: Index,
-        /// Term of the entry.
-        term: Term,
-    },
-    /// The term is lower than that of the previous entry.
-    #[error("the term falls at entry {index}, at byte {at}")]
-    TermFalls {
-        /// Byte offset of the entry.
-        at: usize,
-        /// Index of the entry.
-        index: Index,
-    },
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{0}")]
+pub struct EntryError(String);
+
+impl EntryError {
+    fn short(at: usize) -> Self {
+        Self(format!("entry cut short at byte {at}"))
+    }
+
+    fn not_zero(at: usize, index: Index) -> Self {
+        Self(format!("entry {index} at byte {at} has bytes set that must be zero"))
+    }
+
+    fn not_contiguous(at: usize, expected: Index, found: Index) -> Self {
+        Self(format!("entry {found} where entry {expected} belongs, at byte {at}"))
+    }
 }
 
 /// Returns the encoded size of a log entry whose payload has `payload` bytes.
@@ -257,18 +205,19 @@ impl<'a> RawEntries<'a> {
         let body = &self.bytes[payload_at..at + head.encoded_len];
         let (payload, padding) = body.split_at(payload_length);
         if crc32c::crc32c(payload) != le::u32_at(self.bytes, at + 24) {
-            return Err(EntryError::PayloadChecksum { at, index });
+            let what = format!("payload checksum mismatch of entry {index} at byte {at}");
+            return Err(EntryError(what));
         }
         if padding.iter().any(|byte| *byte != 0) {
-            return Err(EntryError::NotZero { at, index });
+            return Err(EntryError::not_zero(at, index));
         }
         if let Some((last, term)) = self.previous {
             let expected = last.next();
             if index != expected {
-                return Err(EntryError::NotContiguous { at, expected, found: index });
+                return Err(EntryError::not_contiguous(at, expected, index));
             }
             if head.term < term {
-                return Err(EntryError::TermFalls { at, index });
+                return Err(EntryError(format!("the term falls at entry {index}, at byte {at}")));
             }
         }
         self.previous = Some((index, head.term));
@@ -295,28 +244,30 @@ impl<'a> Iterator for RawEntries<'a> {
 pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader, EntryError> {
     let rest = &bytes[at..];
     let Some(header) = rest.first_chunk::<ENTRY_HEADER_BYTES>() else {
-        return Err(EntryError::Short { at });
+        return Err(EntryError::short(at));
     };
     if le::crc_without(header, 4) != le::u32_at(header, 4) {
-        return Err(EntryError::HeaderChecksum { at });
+        return Err(EntryError(format!("entry header checksum mismatch at byte {at}")));
     }
     let index = Index(le::u64_at(header, 8));
     let length = le::u32_at(header, 0) as usize;
     if length > ENTRY_PAYLOAD_BYTES_MAX {
-        return Err(EntryError::TooLong { at, index, length: length as u64 });
+        let what = format!("entry {index} at byte {at} claims a payload of {length} bytes");
+        return Err(EntryError(what));
     }
     if le::u16_at(header, 30) != 0 {
-        return Err(EntryError::NotZero { at, index });
+        return Err(EntryError::not_zero(at, index));
     }
     if index.0 == 0 {
-        return Err(EntryError::NotContiguous { at, expected: Index(1), found: index });
+        return Err(EntryError::not_contiguous(at, Index(1), index));
     }
     let term = Term(le::u64_at(header, 16));
     if index.0 >= NUMBER_MAX || term.0 >= NUMBER_MAX {
-        return Err(EntryError::BeyondCounting { at, index, term });
+        let what = format!("entry {index} of term {term} at byte {at} is beyond all counting");
+        return Err(EntryError(what));
     }
     if rest.len() < encoded_len(length) {
-        return Err(EntryError::Short { at });
+        return Err(EntryError::short(at));
     }
     let (kind, flags) = (Kind(header[28]), header[29]);
     Ok(EntryHeader { index, term, kind, flags, encoded_len: encoded_len(length) })

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};
-use raftwright_log::{EntryError, Kind, decode_entries, encode_entry, encoded_len};
+use raftwright_log::{Kind, decode_entries, encode_entry, encoded_len};
 
 fn two() -> Vec<u8> {
     let mut out = BytesMut::new();
@@ -46,9 +46,11 @@ fn gaps_and_falling_terms_are_refused() {
     let mut gap = BytesMut::new();
     gap.extend(encode_entry(Index(1), Term(1), Kind::NOOP, &[]));
     gap.extend(encode_entry(Index(3), Term(1), Kind::NOOP, &[]));
-    assert!(matches!(decode_entries(&gap.freeze()), Err(EntryError::NotContiguous { .. })));
+    let error = decode_entries(&gap.freeze()).unwrap_err();
+    assert_eq!(error.to_string(), "entry 3 where entry 2 belongs, at byte 32");
     let mut fall = BytesMut::new();
     fall.extend(encode_entry(Index(1), Term(2), Kind::NOOP, &[]));
     fall.extend(encode_entry(Index(2), Term(1), Kind::NOOP, &[]));
-    assert!(matches!(decode_entries(&fall.freeze()), Err(EntryError::TermFalls { .. })));
+    let error = decode_entries(&fall.freeze()).unwrap_err();
+    assert_eq!(error.to_string(), "the term falls at entry 2, at byte 32");
 }
