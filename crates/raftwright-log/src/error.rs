@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use raftwright_core::Index;
 use thiserror::Error;
 
+use crate::disk::Disk;
+
 const TOO_OLD: &str =
     "written in disk format 1 by a development version; this program reads only format 2";
 
@@ -94,6 +96,21 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
+}
+
+/// Returns the conversion for the error of an operation on a file.
+pub(crate) fn io_error(
+    disk: &dyn Disk,
+    name: &str,
+    doing: &'static str,
+) -> impl Fn(io::Error) -> OpenError + Copy {
+    move |source| OpenError::Io { doing, path: disk.path(name), source }
+}
+
+/// Returns the error for a file that is damaged as a whole.
+pub(crate) fn damage_error(disk: &dyn Disk, name: &str, what: impl Into<String>) -> OpenError {
+    let (file, what) = (disk.path(name), what.into());
+    OpenError::Damaged { file, offset: 0, what, first: None, last: None }
 }
 
 /// A data directory or a snapshot does not name the state machine of this program.

@@ -3,14 +3,13 @@
 pub(crate) mod node_file;
 pub(crate) mod shown;
 
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
 use crate::disk::{Disk, DiskFile, read_file, write_file};
-use crate::error::{OpenError, OtherStateMachine, is_full};
+use crate::error::{OpenError, OtherStateMachine, damage_error, io_error, is_full};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
 use crate::recover::starts::{STARTS_NAME, STARTS_TEMPORARY_NAME};
@@ -102,38 +101,35 @@ impl DataDir {
         holder: LockHolder,
         new: NewIdentity,
     ) -> Result<Self, OpenError> {
-        let opening = DirectoryOpening { disk: &*disk };
-        let private = if opening.has_node()? {
+        let private = if has_node(&*disk)? {
             // Taking the lock writes into the directory, so the check comes first.
-            opening.refuse_other_state_machine(&opening.read_node()?, &new)?;
+            refuse_other_state_machine(&*disk, &read_node(&*disk)?, &new)?;
             disk.check_private()
         } else {
-            opening.refuse_foreign_files()?;
+            refuse_foreign_files(&*disk)?;
             disk.make_private()
         };
-        private.map_err(|error| opening.error(".", "use", error))?;
-        let lock = opening.lock(&holder)?;
-        let node = if opening.has_node()? {
-            let node = opening.read_node()?;
-            opening.refuse_other_state_machine(&node, &new)?;
-            opening.refuse_older_node(&node)?;
+        private.map_err(io_error(&*disk, ".", "use"))?;
+        let lock = lock(&*disk, &holder)?;
+        let node = if has_node(&*disk)? {
+            let node = read_node(&*disk)?;
+            refuse_other_state_machine(&*disk, &node, &new)?;
+            refuse_older_node(&*disk, &node)?;
             // An earlier start may have renamed NODE into place and stopped before that was
             // durable.
-            disk.sync_dir(".").map_err(|error| opening.error(".", "sync", error))?;
+            disk.sync_dir(".").map_err(io_error(&*disk, ".", "sync"))?;
             node
         } else {
             let NewIdentity { incarnation, private_key, state_machine } = new;
             if let Some(key) = private_key {
                 // It is durable once NODE is written, which syncs the directory.
-                write_file(&*disk, KEY_NAME, &key)
-                    .map_err(|error| opening.error(KEY_NAME, "write", error))?;
+                write_file(&*disk, KEY_NAME, &key).map_err(io_error(&*disk, KEY_NAME, "write"))?;
             }
             let state_machine = state_machine.map(str::to_owned);
             let state = NodeState::New { incarnation };
             let node = NodeFile { state_machine, has_database: false, state, epoch: 0 };
-            ShownMark::create(&*disk, 0)
-                .map_err(|error| opening.error(SHOWN_NAME, "make", error))?;
-            write_node(&*disk, &node).map_err(|error| opening.error(NODE_NAME, "write", error))?;
+            ShownMark::create(&*disk, 0).map_err(io_error(&*disk, SHOWN_NAME, "make"))?;
+            write_node(&*disk, &node).map_err(io_error(&*disk, NODE_NAME, "write"))?;
             node
         };
         Ok(Self { disk, node, snapshots: OnceLock::new(), _lock: lock })
@@ -202,7 +198,6 @@ impl DataDir {
     /// start is counted and durable.
     pub fn open_log(&mut self, options: Options) -> Result<Log, OpenError> {
         let snapshots = self.snapshots();
-        let opening = DirectoryOpening { disk: &*self.disk };
         let (NodeState::Member(identity), Some(snapshots)) = (&self.node.state, snapshots) else {
             return Err(OpenError::NotMember { dir: self.disk.path(".") });
         };
@@ -225,7 +220,7 @@ impl DataDir {
                 log.recovered.notes.push(note);
                 log.recovered.is_start_uncounted = true;
             }
-            Err(error) => return Err(opening.error(NODE_NAME, "write", error)),
+            Err(error) => return Err(io_error(&*self.disk, NODE_NAME, "write")(error)),
         }
         Ok(log)
     }
@@ -237,163 +232,127 @@ impl DataDir {
     }
 }
 
-/// Steps of opening a data directory.
-struct DirectoryOpening<'a> {
-    disk: &'a dyn Disk,
+fn has_node(disk: &dyn Disk) -> Result<bool, OpenError> {
+    let names = disk.list(".").map_err(io_error(disk, ".", "list"))?;
+    Ok(names.iter().any(|name| name == NODE_NAME))
 }
 
-impl DirectoryOpening<'_> {
-    fn has_node(&self) -> Result<bool, OpenError> {
-        let names = self.disk.list(".").map_err(|error| self.error(".", "list", error))?;
-        Ok(names.iter().any(|name| name == NODE_NAME))
-    }
-
-    /// Returns an error if a data directory without the file NODE contains more than the files that
-    /// an interrupted first start can leave.
-    fn refuse_foreign_files(&self) -> Result<(), OpenError> {
-        let list = |dir| self.disk.list(dir);
-        let ours = [
-            LOCK_NAME,
-            KEY_NAME,
-            SHOWN_NAME,
-            SHOWN_TEMPORARY_NAME,
-            NODE_TEMPORARY_NAME,
-            STARTS_NAME,
-            STARTS_TEMPORARY_NAME,
-        ];
-        let mut found = Vec::new();
-        for name in list(".").map_err(|error| self.error(".", "list", error))? {
-            if ours.contains(&&*name) || name == LOST_AND_FOUND {
-                continue;
-            }
-            let empty = match &*name {
-                WAL_DIR => {
-                    list(WAL_DIR).is_ok_and(|names| names.iter().all(|n| is_segment_file(n)))
-                }
-                // Snapshots beside a log are ours: in that case only NODE is missing.
-                SNAPSHOT_DIR => {
-                    list(SNAPSHOT_DIR).is_ok_and(|names| names.is_empty())
-                        || any_segment_used(self.disk).is_ok_and(|segment| segment.is_some())
-                }
-                _ => false,
-            };
-            if !empty {
-                found.push(name);
-            }
+/// Returns an error if a data directory without the file NODE contains more than the files that
+/// an interrupted first start can leave.
+fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
+    let list = |dir| disk.list(dir);
+    let ours = [
+        LOCK_NAME,
+        KEY_NAME,
+        SHOWN_NAME,
+        SHOWN_TEMPORARY_NAME,
+        NODE_TEMPORARY_NAME,
+        STARTS_NAME,
+        STARTS_TEMPORARY_NAME,
+    ];
+    let mut found = Vec::new();
+    for name in list(".").map_err(io_error(disk, ".", "list"))? {
+        if ours.contains(&&*name) || name == LOST_AND_FOUND {
+            continue;
         }
-        if !found.is_empty() {
-            if found.len() > 3 {
-                found.truncate(3);
-                found.push("…".into());
+        let empty = match &*name {
+            WAL_DIR => list(WAL_DIR).is_ok_and(|names| names.iter().all(|n| is_segment_file(n))),
+            // Snapshots beside a log are ours: in that case only NODE is missing.
+            SNAPSHOT_DIR => {
+                list(SNAPSHOT_DIR).is_ok_and(|names| names.is_empty())
+                    || any_segment_used(disk).is_ok_and(|segment| segment.is_some())
             }
-            return Err(OpenError::ForeignFiles { dir: self.disk.path("."), found });
-        }
-        if let Some(segment) = any_segment_used(self.disk)? {
-            return Err(self.missing_node_error(&segment));
-        }
-        Ok(())
-    }
-
-    /// Returns an error if the caller names a state machine, and the file NODE does not name the same.
-    fn refuse_other_state_machine(
-        &self,
-        node: &NodeFile,
-        caller: &NewIdentity,
-    ) -> Result<(), OpenError> {
-        let Some(expected) = caller.state_machine else { return Ok(()) };
-        Ok(OtherStateMachine::check(self.disk.path("."), node.state_machine.as_deref(), expected)?)
-    }
-
-    /// Returns an error if the file NODE has the state *new* although the log was already used:
-    /// NODE is then an older copy.
-    fn refuse_older_node(&self, node: &NodeFile) -> Result<(), OpenError> {
-        let NodeState::New { .. } = node.state else { return Ok(()) };
-        match any_segment_used(self.disk)? {
-            Some(segment) => {
-                let segment = segment.display();
-                Err(self.damaged_node_error(format!(
-                    "says \"state new\", although {segment} holds a log"
-                )))
-            }
-            None => Ok(()),
+            _ => false,
+        };
+        if !empty {
+            found.push(name);
         }
     }
-
-    fn missing_node_error(&self, segment: &Path) -> OpenError {
-        self.damaged_node_error(format!("missing, although {} holds a log", segment.display()))
-    }
-
-    fn lock(&self, holder: &LockHolder) -> Result<Arc<dyn DiskFile>, OpenError> {
-        let error = |error| self.error(LOCK_NAME, "lock", error);
-        let file = match self.disk.open(LOCK_NAME) {
-            Err(missing) if missing.kind() == io::ErrorKind::NotFound => {
-                match self.disk.create(LOCK_NAME) {
-                    Err(race) if race.kind() == io::ErrorKind::AlreadyExists => {
-                        self.disk.open(LOCK_NAME)
-                    }
-                    created => created,
-                }
-            }
-            opened => opened,
+    if !found.is_empty() {
+        if found.len() > 3 {
+            found.truncate(3);
+            found.push("…".into());
         }
-        .map_err(error)?;
-        if !file.try_lock().map_err(error)? {
-            return Err(self.locked_error(&*file));
-        }
-        let text = format!("pid {}\naddress {}\n", holder.pid, holder.address.replace('\n', " "));
-        let mut padded = text.into_bytes();
-        padded.resize(LOCK_BYTES, b' ');
-        file.write_at(&[&padded], 0).map_err(error)?;
-        Ok(file)
+        return Err(OpenError::ForeignFiles { dir: disk.path("."), found });
     }
+    refuse_used_log(disk, "missing")
+}
 
-    fn locked_error(&self, file: &dyn DiskFile) -> OpenError {
-        let mut text = [0; LOCK_BYTES];
-        let read = file.read_at(&mut text, 0).unwrap_or(0);
-        let text = String::from_utf8_lossy(&text[..read]);
-        let value = |key| text.lines().find_map(|line| line.strip_prefix(key));
-        let pid = value("pid ").and_then(|pid| pid.trim().parse().ok());
-        // Any program may have written the file: text that is no address is not shown.
-        let address = value("address ").map(str::trim).filter(|text| can_be_address(text));
-        let address = address.map(str::to_owned);
-        OpenError::Locked { path: self.disk.path(LOCK_NAME), pid, address }
-    }
+/// Returns an error if the caller names a state machine, and the file NODE does not name the same.
+fn refuse_other_state_machine(
+    disk: &dyn Disk,
+    node: &NodeFile,
+    caller: &NewIdentity,
+) -> Result<(), OpenError> {
+    let Some(expected) = caller.state_machine else { return Ok(()) };
+    Ok(OtherStateMachine::check(disk.path("."), node.state_machine.as_deref(), expected)?)
+}
 
-    fn read_node(&self) -> Result<NodeFile, OpenError> {
-        let error = |error| self.error(NODE_NAME, "read", error);
-        let text = read_file(self.disk, NODE_NAME, NODE_BYTES_MAX).map_err(error)?;
-        NodeFile::decode(&text).map_err(|error| match error {
-            NodeFileError::Damaged(what) => self.damaged_node_error(what),
-            NodeFileError::TooOld => OpenError::TooOld { file: self.disk.path(NODE_NAME) },
-            NodeFileError::TooNew(version) => {
-                OpenError::TooNew { file: self.disk.path(NODE_NAME), version }
-            }
-        })
-    }
+/// Returns an error if the file NODE has the state *new* although the log was already used:
+/// NODE is then an older copy.
+fn refuse_older_node(disk: &dyn Disk, node: &NodeFile) -> Result<(), OpenError> {
+    let NodeState::New { .. } = node.state else { return Ok(()) };
+    refuse_used_log(disk, "says \"state new\"")
+}
 
-    fn damaged_node_error(&self, what: String) -> OpenError {
-        let file = self.disk.path(NODE_NAME);
-        OpenError::Damaged { file, offset: 0, what, first: None, last: None }
-    }
+/// Returns an error if the log was used, which contradicts this finding about the file NODE.
+fn refuse_used_log(disk: &dyn Disk, finding: &str) -> Result<(), OpenError> {
+    let Some(segment) = any_segment_used(disk)? else { return Ok(()) };
+    let what = format!("{finding}, although {} holds a log", segment.display());
+    Err(damage_error(disk, NODE_NAME, what))
+}
 
-    fn error(&self, name: &str, doing: &'static str, source: io::Error) -> OpenError {
-        OpenError::Io { doing, path: self.disk.path(name), source }
+fn lock(disk: &dyn Disk, holder: &LockHolder) -> Result<Arc<dyn DiskFile>, OpenError> {
+    let error = io_error(disk, LOCK_NAME, "lock");
+    let file = match disk.open(LOCK_NAME) {
+        Err(missing) if missing.kind() == io::ErrorKind::NotFound => match disk.create(LOCK_NAME) {
+            Err(race) if race.kind() == io::ErrorKind::AlreadyExists => disk.open(LOCK_NAME),
+            created => created,
+        },
+        opened => opened,
     }
+    .map_err(error)?;
+    if !file.try_lock().map_err(error)? {
+        return Err(locked_error(disk, &*file));
+    }
+    let text = format!("pid {}\naddress {}\n", holder.pid, holder.address.replace('\n', " "));
+    let mut padded = text.into_bytes();
+    padded.resize(LOCK_BYTES, b' ');
+    file.write_at(&[&padded], 0).map_err(error)?;
+    Ok(file)
+}
+
+fn locked_error(disk: &dyn Disk, file: &dyn DiskFile) -> OpenError {
+    let mut text = [0; LOCK_BYTES];
+    let read = file.read_at(&mut text, 0).unwrap_or(0);
+    let text = String::from_utf8_lossy(&text[..read]);
+    let value = |key| text.lines().find_map(|line| line.strip_prefix(key));
+    let pid = value("pid ").and_then(|pid| pid.trim().parse().ok());
+    // Any program may have written the file: text that is no address is not shown.
+    let address = value("address ").map(str::trim).filter(|text| can_be_address(text));
+    let address = address.map(str::to_owned);
+    OpenError::Locked { path: disk.path(LOCK_NAME), pid, address }
+}
+
+fn read_node(disk: &dyn Disk) -> Result<NodeFile, OpenError> {
+    let text =
+        read_file(disk, NODE_NAME, NODE_BYTES_MAX).map_err(io_error(disk, NODE_NAME, "read"))?;
+    NodeFile::decode(&text).map_err(|error| match error {
+        NodeFileError::Damaged(what) => damage_error(disk, NODE_NAME, what),
+        NodeFileError::TooOld => OpenError::TooOld { file: disk.path(NODE_NAME) },
+        NodeFileError::TooNew(version) => OpenError::TooNew { file: disk.path(NODE_NAME), version },
+    })
 }
 
 /// Reads the file NODE of a data directory without changing anything; returns `None` if neither it
 /// nor a used log exists.
 pub(crate) fn read_node_file(disk: &dyn Disk) -> Result<Option<NodeFile>, OpenError> {
-    let opening = DirectoryOpening { disk };
-    if opening.has_node()? {
-        let node = opening.read_node()?;
-        opening.refuse_older_node(&node)?;
+    if has_node(disk)? {
+        let node = read_node(disk)?;
+        refuse_older_node(disk, &node)?;
         return Ok(Some(node));
     }
-    match any_segment_used(disk)? {
-        Some(segment) => Err(opening.missing_node_error(&segment)),
-        None => Ok(None),
-    }
+    refuse_used_log(disk, "missing").map(|()| None)
 }
 
 /// Returns `true` if this is the name of a segment file of the log, finished or temporary.

@@ -25,7 +25,7 @@ use crate::dir::node_file::{MemberIdentity, NodeFile, NodeState};
 use crate::dir::read_node_file;
 use crate::dir::shown::{SHOWN_NAME, Shown, ShownMark};
 use crate::disk::{Disk, DiskFile};
-use crate::error::OpenError;
+use crate::error::{OpenError, damage_error, io_error};
 use crate::format::block::{BlockHeader, Flags};
 use crate::format::entry::{Entry, decode_entries, decode_entry_header};
 use crate::format::segment::{
@@ -193,7 +193,7 @@ fn inspect_once(
     let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
         read_identity(&**disk)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
-        .map_err(|source| OpenError::Io { doing: "read", path: disk.path(SHOWN_NAME), source })?;
+        .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
     let (cluster, incarnation) = (identity.cluster, identity.incarnation);
     let owner = LogOwner { cluster, incarnation, epoch, has_database };
     let mut found = find_segments(&**disk, &owner)?;
@@ -421,17 +421,12 @@ fn copy_newest_segment_to_memory(
     let Some(segment) = found.segments.get_mut(at) else { return Ok(()) };
     let SegmentFile { number, file, bytes } = &segment.file;
     let (number, name) = (*number, segment_name(*number));
-    let copy = read_backwards(&**file, *bytes).map_err(|source| OpenError::Io {
-        doing: "read",
-        path: disk.path(&name),
-        source,
-    })?;
+    let copy = read_backwards(&**file, *bytes).map_err(io_error(disk, &name, "read"))?;
     let frozen = load_and_check_segment(disk, number, &name, Arc::new(FrozenSegment(copy)), owner)?;
     let order = |header: &Option<SegmentHeader>| header.as_ref().map(|header| header.segment_seq);
     if order(&frozen.header) != order(&segment.header) {
-        let what = "the segment was taken into use anew while it was read".into();
-        let (file, offset) = (disk.path(&name), 0);
-        return Err(OpenError::Damaged { file, offset, what, first: None, last: None });
+        let what = "the segment was taken into use anew while it was read";
+        return Err(damage_error(disk, &name, what));
     }
     *segment = frozen;
     Ok(())

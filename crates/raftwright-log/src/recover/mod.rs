@@ -11,7 +11,6 @@ pub(crate) mod starts;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};
 
 use crate::disk::{Disk, DiskFile};
-use crate::error::{OpenError, SnapshotError};
+use crate::error::{OpenError, SnapshotError, damage_error, io_error};
 use crate::format::block::BlockHeader;
 use crate::format::segment::{
     Boot, DATA_OFFSET, HeaderCopy, PAGE_BYTES, PeerBoot, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
@@ -121,13 +120,12 @@ pub(crate) fn open_log(
     snapshots: Snapshots,
 ) -> Result<Log, OpenError> {
     options.validate();
-    let io_error = |doing, source| OpenError::Io { doing, path: disk.path(WAL_DIR), source };
-    disk.create_dir(WAL_DIR).map_err(|error| io_error("make", error))?;
+    disk.create_dir(WAL_DIR).map_err(io_error(&*disk, WAL_DIR, "make"))?;
     // An earlier process may have left names here, in `wal/` and in `snap/` that are not durable.
-    let names = disk.list(SNAPSHOT_DIR).map_err(|error| io_error("list", error))?;
+    let names = disk.list(SNAPSHOT_DIR).map_err(io_error(&*disk, WAL_DIR, "list"))?;
     let snapshots_dir = (!names.is_empty()).then_some(SNAPSHOT_DIR);
     for dir in [".", WAL_DIR].into_iter().chain(snapshots_dir) {
-        disk.sync_dir(dir).map_err(|error| io_error("sync", error))?;
+        disk.sync_dir(dir).map_err(io_error(&*disk, WAL_DIR, "sync"))?;
     }
 
     let found = find_segments(&*disk, &owner)?;
@@ -157,7 +155,7 @@ pub(crate) fn select_snapshots_for_log(
     let chosen = select_snapshots(snapshots, start, |index| replay.state.term_at(index));
     let (sound, notes) = chosen.map_err(|error| match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
-        other => damage_error(disk, SNAPSHOT_DIR, other.to_string(), None),
+        other => damage_error(disk, SNAPSHOT_DIR, other.to_string()),
     })?;
     if sound.is_empty() && start.index > Index(0) && !owner.has_database {
         let why = if notes.is_empty() { "there is none".into() } else { notes.join("; ") };
@@ -174,7 +172,7 @@ pub(crate) fn select_snapshots_for_log(
 /// Returns the path of a segment file that the log has used at any time, if there is one.
 pub(crate) fn any_segment_used(disk: &dyn Disk) -> Result<Option<PathBuf>, OpenError> {
     for name in list_segments(disk)?.values() {
-        let file = disk.open(name).map_err(|source| io_error(disk, name, "open", source))?;
+        let file = disk.open(name).map_err(io_error(disk, name, "open"))?;
         let mut page = [0; PAGE_BYTES];
         for offset in [0, PAGE_BYTES as u64] {
             read_page(disk, name, &*file, offset, &mut page)?;
@@ -285,7 +283,7 @@ pub(crate) fn replay_segment(
                 "begins after entry {}, and the newest segment says {}",
                 header.last, newest.start
             );
-            return Err(damage_error(disk, &segment_name(file.number), what, None));
+            return Err(damage_error(disk, &segment_name(file.number), what));
         }
         replay.begin_log_at(header);
     }
@@ -299,7 +297,8 @@ pub(crate) fn replay_segment(
         let what =
             format!("missing, although {} names it as its successor", segment_name(file.number));
         let first = Some(replay.state.last().index.next());
-        return Err(damage_error(disk, &segment_name(number), what, first));
+        let file = disk.path(&segment_name(number));
+        return Err(OpenError::Damaged { file, offset: 0, what, first, last: None });
     }
     Ok(Some(tail))
 }
@@ -308,7 +307,7 @@ pub(crate) fn replay_segment(
 pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<SegmentSet, OpenError> {
     let mut segments = Vec::new();
     for (number, name) in list_segments(disk)? {
-        let file = disk.open(&name).map_err(|source| io_error(disk, &name, "open", source))?;
+        let file = disk.open(&name).map_err(io_error(disk, &name, "open"))?;
         segments.push(load_and_check_segment(disk, number, &name, file, owner)?);
     }
     let mut by_seq = BTreeMap::new();
@@ -316,7 +315,7 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
         let Some(header) = &segment.header else { continue };
         if by_seq.insert(header.segment_seq, at).is_some() {
             let what = "the same segment is there twice";
-            return Err(damage_error(disk, &segment_name(segment.file.number), what, None));
+            return Err(damage_error(disk, &segment_name(segment.file.number), what));
         }
     }
     let epochs =
@@ -327,7 +326,7 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
             "the newest segment is missing: NODE counts {} starts, the segments that are there {epoch}",
             owner.epoch
         );
-        return Err(damage_error(disk, WAL_DIR, what, None));
+        return Err(damage_error(disk, WAL_DIR, what));
     }
     let newest = by_seq.last_key_value().map_or(0, |(seq, _)| *seq);
     let (chain, missing) = trace_segment_chain(&segments, &by_seq, newest);
@@ -338,7 +337,7 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
             oldest.filter(|oldest| oldest.previous_segment_seq >= oldest.segment_seq)
         {
             let what = "the segment names itself or a later one as the one before";
-            return Err(damage_error(disk, &segment_name(oldest.number), what, None));
+            return Err(damage_error(disk, &segment_name(oldest.number), what));
         }
         let what = format!("the segment with order number {seq} is missing");
         let first = chain.last().and_then(header).map_or(Index(0), |newest| newest.start.index);
@@ -374,7 +373,7 @@ fn trace_segment_chain(
 
 /// Returns number and name of each segment file of the log; ignores other files.
 fn list_segments(disk: &dyn Disk) -> Result<BTreeMap<u32, String>, OpenError> {
-    let names = disk.list(WAL_DIR).map_err(|source| io_error(disk, WAL_DIR, "list", source))?;
+    let names = disk.list(WAL_DIR).map_err(io_error(disk, WAL_DIR, "list"))?;
     let numbers = names.iter().filter_map(|name| segment_number(name));
     Ok(numbers.map(|number| (number, segment_name(number))).collect())
 }
@@ -387,10 +386,10 @@ pub(crate) fn load_and_check_segment(
     file: Arc<dyn DiskFile>,
     owner: &LogOwner,
 ) -> Result<FoundSegment, OpenError> {
-    let bytes = file.bytes().map_err(|source| io_error(disk, name, "measure", source))?;
+    let bytes = file.bytes().map_err(io_error(disk, name, "measure"))?;
     if !bytes.is_power_of_two() || !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
         let what = format!("a segment of {bytes} bytes was never made: the file was cut or grew");
-        return Err(damage_error(disk, name, what, None));
+        return Err(damage_error(disk, name, what));
     }
     let mut page = [0; PAGE_BYTES];
     read_page(disk, name, &*file, 0, &mut page)?;
@@ -432,7 +431,7 @@ pub(crate) fn load_and_check_segment(
         }
         (_, HeaderCopy::Damaged) => {
             let what = "both copies of the segment's header are damaged";
-            return Err(damage_error(disk, name, what, None));
+            return Err(damage_error(disk, name, what));
         }
     };
     check_segment(disk, name, &file, &header, owner)?;
@@ -462,14 +461,14 @@ fn check_segment(
     }
     if header.number != file.number {
         let what = format!("the segment that was made as {}", segment_name(header.number));
-        return Err(damage_error(disk, name, what, None));
+        return Err(damage_error(disk, name, what));
     }
     if header.segment_bytes != file.bytes {
         let what = format!("{} bytes long where {} were made", file.bytes, header.segment_bytes);
-        return Err(damage_error(disk, name, what, None));
+        return Err(damage_error(disk, name, what));
     }
     if !header.has_valid_numbers() || file.bytes <= DATA_OFFSET {
-        return Err(damage_error(disk, name, "the segment's header contradicts itself", None));
+        return Err(damage_error(disk, name, "the segment's header contradicts itself"));
     }
     Ok(())
 }
@@ -481,23 +480,9 @@ fn read_page(
     offset: u64,
     page: &mut [u8; PAGE_BYTES],
 ) -> Result<(), OpenError> {
-    let count =
-        file.read_at(page, offset).map_err(|source| io_error(disk, name, "read", source))?;
+    let count = file.read_at(page, offset).map_err(io_error(disk, name, "read"))?;
     if count < PAGE_BYTES {
-        return Err(damage_error(disk, name, "the file was cut", None));
+        return Err(damage_error(disk, name, "the file was cut"));
     }
     Ok(())
-}
-
-fn io_error(disk: &dyn Disk, name: &str, doing: &'static str, source: io::Error) -> OpenError {
-    OpenError::Io { doing, path: disk.path(name), source }
-}
-
-fn damage_error(
-    disk: &dyn Disk,
-    name: &str,
-    what: impl Into<String>,
-    first: Option<Index>,
-) -> OpenError {
-    OpenError::Damaged { file: disk.path(name), offset: 0, what: what.into(), first, last: None }
 }

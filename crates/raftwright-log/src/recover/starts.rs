@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::io;
 
 use crate::disk::{Disk, read_file, write_file};
-use crate::error::{OpenError, is_full};
+use crate::error::{OpenError, io_error, is_full};
 use crate::format::segment::Boot;
 use crate::recover::SegmentSet;
 
@@ -29,8 +29,7 @@ pub(crate) fn record_starts(
     disk: &dyn Disk,
     found: &SegmentSet,
 ) -> Result<(Vec<Boot>, Option<String>), OpenError> {
-    let error = |doing| move |source| OpenError::Io { doing, path: disk.path(STARTS_NAME), source };
-    let (mut starts, mut note) = read(disk).map_err(error("read"))?;
+    let (mut starts, mut note) = read(disk).map_err(io_error(disk, STARTS_NAME, "read"))?;
     let known = starts.len();
     let headers = found.segments.iter().filter_map(|segment| segment.header.as_ref());
     starts.extend(headers.map(|header| (header.boot.epoch, header.boot.nonce)));
@@ -45,7 +44,7 @@ pub(crate) fn record_starts(
                 let path = disk.path(STARTS_NAME);
                 note = Some(format!("{}: earlier starts not kept: {error}", path.display()));
             }
-            written => written.map_err(error("write"))?,
+            written => written.map_err(io_error(disk, STARTS_NAME, "write"))?,
         }
     }
     let boot = |(epoch, nonce)| Boot { epoch, nonce };
