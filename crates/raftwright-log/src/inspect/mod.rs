@@ -198,22 +198,8 @@ fn inspect_once(
     let owner = LogOwner { cluster, incarnation, epoch, has_database };
     let mut found = find_segments(&**disk, &owner)?;
     copy_newest_segment_to_memory(&**disk, &owner, &mut found)?;
-    let (mut replay, mut segments, mut damages) = (Replay::default(), Vec::new(), Vec::new());
-    let mut look =
-        InspectionPass { disk: &**disk, found: &found, replay: &mut replay, progress, done: 0 };
-    let mut proven = found.newest().map_or(0, |(_, header)| header.synced_seq);
-    for place in 0..found.chain.len() {
-        let (segment, end) = look.inspect_segment(place);
-        segments.extend(segment);
-        match end {
-            Ok(own) => proven = proven.max(own),
-            Err(damage) => damages.push(damage),
-        }
-    }
-    for block in segments.iter_mut().flat_map(|segment: &mut InspectedSegment| &mut segment.blocks)
-    {
-        block.durable = block.number <= proven;
-    }
+    let mut replay = Replay::default();
+    let (segments, mut damages) = inspect_segments(&**disk, &found, &mut replay, progress);
     let boot = found.newest().map(|(_, header)| header.boot).unwrap_or_default();
     let snapshots = Snapshots::new(Arc::clone(disk), cluster);
     let (sound, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
@@ -326,53 +312,50 @@ impl SegmentContents<'_> {
     }
 }
 
-/// State of one pass of an inspection over all segment files.
-struct InspectionPass<'a> {
-    disk: &'a dyn Disk,
-    found: &'a SegmentSet,
-    replay: &'a mut Replay,
-    progress: &'a mut dyn FnMut(ReadProgress),
-    /// Bytes of the segments read so far.
-    done: u64,
-}
-
-impl InspectionPass<'_> {
-    /// Reads one segment file for an inspection; also returns the highest block number that its
-    /// blocks prove durable.
-    fn inspect_segment(
-        &mut self,
-        place: usize,
-    ) -> (Option<InspectedSegment>, Result<u64, OpenError>) {
-        let Some((file, header)) = self.found.segment_headers().nth(place) else {
-            return (None, Ok(0));
-        };
-        let total = self.found.segment_headers().map(|(file, _)| file.bytes).sum();
-        let (done, progress) = (self.done, &mut *self.progress);
+/// Replays all segment files of the log. Returns their descriptions, and the damage in them.
+fn inspect_segments(
+    disk: &dyn Disk,
+    found: &SegmentSet,
+    replay: &mut Replay,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> (Vec<InspectedSegment>, Vec<OpenError>) {
+    let (mut segments, mut damages, mut done) = (Vec::new(), Vec::new(), 0);
+    let total = found.segment_headers().map(|(file, _)| file.bytes).sum();
+    let mut proven = found.newest().map_or(0, |(_, header)| header.synced_seq);
+    for (place, (file, header)) in found.segment_headers().enumerate() {
         let (mut blocks, mut bytes_used) = (Vec::new(), DATA_OFFSET);
         let mut watch = |offset, block: &Block<'_>, last| {
             blocks.push(inspect_block(offset, block, last));
             bytes_used = offset + block.header.bytes();
             progress(ReadProgress { done: done + bytes_used, total });
         };
-        let end = replay_segment(self.disk, self.found, place, self.replay, &mut watch);
-        if let (Err(_), Some((_, next))) = (&end, self.found.segment_headers().nth(place + 1)) {
-            self.replay.resume_log_at(next);
+        match replay_segment(disk, found, place, replay, &mut watch) {
+            Ok(tail) => proven = proven.max(tail.map_or(0, |tail| tail.proven_seq)),
+            Err(damage) => {
+                damages.push(damage);
+                if let Some((_, next)) = found.segment_headers().nth(place + 1) {
+                    replay.resume_log_at(next);
+                }
+            }
         }
-        self.done += file.bytes;
-        (self.progress)(ReadProgress { done: self.done, total });
-        let segment = InspectedSegment {
-            file: self.disk.path(&segment_name(file.number)),
+        done += file.bytes;
+        progress(ReadProgress { done, total });
+        segments.push(InspectedSegment {
+            file: disk.path(&segment_name(file.number)),
             bytes: file.bytes,
             bytes_used,
             order: header.segment_seq,
             boot: header.boot,
             base: header.base_block_seq,
-            damaged_copy: self.found.damaged_copy(place),
+            damaged_copy: found.damaged_copy(place),
             blocks,
             place,
-        };
-        (Some(segment), end.map(|tail| tail.map_or(0, |tail| tail.proven_seq)))
+        });
     }
+    for block in segments.iter_mut().flat_map(|segment| &mut segment.blocks) {
+        block.durable = block.number <= proven;
+    }
+    (segments, damages)
 }
 
 fn inspect_block(offset: u64, block: &Block<'_>, last: LogId) -> InspectedBlock {

@@ -129,8 +129,10 @@ pub(crate) fn open_log(
     }
 
     let found = find_segments(&*disk, &owner)?;
-    let mut replay = Replay::default();
-    let tail = replay_chain(&*disk, &found, &mut replay)?;
+    let (mut replay, mut tail) = (Replay::default(), None);
+    for place in 0..found.chain.len() {
+        tail = replay_segment(&*disk, &found, place, &mut replay, &mut |_, _, _| {})?;
+    }
     let (sound, notes) = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
     let (earlier_starts, kept) = record_starts(&*disk, &found)?;
     let epoch = earlier_starts.last().map_or(0, |boot| boot.epoch).max(owner.epoch) + 1;
@@ -173,10 +175,8 @@ pub(crate) fn select_snapshots_for_log(
 pub(crate) fn any_segment_used(disk: &dyn Disk) -> Result<Option<PathBuf>, OpenError> {
     for name in list_segments(disk)?.values() {
         let file = disk.open(name).map_err(io_error(disk, name, "open"))?;
-        let mut page = [0; PAGE_BYTES];
         for offset in [0, PAGE_BYTES as u64] {
-            read_page(disk, name, &*file, offset, &mut page)?;
-            if page.iter().any(|byte| *byte != 0) {
+            if read_page(disk, name, &*file, offset)?.iter().any(|byte| *byte != 0) {
                 return Ok(Some(disk.path(name)));
             }
         }
@@ -251,19 +251,6 @@ impl SegmentSet {
             log_bytes: 0,
         }
     }
-}
-
-fn replay_chain(
-    disk: &dyn Disk,
-    found: &SegmentSet,
-    replay: &mut Replay,
-) -> Result<Option<LogTail>, OpenError> {
-    for place in 0..found.chain.len() {
-        if let Some(tail) = replay_segment(disk, found, place, replay, &mut |_, _, _| {})? {
-            return Ok(Some(tail));
-        }
-    }
-    Ok(None)
 }
 
 /// Replays one segment file of the log; returns its end if it is the newest one.
@@ -391,12 +378,9 @@ pub(crate) fn load_and_check_segment(
         let what = format!("a segment of {bytes} bytes was never made: the file was cut or grew");
         return Err(damage_error(disk, name, what));
     }
-    let mut page = [0; PAGE_BYTES];
-    read_page(disk, name, &*file, 0, &mut page)?;
-    let first = SegmentHeader::decode(&page, 0);
     let second_at = PAGE_BYTES as u64;
-    read_page(disk, name, &*file, second_at, &mut page)?;
-    let second = SegmentHeader::decode(&page, second_at);
+    let first = SegmentHeader::decode(&read_page(disk, name, &*file, 0)?, 0);
+    let second = SegmentHeader::decode(&read_page(disk, name, &*file, second_at)?, second_at);
     // The second copy is written once the first is durable, and the first one only while the second
     // is sound. It is not visible whether the last sync of a copy succeeded, because the cache
     // shows the bytes in any case (R12).
@@ -440,8 +424,7 @@ pub(crate) fn load_and_check_segment(
 
 /// Returns the salt in a segment file's first block; zero if there is no block.
 fn first_block_salt(disk: &dyn Disk, name: &str, segment: &SegmentFile) -> Result<u64, OpenError> {
-    let mut page = [0; PAGE_BYTES];
-    read_page(disk, name, &*segment.file, DATA_OFFSET, &mut page)?;
+    let page = read_page(disk, name, &*segment.file, DATA_OFFSET)?;
     Ok(BlockHeader::decode(&page, DATA_OFFSET).map_or(0, |(header, _)| header.salt))
 }
 
@@ -478,11 +461,10 @@ fn read_page(
     name: &str,
     file: &dyn DiskFile,
     offset: u64,
-    page: &mut [u8; PAGE_BYTES],
-) -> Result<(), OpenError> {
-    let count = file.read_at(page, offset).map_err(io_error(disk, name, "read"))?;
-    if count < PAGE_BYTES {
+) -> Result<[u8; PAGE_BYTES], OpenError> {
+    let mut page = [0; PAGE_BYTES];
+    if file.read_at(&mut page, offset).map_err(io_error(disk, name, "read"))? < PAGE_BYTES {
         return Err(damage_error(disk, name, "the file was cut"));
     }
-    Ok(())
+    Ok(page)
 }

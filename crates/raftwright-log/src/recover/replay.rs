@@ -333,9 +333,9 @@ impl Replay {
         }
         // The very last commit may have been acknowledged and then damaged: this cannot be
         // detected.
-        self.tail_ambiguous = flaw.ambiguous || behind.any;
+        self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();
         if self.tail_ambiguous {
-            let (file, what) = (scan.path().to_owned(), flaw.what);
+            let (file, what) = (scan.path.clone(), flaw.what);
             self.notes.push(format!(
                 "{}: cut at byte {offset}, log index {first} on: {what}; it was never known to \
                  be durable",
@@ -357,11 +357,7 @@ impl Replay {
     ) -> Result<(Option<Index>, Option<Index>), OpenError> {
         if let Some(header) = &flaw.header {
             let entries = header.flags.has(Flags::ENTRIES);
-            return Ok(if entries {
-                (Some(header.first), Some(header.last()))
-            } else {
-                (None, None)
-            });
+            return Ok(entries.then(|| (header.first, header.last())).unzip());
         }
         let first = self.state.last().index.next();
         Ok(match scan.scan_blocks_behind(offset)?.resumes_at.or(end) {

@@ -17,7 +17,7 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 pub(crate) struct SegmentScan<'a> {
     pub(crate) file: &'a SegmentFile,
     pub(crate) header: &'a SegmentHeader,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     buffer: Vec<u8>,
     buffer_at: u64,
 }
@@ -47,12 +47,10 @@ pub(crate) struct BlockFlaw {
 pub(crate) struct BlocksBehind {
     /// Highest block number that these headers report as durable.
     pub(crate) synced_seq: u64,
-    /// First log index in the first of these headers.
+    /// First log index in the first of these headers, if there is any.
     pub(crate) resumes_at: Option<Index>,
     /// Hard states in these headers, with the numbers of their blocks.
     pub(crate) hard_states: Vec<(HardState, u64)>,
-    /// `true` if there is any valid header.
-    pub(crate) any: bool,
 }
 
 impl<'a> SegmentScan<'a> {
@@ -93,7 +91,6 @@ impl<'a> SegmentScan<'a> {
         let mut at = offset;
         while at + PAGE_BYTES as u64 <= self.header.segment_bytes {
             if let Some((header, _)) = self.read_block_header(at)? {
-                behind.any = true;
                 behind.synced_seq = behind.synced_seq.max(header.synced_seq);
                 behind.resumes_at.get_or_insert(header.first);
                 let counted = header.hard_state.term.0 < NUMBER_MAX;
@@ -115,11 +112,6 @@ impl<'a> SegmentScan<'a> {
         last: Option<Index>,
     ) -> OpenError {
         OpenError::Damaged { file: self.path.clone(), offset, what: what.into(), first, last }
-    }
-
-    /// Returns the path of the segment file, for messages.
-    pub(crate) fn path(&self) -> &std::path::Path {
-        &self.path
     }
 
     /// Returns the header and checksum of the log block at `offset`, if it belongs to the segment's

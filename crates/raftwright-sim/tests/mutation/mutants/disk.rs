@@ -96,8 +96,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "recovery",
         edits: &[Edit {
             file: REPLAY,
-            find: "self.tail_ambiguous = flaw.ambiguous || behind.any;",
-            replace: "self.tail_ambiguous = flaw.ambiguous || behind.any;
+            find: "self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();",
+            replace: "self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();
         if MUTATED && self.tail_ambiguous {
             return Err(scan.damaged(offset, flaw.what, Some(first), None));
         }",
