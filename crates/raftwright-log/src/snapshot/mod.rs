@@ -132,7 +132,7 @@ impl Snapshots {
     /// Opens a snapshot for reading. Checks the headers and ends of its files; the rest is verified
     /// when it is read.
     pub fn open(&self, id: LogId) -> Result<SnapshotReader, SnapshotError> {
-        SnapshotReader::open(&self.store, id)
+        SnapshotReader::open(&self.store, id, file_name(id))
     }
 
     /// Begins to receive a snapshot from the leader, or continues an interrupted transfer.

@@ -12,7 +12,7 @@ use super::section::{
     HEADER_BYTES, SECTION_BYTES_MAX, SECTION_HEADER_BYTES, SectionKind, SectionReader,
 };
 use super::{
-    FileRemovalGuard, PartRow, ROW_BYTES, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
+    FileRemovalGuard, PartRow, ROW_BYTES, SnapshotDirectory, SnapshotInfo, SnapshotPart,
     sealed_name,
 };
 use crate::error::SnapshotError;
@@ -43,16 +43,11 @@ pub struct StateReader<'a> {
     sealed: Option<SectionReader>,
     /// Verified bytes that the caller has not read yet.
     ready: Bytes,
-    done: bool,
 }
 
 impl SnapshotReader {
-    pub(super) fn open(store: &Arc<SnapshotDirectory>, id: LogId) -> Result<Self, SnapshotError> {
-        Self::open_as(store, id, file_name(id))
-    }
-
-    /// Opens a snapshot whose file still has another name.
-    pub(super) fn open_as(
+    /// Opens a snapshot whose own file has this name.
+    pub(super) fn open(
         store: &Arc<SnapshotDirectory>,
         id: LogId,
         name: String,
@@ -114,7 +109,6 @@ impl SnapshotReader {
             left: 0,
             sealed: None,
             ready: Bytes::new(),
-            done: false,
         };
         reader.read_server_bytes()?;
         reader.enter_part()?;
@@ -225,11 +219,8 @@ impl StateReader<'_> {
     /// Reads and verifies the next section of the snapshot's data; returns `false` at the end of
     /// all parts.
     fn load_next_section(&mut self) -> Result<bool, SnapshotError> {
-        while !self.done {
-            if self.part >= self.snapshot.rows.len() {
-                self.check_file_end()?;
-                self.done = true;
-            } else if let Some(sealed) = &mut self.sealed {
+        while self.part < self.snapshot.rows.len() {
+            if let Some(sealed) = &mut self.sealed {
                 // Reads on when all bytes have arrived, because the end of the file is verified
                 // too.
                 if let Some((section, body)) = sealed.next()? {
@@ -258,7 +249,7 @@ impl StateReader<'_> {
                 self.leave_part()?;
             }
         }
-        Ok(false)
+        self.check_file_end().map(|()| false)
     }
 
     fn leave_part(&mut self) -> Result<(), SnapshotError> {
@@ -339,7 +330,6 @@ pub(super) fn read_table(main: &SectionReader) -> Result<Vec<PartRow>, SnapshotE
     let begin = main.end_section_offset().checked_sub(table_bytes.ok_or_else(damaged)?);
     let begin = begin.filter(|at| *at >= HEADER_BYTES as u64);
     let mut at = begin.ok_or_else(damaged)?;
-    let mut rows = Vec::new();
     let mut rest = Vec::new();
     for _ in 0..sections {
         let (section, body) = main.read_section_at(at)?;
@@ -350,9 +340,8 @@ pub(super) fn read_table(main: &SectionReader) -> Result<Vec<PartRow>, SnapshotE
         rest.extend_from_slice(&body);
     }
     let (whole, cut) = rest.as_chunks::<ROW_BYTES>();
-    for row in whole {
-        rows.push(PartRow::decode(row).ok_or_else(damaged)?);
-    }
+    let rows: Vec<_> =
+        whole.iter().map(PartRow::decode).collect::<Option<_>>().ok_or_else(damaged)?;
     let bytes = rows.iter().try_fold(0_u64, |sum, row| sum.checked_add(row.bytes));
     if !cut.is_empty() || at != main.end_section_offset() || bytes != Some(main.end.part_bytes) {
         return Err(damaged());

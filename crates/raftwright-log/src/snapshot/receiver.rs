@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     /// If bytes are still wanted.
     pub fn finish(self) -> Result<SnapshotInfo, SnapshotError> {
         assert!(self.now.is_none(), "a snapshot counts once all of it came");
-        let reader = SnapshotReader::open_as(&self.store, self.info.id, self.temporary.clone());
+        let reader = SnapshotReader::open(&self.store, self.info.id, self.temporary.clone());
         let verified = reader.and_then(|reader| reader.verify().map(|()| reader.info()));
         let verified = verified.and_then(|found| {
             if found == self.info { Ok(found) } else { Err(self.other_snapshot_error()) }

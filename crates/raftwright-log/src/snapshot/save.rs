@@ -61,7 +61,7 @@ impl Snapshots {
         }
         let snapshots = Self::new(disk, cluster);
         let id = LogId::new(numbers.0, numbers.1);
-        SnapshotReader::open_as(&snapshots.store, id, name.to_owned())
+        SnapshotReader::open(&snapshots.store, id, name.to_owned())
     }
 }
 

@@ -195,14 +195,12 @@ pub(super) struct SectionReader {
     offset: u64,
     sections: u64,
     checksum: u32,
-    done: bool,
 }
 
 impl SectionReader {
     /// Opens a snapshot file, and checks its header and its end.
     pub(super) fn open(disk: &dyn Disk, name: &str, id: FileId) -> Result<Self, SnapshotError> {
-        let (reader, header) = Self::begin(disk, name)?;
-        let found = FileId::decode(id.kind, &header, &reader)?;
+        let (reader, found) = Self::begin(disk, name, id.kind)?;
         if found.cluster != id.cluster {
             let (found, ours) = (found.cluster, id.cluster);
             let what = format!("a snapshot of cluster {found:032x}; this is cluster {ours:032x}");
@@ -211,7 +209,7 @@ impl SectionReader {
         if found.numbers != id.numbers {
             return Err(reader.damaged(0, "it was made under another name"));
         }
-        reader.read_end_section(&header)
+        reader.read_end()
     }
 
     /// Opens a snapshot file that is identified only by its own header.
@@ -219,42 +217,28 @@ impl SectionReader {
         disk: &dyn Disk,
         name: &str,
     ) -> Result<(Self, FileId), SnapshotError> {
-        let (reader, header) = Self::begin(disk, name)?;
-        let id = FileId::decode(FileKind::Snapshot, &header, &reader)?;
+        let (reader, id) = Self::begin(disk, name, FileKind::Snapshot)?;
         let (index, term) = id.numbers;
         if index == 0 || index.max(term) >= NUMBER_MAX {
             return Err(reader.damaged(0, "the snapshot has an impossible index or term"));
         }
-        Ok((reader.read_end_section(&header)?, id))
+        Ok((reader.read_end()?, id))
     }
 
-    fn begin(disk: &dyn Disk, name: &str) -> Result<(Self, [u8; HEADER_BYTES]), SnapshotError> {
+    fn begin(disk: &dyn Disk, name: &str, kind: FileKind) -> Result<(Self, FileId), SnapshotError> {
         let path = disk.path(name);
         let io = |source| SnapshotError::Io { doing: "read", path: disk.path(name), source };
         let file = disk.open(name).map_err(io)?;
         let bytes = file.bytes().map_err(io)?;
-        let reader = Self {
-            file,
-            path,
-            bytes,
-            end: EndSection::default(),
-            offset: HEADER_BYTES as u64,
-            sections: 0,
-            checksum: 0,
-            done: false,
-        };
+        let (end, offset) = (EndSection::default(), HEADER_BYTES as u64);
+        let mut reader = Self { file, path, bytes, end, offset, sections: 0, checksum: 0 };
         if bytes < (HEADER_BYTES + END_BYTES) as u64 {
             return Err(reader.damaged(0, "the file was cut"));
         }
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header, 0)?;
-        Ok((reader, header))
-    }
-
-    fn read_end_section(mut self, header: &[u8; HEADER_BYTES]) -> Result<Self, SnapshotError> {
-        self.checksum = crc32c::crc32c(header);
-        self.end = self.read_end(self.end_section_offset())?;
-        Ok(self)
+        reader.checksum = crc32c::crc32c(&header);
+        FileId::decode(kind, &header, &reader).map(|id| (reader, id))
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -269,9 +253,6 @@ impl SectionReader {
     /// Reads and verifies the next section of the snapshot file; returns `None` at the end, which
     /// is verified too.
     pub(super) fn next(&mut self) -> Result<Option<(Section, Vec<u8>)>, SnapshotError> {
-        if self.done {
-            return Ok(None);
-        }
         let at = self.offset;
         if at == self.end_section_offset() {
             if self.end.sections != self.sections || self.end.checksum != self.checksum {
@@ -279,7 +260,6 @@ impl SectionReader {
                     self.damaged(at, "the last section does not match the sections before it")
                 );
             }
-            self.done = true;
             return Ok(None);
         }
         let (section, body) = self.read_section_at(at)?;
@@ -310,7 +290,8 @@ impl SectionReader {
         SnapshotError::Damaged { file: self.path.clone(), offset, what: what.into() }
     }
 
-    fn read_end(&self, at: u64) -> Result<EndSection, SnapshotError> {
+    fn read_end(self) -> Result<Self, SnapshotError> {
+        let at = self.end_section_offset();
         let (mut head, mut body) = ([0; SECTION_HEADER_BYTES], [0; END_BODY_BYTES]);
         self.read_exact(&mut head, at)?;
         self.read_exact(&mut body, at + SECTION_HEADER_BYTES as u64)?;
@@ -319,8 +300,10 @@ impl SectionReader {
             (section.kind, section.length) == (SectionKind::End, END_BODY_BYTES)
                 && section.body_crc == crc32c::crc32c(&body)
         });
-        let end = right.and_then(|_| EndSection::decode(&body));
-        end.ok_or_else(|| self.damaged(at, "the end is missing or damaged: the file was cut"))
+        match right.and_then(|_| EndSection::decode(&body)) {
+            Some(end) => Ok(Self { end, ..self }),
+            None => Err(self.damaged(at, "the end is missing or damaged: the file was cut")),
+        }
     }
 
     fn read_exact(&self, buffer: &mut [u8], offset: u64) -> Result<(), SnapshotError> {

@@ -93,7 +93,7 @@ impl SnapshotWriter {
         store.sync_names()?;
         store.rename(&temporary.name, &file_name(id))?;
         store.sync_names()?;
-        Ok(SnapshotReader::open(&store, id)?.info())
+        Ok(SnapshotReader::open(&store, id, file_name(id))?.info())
     }
 
     /// Uses the file of a sealed part from an earlier snapshot if it is intact. Otherwise writes a
