@@ -7,7 +7,6 @@
 //! them. Files are written under temporary names, synced, and renamed. A snapshot's own name comes
 //! last, so that every file it refers to is durable before it.
 
-mod gradual;
 mod look;
 mod reader;
 mod receiver;

@@ -2,16 +2,20 @@
 //! temporary file, named after the snapshot and its checksum, so that a later start or another
 //! sender of the same snapshot can continue. The snapshot is valid once all of it was verified.
 
+use std::io;
 use std::sync::Arc;
 
-use super::gradual::IncrementallySyncedFile;
 use super::reader::SnapshotReader;
 use super::section::{FileId, SectionReader};
 use super::{
     FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
     sealed_name,
 };
+use crate::disk::DiskFile;
 use crate::error::SnapshotError;
+
+/// Bytes after which a file is synced while it arrives: one sync at the end would delay the syncs of the log.
+const UNSYNCED_MAX: usize = 4 * 1024 * 1024;
 
 /// Receives a snapshot from a leader, and writes it to the disk piece by piece.
 #[derive(Debug)]
@@ -40,8 +44,22 @@ struct ExpectedFile {
 struct IncomingFile {
     piece: ExpectedFile,
     name: String,
-    file: IncrementallySyncedFile,
+    file: Arc<dyn DiskFile>,
     have: u64,
+    unsynced: usize,
+}
+
+impl IncomingFile {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_at(&[bytes], self.have)?;
+        self.have += bytes.len() as u64;
+        self.unsynced += bytes.len();
+        if self.unsynced >= UNSYNCED_MAX {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        Ok(())
+    }
 }
 
 impl SnapshotReceiver {
@@ -80,10 +98,7 @@ impl SnapshotReceiver {
                 return Ok(());
             }
             let left = usize::try_from(incoming.piece.bytes - incoming.have).unwrap_or(usize::MAX);
-            let now = rest.get(..left).unwrap_or(rest);
-            let written = incoming.file.write_at(&[now], incoming.have);
-            incoming.have += now.len() as u64;
-            if let Err(source) = written {
+            if let Err(source) = incoming.append(rest.get(..left).unwrap_or(rest)) {
                 let error = self.store.error(&incoming.name, "write", source);
                 self.remove_incomplete_files();
                 return Err(error);
@@ -128,22 +143,20 @@ impl SnapshotReceiver {
         self.hold.add(name.clone());
         let disk = &self.store.disk;
         let file = match disk.open(&name) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => disk.create(&name),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&name),
             opened => opened,
         };
         let file = file.map_err(|source| self.store.error(&name, "make", source))?;
         let have = file.bytes().map_err(|source| self.store.error(&name, "measure", source))?;
         let have = have.min(piece.bytes);
-        self.now =
-            Some(IncomingFile { piece, name, file: IncrementallySyncedFile::new(file), have });
+        self.now = Some(IncomingFile { piece, name, file, have, unsynced: 0 });
         Ok(())
     }
 
     /// Verifies the snapshot file that is being received if it is complete, and continues with the
     /// next one.
     fn finish_incoming_file(&mut self) -> Result<(), SnapshotError> {
-        while self.now.as_ref().is_some_and(|now| now.have == now.piece.bytes) {
-            let Some(incoming) = self.now.take() else { break };
+        while let Some(incoming) = self.now.take_if(|now| now.have == now.piece.bytes) {
             if let Err(error) = self.accept_file(&incoming) {
                 // Best effort. After a failed sync another one would succeed without writing the
                 // bytes.
