@@ -7,6 +7,7 @@
 //! few bytes do not keep a large receive buffer in memory.
 
 use std::collections::VecDeque;
+use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};
@@ -24,35 +25,28 @@ const JOIN_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct LogBuffer {
     pieces: VecDeque<Piece>,
-    open: OpenPiece,
+    /// The piece to which a leader appends its own new entries.
+    open: Piece<BytesMut>,
     first: Index,
     bytes: u64,
     /// Total size of the small pieces at the end, in bytes.
     small_tail_bytes: usize,
 }
 
-/// Consecutive encoded entries in one shared buffer that does not change any more.
+/// Consecutive encoded entries in one buffer, which is shared once it does not change any more.
 #[derive(Clone, Debug)]
-struct Piece {
+struct Piece<B = Bytes> {
     first: Index,
     /// Offset of each entry in `bytes`.
     starts: Vec<u32>,
-    bytes: Bytes,
-}
-
-/// The buffer to which a leader appends its own new entries.
-#[derive(Debug)]
-struct OpenPiece {
-    first: Index,
-    starts: Vec<u32>,
-    bytes: BytesMut,
+    bytes: B,
 }
 
 impl LogBuffer {
     /// Creates an empty log buffer whose first entry will have the index `next`.
     #[must_use]
     pub fn new(next: Index) -> Self {
-        let open = OpenPiece { first: next, starts: Vec::new(), bytes: BytesMut::new() };
+        let open = Piece { first: next, starts: Vec::new(), bytes: BytesMut::new() };
         Self { pieces: VecDeque::new(), open, first: next, bytes: 0, small_tail_bytes: 0 }
     }
 
@@ -65,7 +59,7 @@ impl LogBuffer {
     /// Returns the index that the next entry appended to the log buffer will get.
     #[must_use]
     pub fn next(&self) -> Index {
-        Index(self.open.first.0 + self.open.starts.len() as u64)
+        self.open.end()
     }
 
     /// Returns the encoded size of all entries in the log buffer, in bytes.
@@ -146,10 +140,8 @@ impl LogBuffer {
             self.close_open_piece();
         }
         self.first = below.min(self.next());
-        while self.pieces.front().is_some_and(|piece| piece.end() <= self.first) {
-            if let Some(piece) = self.pieces.pop_front() {
-                self.bytes -= piece.bytes.len() as u64;
-            }
+        while let Some(piece) = self.pieces.pop_front_if(|piece| piece.end() <= self.first) {
+            self.bytes -= piece.bytes.len() as u64;
         }
         if let Some(piece) = self.pieces.front_mut() {
             self.bytes -= piece.evict_below(self.first);
@@ -182,10 +174,7 @@ impl LogBuffer {
             return None;
         }
         let bytes = if index >= self.open.first {
-            let place = usize::try_from(index.0 - self.open.first.0).ok()?;
-            let start = *self.open.starts.get(place)? as usize;
-            let end =
-                self.open.starts.get(place + 1).map_or(self.open.bytes.len(), |s| *s as usize);
+            let [start, end] = [index, index.next()].map(|at| self.open.offset_of_entry(at));
             Bytes::copy_from_slice(self.open.bytes.get(start..end)?)
         } else {
             let at = self.pieces.partition_point(|piece| piece.end() <= index);
@@ -249,7 +238,7 @@ impl LogBuffer {
     }
 }
 
-impl Piece {
+impl<B: Deref<Target = [u8]>> Piece<B> {
     fn end(&self) -> Index {
         Index(self.first.0 + self.starts.len() as u64)
     }
@@ -260,7 +249,9 @@ impl Piece {
         let place = usize::try_from(index.0.saturating_sub(self.first.0)).unwrap_or(usize::MAX);
         self.starts.get(place).map_or(self.bytes.len(), |start| *start as usize)
     }
+}
 
+impl Piece {
     fn range(&self, first: Index, last: Index) -> Bytes {
         self.bytes
             .slice(self.offset_of_entry(first.max(self.first))..self.offset_of_entry(last.next()))
