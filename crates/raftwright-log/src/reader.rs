@@ -115,12 +115,13 @@ impl LogReader {
 
     /// Reads a block of log entries from its segment file and verifies its checksums.
     fn read_block(&self, at: &BlockLocation, segment: &SegmentUse) -> Result<Bytes, ReadError> {
+        let corrupt = |what: &str| self.corrupt_block_error(at, what.into());
         let mut block = vec![0; at.bytes()];
         let count = segment.file.file.read_at(&mut block, at.offset()).map_err(|source| {
             ReadError::Io { file: self.shared.disk.path(&segment_name(at.number)), source }
         })?;
         if count != block.len() {
-            return Err(self.corrupt_block_error(at, "the file ends within this block".into()));
+            return Err(corrupt("the file ends within this block"));
         }
         let header = BlockHeader::decode(&block, at.offset())
             .map(|(header, _)| header)
@@ -128,17 +129,15 @@ impl LogReader {
                 header.segment_seq == segment.segment_seq && header.salt == segment.salt
             })
             .filter(|header| header.first == at.first)
-            .ok_or_else(|| {
-                self.corrupt_block_error(at, "not the block that was written here".into())
-            })?;
+            .ok_or_else(|| corrupt("not the block that was written here"))?;
         let block = Bytes::from(block);
         let end = BLOCK_HEADER_BYTES.saturating_add(header.body_len as usize);
         if end > block.len() {
-            return Err(self.corrupt_block_error(at, "the block is longer than it was".into()));
+            return Err(corrupt("the block is longer than it was"));
         }
         let body = block.slice(BLOCK_HEADER_BYTES..end);
         if crc32c::crc32c(&body) != header.body_crc {
-            return Err(self.corrupt_block_error(at, "body checksum mismatch".into()));
+            return Err(corrupt("body checksum mismatch"));
         }
         Ok(body)
     }

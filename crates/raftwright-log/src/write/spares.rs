@@ -173,14 +173,11 @@ impl SparePool {
     /// Takes a spare segment file of at least `least` bytes: the smallest one with at least
     /// `wanted` bytes, otherwise the largest.
     pub(crate) fn take(&mut self, least: u64, wanted: u64) -> Option<SpareSegment> {
-        let fits = |spare: &&(usize, u64)| spare.1 >= least;
-        let sizes: Vec<(usize, u64)> =
-            self.spares.iter().enumerate().map(|(at, spare)| (at, spare.file.bytes)).collect();
-        let whole = sizes.iter().filter(fits).filter(|(_, bytes)| *bytes >= wanted);
-        let (at, _) = whole
-            .min_by_key(|(at, bytes)| (*bytes, *at))
-            .or_else(|| sizes.iter().filter(fits).max_by_key(|(at, bytes)| (*bytes, *at)))?;
-        Some(self.spares.remove(*at))
+        let sizes = self.spares.iter().enumerate().map(|(at, spare)| (spare.file.bytes, at));
+        let fitting = sizes.filter(|(bytes, _)| *bytes >= least);
+        let whole = fitting.clone().filter(|(bytes, _)| *bytes >= wanted);
+        let (_, at) = whole.min().or_else(|| fitting.max())?;
+        Some(self.spares.remove(at))
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
