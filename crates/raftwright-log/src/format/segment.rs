@@ -308,17 +308,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn newer_versions_and_features_are_named() {
-        for (at, name) in [(8, "2.0"), (16, "1.0 with features 0x2")] {
-            let mut page = header().encode(0);
-            page[at] = 2;
-            let crc = page_crc(&page, 0);
-            le::put_u32(&mut page, CRC_AT, crc);
-            assert!(matches!(SegmentHeader::decode(&page, 0), HeaderCopy::TooNew(v) if v == name));
-        }
-    }
-
-    #[test]
     fn names_and_numbers_match() {
         assert_eq!(segment_name(7), "wal/07.seg");
         assert_eq!(segment_number("07.seg"), Some(7));

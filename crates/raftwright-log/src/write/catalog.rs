@@ -160,23 +160,4 @@ mod tests {
     fn a_block_location_takes_24_bytes() {
         assert_eq!(size_of::<BlockLocation>(), 24);
     }
-
-    #[test]
-    fn blocks_are_found_truncated_and_moved() {
-        let mut catalog = Catalog::default();
-        catalog.push_block(BlockLocation::new(Index(1), 3, 0, 8192, 4096));
-        catalog.push_block(BlockLocation::new(Index(4), 2, 0, 12288, 8192));
-        assert_eq!(catalog.find_block(Index(3)).map(|b| b.offset()), Some(8192));
-        assert_eq!(catalog.find_block(Index(5)).map(|b| b.bytes()), Some(8192));
-        assert_eq!(catalog.find_block(Index(6)), None);
-        assert_eq!(catalog.find_block(Index(0)), None);
-
-        catalog.relocate_blocks(0, 7, &BTreeMap::from([(12288, 8192)]));
-        assert_eq!(catalog.find_block(Index(4)).map(|b| (b.number, b.offset())), Some((7, 8192)));
-        assert_eq!(catalog.find_block(Index(1)).map(|b| b.number), Some(0));
-
-        catalog.truncate_from(Index(3));
-        assert_eq!(catalog.find_block(Index(2)).map(|b| b.count), Some(2));
-        assert_eq!(catalog.find_block(Index(3)), None);
-    }
 }

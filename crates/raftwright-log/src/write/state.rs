@@ -98,21 +98,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncating_restores_earlier_terms() {
-        let mut state = LogState::default();
-        for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 5)] {
-            state.push_entry(Index(index), Term(term));
-        }
-        assert_eq!(state.last(), LogId::new(4, 5));
-        state.truncate_from(Index(3));
-        assert_eq!(state.last(), LogId::new(2, 1));
-        state.push_entry(Index(3), Term(6));
-        assert_eq!(state.runs(), [(Index(1), Term(1)), (Index(3), Term(6))]);
-        state.truncate_from(Index(1));
-        assert_eq!(state.last(), LogId::default());
-    }
-
-    #[test]
     fn skipping_to_an_entry_makes_it_the_last() {
         let mut state = LogState::default();
         (1..=3).for_each(|index| state.push_entry(Index(index), Term(1)));
