@@ -2,12 +2,13 @@
 //! no lock and no memory, and shares no cache line with other threads.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
 use raftwright_protocol::stats::Durations;
 
+use crate::locked;
 use crate::services::Etcd;
 use crate::transport::grpc;
 
@@ -152,7 +153,7 @@ impl Etcd {
     /// Returns the counts of the calls at this server.
     #[must_use]
     pub fn call_counts(&self) -> CallCounts {
-        let threads = self.all_counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let threads = locked(&self.all_counters);
         let of_method = |(method, call): (usize, &str)| {
             let all = || threads.iter().map(move |thread| &thread.methods[method]);
             let handled = |(code, name): (usize, &'static str)| {

@@ -26,6 +26,8 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use call_counts::{CallCounts, MethodCounts};
 pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
@@ -39,3 +41,7 @@ pub use services::watch::PROGRESS_INTERVAL;
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

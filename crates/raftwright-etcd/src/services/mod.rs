@@ -16,7 +16,7 @@ pub(crate) mod watch;
 use std::io;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use tokio::time::sleep;
 
 use crate::call_counts::CallCounters;
 use crate::caller::Caller;
+use crate::locked;
 use crate::message::{Kind, Message};
 use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
 use crate::services::auth::login::UsedTokens;
@@ -124,7 +125,7 @@ pub struct Shared {
 
 impl Shared {
     pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
-        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.feed)
     }
 }
 
@@ -204,10 +205,7 @@ impl Etcd {
         let (node, batches) = self.node.batched();
         tokio::spawn(batches);
         let counters = CallCounters::new();
-        self.all_counters
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(Arc::clone(&counters));
+        locked(&self.all_counters).push(Arc::clone(&counters));
         Self { node, counters, recorder: self.collector.add_recorder(), ..self.clone() }
     }
 

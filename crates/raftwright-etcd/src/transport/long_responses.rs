@@ -2,13 +2,14 @@
 //! After that they are charged in full, or they expire. They also expire if their client stops reading.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use raftwright::budget::Charge;
 use tokio::time::Instant;
 
+use crate::locked;
 use crate::message::{Chunk, Kind, Message};
 use crate::services::Etcd;
 use crate::status::Status;
@@ -33,16 +34,12 @@ struct Unsent {
     last_read: Instant,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LongResponses {
     /// Ends the responses that have expired. `oldest` is the oldest revision in the store's history.
     pub(crate) fn expire(&self, oldest: u64) {
-        lock(&self.0).retain(|response| {
+        locked(&self.0).retain(|response| {
             let Some(response) = response.upgrade() else { return false };
-            lock(&response).take_if(|unsent| unsent.has_expired(oldest)).is_none()
+            locked(&response).take_if(|unsent| unsent.has_expired(oldest)).is_none()
         });
     }
 }
@@ -57,7 +54,7 @@ impl Unsent {
 
 /// Returns the next chunk of a response, or `None` if that has expired, and `true` if it is the last.
 fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
-    let mut response = lock(response);
+    let mut response = locked(response);
     let Some(unsent) = &mut *response else { return (None, true) };
     unsent.last_read = Instant::now();
     let mut chunk = unsent.message.next_chunk();
@@ -79,7 +76,7 @@ pub(super) fn chunks(
     let response =
         Arc::new(Mutex::new(Some(Unsent { message, charge, last_read: Instant::now() })));
     if is_long {
-        lock(&etcd.long_responses.0).push(Arc::downgrade(&response));
+        locked(&etcd.long_responses.0).push(Arc::downgrade(&response));
     }
     Ok(stream::unfold(Some((etcd, response)), move |state| async move {
         let (etcd, response) = state?;
@@ -105,7 +102,7 @@ mod tests {
         message.shared_at = Some(5);
         let (charge, last_read) = (budget.account().empty_charge(), Instant::now() - silence);
         let response = Arc::new(Mutex::new(Some(Unsent { message, charge, last_read })));
-        lock(&all.0).push(Arc::downgrade(&response));
+        locked(&all.0).push(Arc::downgrade(&response));
         all.expire(oldest);
         let bytes = budget.bytes();
         take_chunk(&response).0.map(|_| bytes)

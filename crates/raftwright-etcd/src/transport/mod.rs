@@ -9,7 +9,7 @@ mod streams;
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use axum::body::Body;
@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, Full};
 use raftwright::budget::Account;
 use raftwright_protocol::UserId;
 
+use crate::locked;
 use crate::message::Chunk;
 use crate::services::Etcd;
 use crate::services::auth::login::{Client, runs_as_root};
@@ -152,15 +153,14 @@ impl Api {
 
     /// Returns the service of the last call.
     fn any_service(&self) -> Arc<Etcd> {
-        Arc::clone(&self.last.lock().unwrap_or_else(PoisonError::into_inner).etcd)
+        Arc::clone(&locked(&self.last).etcd)
     }
 
     /// Returns the service with the rights of `user`. The request counts for `shown`, or else for the user of the last call.
     fn service(&self, user: UserId, shown: Option<UserId>, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
-        let LastCall { etcd, client } =
-            &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let LastCall { etcd, client } = &mut *locked(&self.last);
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
         let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
         if user != etcd.node.user() || last != Some((shown, agent)) {

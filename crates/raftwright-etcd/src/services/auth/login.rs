@@ -8,8 +8,8 @@
 //! Some clients never log in again. So, as in etcd, each use of a token extends it at the member that sees the use.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
@@ -20,6 +20,7 @@ use raftwright::users::{Access, ROOT_ROLE, UsersView};
 use raftwright_protocol::UserId;
 use raftwright_store::Keys;
 
+use crate::locked;
 use crate::services::Etcd;
 use crate::status::{Code, Status};
 
@@ -154,8 +155,7 @@ fn user_of_token(
     let (key, signed) = signed_text(users, name, end)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
     let user = users.users.get(name)?.id(name);
-    let mut used = used.lock().unwrap_or_else(PoisonError::into_inner);
-    used.extend(user, signature, end, now).then_some(user)
+    locked(used).extend(user, signature, end, now).then_some(user)
 }
 
 /// Returns the token of a request.

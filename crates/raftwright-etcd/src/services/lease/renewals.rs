@@ -4,7 +4,7 @@
 //! a shared command only while its lease is certain to last. Otherwise it gets a command of its own.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use raftwright_store::{Answer, Command, RENEWED_MAX, Refusal, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::locked;
 use crate::services::REQUEST_TIMEOUT;
 use crate::status::{Code, Status};
 
@@ -70,7 +71,7 @@ impl Renewals {
 
     /// Records a new lease, whose grant was sent at this time.
     pub(crate) fn note_grant(&self, id: u64, sent: Instant, ttl_ms: u64) {
-        self.ends().record(id, sent, ttl_ms);
+        locked(&self.ends).record(id, sent, ttl_ms);
     }
 
     /// Renews at most [`REQUEST_IDS_MAX`] leases.
@@ -78,7 +79,7 @@ impl Renewals {
         let sent = Instant::now();
         let renewed = timeout(REQUEST_TIMEOUT, self.send_in_time(user, &ids, sent)).await;
         let (revision, ttls_ms) = renewed.unwrap_or_else(|_| Err(Status::timed_out()))?;
-        let mut ends = self.ends();
+        let mut ends = locked(&self.ends);
         ids.iter().zip(&ttls_ms).for_each(|(id, ttl_ms)| ends.record(*id, sent, *ttl_ms));
         Ok((revision, ttls_ms))
     }
@@ -90,7 +91,7 @@ impl Renewals {
         ids: &[u64],
         now: Instant,
     ) -> Result<Renewed, Status> {
-        let limit = self.ends().wait_limit(ids, now);
+        let limit = locked(&self.ends).wait_limit(ids, now);
         if let Some(limit) = limit
             && let Ok(Some(result)) =
                 timeout_at(limit, self.share_command(user, ids.to_vec())).await
@@ -104,10 +105,6 @@ impl Renewals {
         let (answer, answered) = oneshot::channel();
         self.queue.send(Request { user, ids, answer }).await.ok()?;
         answered.await.ok()
-    }
-
-    fn ends(&self) -> MutexGuard<'_, EarliestEnds> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright_store::watcher::{EventBatch, RecentChanges, Selection};
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
+use crate::locked;
 use crate::top::{ClientName, Lag};
 
 /// Bytes of events that are sent at once, if no single revision has more. Tests reach the small limit.
@@ -57,17 +58,13 @@ pub(crate) fn watcher_bytes(keys: &Keys) -> usize {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Marks {
     pub(crate) fn new(client: Arc<ClientName>) -> Self {
         Self { client, unread: Mutex::default(), changes: Notify::new() }
     }
 
     pub(crate) fn mark(&self, watch_id: i64, after: u64) {
-        let mut unread = lock(&self.unread);
+        let mut unread = locked(&self.unread);
         unread.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
         drop(unread);
         self.changes.notify_one();
@@ -81,16 +78,16 @@ impl Marks {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.unread).is_empty()
+        locked(&self.unread).is_empty()
     }
 
     pub(crate) fn contains(&self, watch_id: i64) -> bool {
-        lock(&self.unread).contains_key(&watch_id)
+        locked(&self.unread).contains_key(&watch_id)
     }
 
     /// Removes the mark of the next watcher after the last one, by turns.
     pub(crate) fn take_next(&self, last: i64) -> Option<(i64, u64)> {
-        let mut unread = lock(&self.unread);
+        let mut unread = locked(&self.unread);
         let next = unread.range((Excluded(last), Unbounded)).next();
         let id = next.or_else(|| unread.first_key_value()).map(|(id, _)| *id)?;
         unread.remove_entry(&id)
@@ -130,7 +127,7 @@ impl Feed {
         let mut lags = Vec::with_capacity(self.watchers);
         for (key, watchers) in self.single.iter().chain(ranges) {
             for ((_, id), marks) in watchers {
-                let mark = lock(&marks.unread).get(id).copied();
+                let mark = locked(&marks.unread).get(id).copied();
                 let lag_revisions = mark.map_or(0, |mark| self.through().saturating_sub(mark));
                 lags.push((Arc::clone(marks), key.clone(), Lag { watchers: 1, lag_revisions }));
             }
