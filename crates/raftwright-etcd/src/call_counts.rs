@@ -2,14 +2,13 @@
 //! no lock and no memory, and shares no cache line with other threads.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftwright_protocol::stats::Durations;
+use raftwright::metrics::{Durations, MetricsPage};
 
 use crate::locked;
-use crate::services::Etcd;
 use crate::transport::grpc;
 
 /// Names of gRPC's status codes, by number.
@@ -35,7 +34,7 @@ const CODES: [&str; 17] = [
 const CANCELED: usize = 1;
 
 /// The counters of one thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct CallCounters {
     methods: Vec<MethodCounters>,
@@ -62,31 +61,9 @@ pub(crate) struct CountedCall {
 /// A write in progress. It counts as failed when it is dropped, as at the time limit of its call.
 pub(crate) struct CountedWrite<'a>(Option<&'a AtomicU64>);
 
-/// The counts of all threads since the start.
+/// The counters of all threads since the start.
 #[derive(Debug, Default)]
-pub struct CallCounts {
-    /// The gRPC methods that were called.
-    pub methods: Vec<MethodCounts>,
-    /// Bytes of the gRPC messages from clients.
-    pub received_bytes: u64,
-    /// Bytes of those for clients.
-    pub sent_bytes: u64,
-    /// Writes that found no leader, or got no answer in time.
-    pub failed_writes: u64,
-}
-
-/// The counts of one gRPC method.
-#[derive(Debug)]
-pub struct MethodCounts {
-    /// Kind, service and name, such as `unary`, `etcdserverpb.KV` and `Put`.
-    pub labels: [String; 3],
-    /// Calls that have begun.
-    pub started: u64,
-    /// Calls that have ended, by the name of their code. It always has `OK`.
-    pub handled: BTreeMap<&'static str, u64>,
-    /// Times until their response was ready, or their stream ended.
-    pub durations: Durations,
-}
+pub struct CallCounts(Mutex<Vec<Arc<CallCounters>>>);
 
 fn add(counter: &AtomicU64, many: usize) {
     counter.fetch_add(many as u64, Ordering::Relaxed);
@@ -97,12 +74,6 @@ fn sum<'a>(counters: impl Iterator<Item = &'a AtomicU64>) -> u64 {
 }
 
 impl CallCounters {
-    pub(crate) fn new() -> Arc<Self> {
-        let methods = grpc::calls().map(|_| MethodCounters::default()).collect();
-        let (received_bytes, sent_bytes, failed_writes) = Default::default();
-        Arc::new(Self { methods, received_bytes, sent_bytes, failed_writes })
-    }
-
     /// Counts the start of a call. `method` is its position in [`grpc::calls`].
     pub(crate) fn begin_call(self: &Arc<Self>, method: usize, began: Instant) -> CountedCall {
         add(&self.methods[method].started, 1);
@@ -149,33 +120,48 @@ impl Drop for CountedWrite<'_> {
     }
 }
 
-impl Etcd {
-    /// Returns the counts of the calls at this server.
+impl CallCounts {
+    /// Returns new counters for a thread.
+    pub(crate) fn add_thread(&self) -> Arc<CallCounters> {
+        let methods = grpc::calls().map(|_| MethodCounters::default()).collect();
+        let counters = Arc::new(CallCounters { methods, ..CallCounters::default() });
+        locked(&self.0).push(Arc::clone(&counters));
+        counters
+    }
+
+    /// Returns their sums as metrics. Those of a gRPC method appear with its first call.
     #[must_use]
-    pub fn call_counts(&self) -> CallCounts {
-        let threads = locked(&self.all_counters);
-        let of_method = |(method, call): (usize, &str)| {
-            let all = || threads.iter().map(move |thread| &thread.methods[method]);
-            let handled = |(code, name): (usize, &'static str)| {
-                (name, sum(all().map(|one| &one.handled[code])))
-            };
-            let handled = CODES.into_iter().enumerate().map(handled);
+    pub fn render(&self) -> String {
+        let (threads, mut page) = (locked(&self.0).clone(), MetricsPage::default());
+        let total = |of: fn(&CallCounters) -> &AtomicU64| sum(threads.iter().map(|one| of(one)));
+        let help = "Writes that found no leader, or timed out.";
+        page.counter("etcd_server_proposals_failed_total", help, total(|it| &it.failed_writes));
+        let name = "etcd_network_client_grpc_received_bytes_total";
+        page.counter(name, "Bytes of gRPC requests.", total(|it| &it.received_bytes));
+        let name = "etcd_network_client_grpc_sent_bytes_total";
+        page.counter(name, "Bytes of gRPC responses.", total(|it| &it.sent_bytes));
+        let (mut started, mut handled, mut durations) = (Vec::new(), Vec::new(), Vec::new());
+        for (method, call) in grpc::calls().enumerate() {
+            let all = || threads.iter().map(|thread| &thread.methods[method]);
             // The ends are read before the starts, so that they are never more.
-            let handled = handled.filter(|(name, count)| *count > 0 || *name == CODES[0]).collect();
-            let durations = Durations::sum(all().map(|one| &one.durations));
-            let started = sum(all().map(|one| &one.started));
-            (started > 0).then(|| MethodCounts {
-                labels: grpc::labels_of(call),
-                started,
-                handled,
-                durations,
-            })
-        };
-        CallCounts {
-            methods: grpc::calls().enumerate().filter_map(of_method).collect(),
-            received_bytes: sum(threads.iter().map(|thread| &thread.received_bytes)),
-            sent_bytes: sum(threads.iter().map(|thread| &thread.sent_bytes)),
-            failed_writes: sum(threads.iter().map(|thread| &thread.failed_writes)),
+            let ended = |(code, name): (usize, _)| (name, sum(all().map(|one| &one.handled[code])));
+            let mut ends: BTreeMap<_, _> = CODES.into_iter().enumerate().map(ended).collect();
+            let times = Durations::sum(all().map(|one| &one.durations));
+            let starts = sum(all().map(|one| &one.started));
+            if starts > 0 {
+                let labels = grpc::labels_of(call);
+                ends.retain(|name, count| *count > 0 || *name == CODES[0]);
+                for (name, count) in ends {
+                    handled.push((format!("grpc_code=\"{name}\",{labels}"), count));
+                }
+                started.push((labels.clone(), starts));
+                durations.push((labels, times));
+            }
         }
+        let (started, handled) = (started.into_iter(), handled.into_iter());
+        page.counters("grpc_server_started_total", "gRPC calls that have begun.", started);
+        page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
+        page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
+        page.into()
     }
 }

@@ -28,7 +28,7 @@ mod messages {
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use call_counts::{CallCounts, MethodCounts};
+pub use call_counts::CallCounts;
 pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
 pub use refusal_log::log_refusal;

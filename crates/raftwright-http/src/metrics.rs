@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftwright::budget::Budget;
 use raftwright::metrics::MetricsPage;
-use raftwright_etcd::{CallCounts, Counts, MethodCounts};
+use raftwright_etcd::Counts;
 use raftwright_protocol::NodeStatus;
 use raftwright_store::Store;
 
@@ -59,42 +59,6 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.into()
 }
 
-/// Returns the metrics of the calls of etcd's API.
-pub(crate) fn render_calls(calls: &CallCounts) -> String {
-    let mut page = MetricsPage::default();
-    for (name, help, count) in [
-        (
-            "etcd_server_proposals_failed_total",
-            "Writes that found no leader, or timed out.",
-            calls.failed_writes,
-        ),
-        (
-            "etcd_network_client_grpc_received_bytes_total",
-            "Bytes of gRPC requests.",
-            calls.received_bytes,
-        ),
-        ("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses.", calls.sent_bytes),
-    ] {
-        page.counter(name, help, count);
-    }
-    let labels = |MethodCounts { labels: [kind, service, method], .. }: &MethodCounts| {
-        format!("grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
-    };
-    let methods = || calls.methods.iter().map(|method| (labels(method), method));
-    let started = methods().map(|(labels, method)| (labels, method.started));
-    page.counters("grpc_server_started_total", "gRPC calls that have begun.", started);
-    let handled = methods().flat_map(|(labels, method)| {
-        method
-            .handled
-            .iter()
-            .map(move |(code, count)| (format!("grpc_code=\"{code}\",{labels}"), *count))
-    });
-    page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
-    let durations = methods().map(|(labels, method)| (labels, method.durations));
-    page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
-    page.into()
-}
-
 /// Returns the memory that this process has in RAM, in bytes.
 pub(crate) fn resident_memory() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
@@ -127,7 +91,7 @@ mod tests {
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
             + &render_backup_age(None)
             + &render_counts(Counts { keys: 0, leases: 0, watchers: 0, standby_lag: None })
-            + &render_calls(&CallCounts::default());
+            + &raftwright_etcd::CallCounts::default().render();
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");
         for (file, text, least) in [

@@ -103,7 +103,7 @@ async fn get_metrics(
         Ok(status) => {
             let mut page = metrics::render_metrics(status, &app.budget);
             page.extend(metrics::resident_memory().map(metrics::render_memory));
-            page += &metrics::render_calls(&etcd.call_counts());
+            page += &etcd.call_counts.render();
             page.extend(etcd.counts().await.map(metrics::render_counts));
             if let Some(backups) = &app.backups {
                 page += &metrics::render_backup_age(backups.newest_age().await);

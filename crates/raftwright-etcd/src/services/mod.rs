@@ -30,7 +30,7 @@ use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
 
-use crate::call_counts::CallCounters;
+use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::Caller;
 use crate::locked;
 use crate::message::{Kind, Message};
@@ -119,7 +119,8 @@ pub struct Shared {
     was_learner: tokio::sync::Mutex<Option<(Instant, bool)>>,
     pub(crate) snapshots: Arc<Semaphore>,
     pub(crate) long_responses: LongResponses,
-    pub(crate) all_counters: Mutex<Vec<Arc<CallCounters>>>,
+    /// The counts of the calls at this server.
+    pub call_counts: CallCounts,
     collector: Arc<Collector>,
 }
 
@@ -166,7 +167,6 @@ impl Etcd {
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT).without_request_tokens();
-        let counters = CallCounters::new();
         let shared = Arc::new(Shared {
             own: node.urgent(),
             connect: Box::new(connect),
@@ -186,11 +186,12 @@ impl Etcd {
             was_learner: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
-            all_counters: Mutex::new(vec![Arc::clone(&counters)]),
+            call_counts: CallCounts::default(),
             collector,
         });
         shared.collector.etcd.get_or_init(|| Arc::downgrade(&shared));
         let (client, recorder) = (Arc::default(), shared.collector.add_recorder());
+        let counters = shared.call_counts.add_thread();
         let caller = Arc::new(Caller::new(node.budget().account()));
         let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
         tokio::spawn(Arc::clone(&service).follow_health());
@@ -204,8 +205,7 @@ impl Etcd {
     pub fn for_this_thread(&self) -> Self {
         let (node, batches) = self.node.batched();
         tokio::spawn(batches);
-        let counters = CallCounters::new();
-        locked(&self.all_counters).push(Arc::clone(&counters));
+        let counters = self.call_counts.add_thread();
         Self { node, counters, recorder: self.collector.add_recorder(), ..self.clone() }
     }
 

@@ -209,8 +209,8 @@ pub(crate) fn calls() -> impl Iterator<Item = &'static str> {
     json::calls().map(|(_, call)| call).chain([HEALTH_CHECK, RANGE_STREAM])
 }
 
-/// Returns the kind of a call, its service and its method, as gRPC's metrics name them.
-pub(crate) fn labels_of(call: &str) -> [String; 3] {
+/// Returns the kind of a call, its service and its method, as the labels of gRPC's metrics.
+pub(crate) fn labels_of(call: &str) -> String {
     let (service, method) = call.split_once('/').unwrap_or_default();
     let kind = match method {
         "Watch" | "LeaseKeepAlive" => "bidi_stream",
@@ -223,7 +223,7 @@ pub(crate) fn labels_of(call: &str) -> [String; 3] {
         "Health" => "grpc.health.v1",
         _ => "etcdserverpb",
     };
-    [kind.into(), format!("{package}.{service}"), method.into()]
+    format!("grpc_method=\"{method}\",grpc_service=\"{package}.{service}\",grpc_type=\"{kind}\"")
 }
 
 /// Returns the call behind a path, after its position in [`calls`].
