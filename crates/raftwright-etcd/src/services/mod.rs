@@ -246,7 +246,7 @@ impl Etcd {
         loop {
             let (after, has_watchers) = {
                 let feed = self.feed();
-                (feed.through(), feed.has_watchers())
+                (feed.through(), feed.watchers() > 0)
             };
             let read = |store: &Store| {
                 store.hold_changes(after);

@@ -51,25 +51,26 @@ pub(crate) fn check_json(body: &[u8]) -> Result<(), Status> {
 }
 
 /// Adds the compares and operations of an encoded transaction to `count`, with those of inner ones.
-fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
+fn count_operations(mut txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
     if depth > NESTING_MAX {
         let text =
             format!("not applied: transactions nest more than {NESTING_MAX} deep; split them");
         return Err(Status::refusal(Code::InvalidArgument, text));
     }
-    visit_messages(txn, |number, operation| {
+    while let Some((number, mut operation)) = next_message(&mut txn)? {
         *count += 1;
         if *count > NESTED_OPS_MAX {
             return Err(Refusal::TooManyOps.into());
         }
-        if !BRANCHES.contains(&number) {
-            return Ok(());
+        while BRANCHES.contains(&number)
+            && let Some((kind, inner)) = next_message(&mut operation)?
+        {
+            if kind == INNER_TXN {
+                count_operations(inner, depth + 1, count)?;
+            }
         }
-        visit_messages(operation, |number, txn| match number {
-            INNER_TXN => count_operations(txn, depth + 1, count),
-            _ => Ok(()),
-        })
-    })
+    }
+    Ok(())
 }
 
 /// Returns the first key in an encoded request: of a transaction, that of its first compare or operation.
@@ -96,17 +97,6 @@ fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
 fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
     let mut fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
     fields.find(|(number, _)| *number == wanted).map(|(_, bytes)| bytes)
-}
-
-/// Calls `visit` with the number and the bytes of each field of a message that has a length.
-fn visit_messages(
-    mut message: &[u8],
-    mut visit: impl FnMut(u32, &[u8]) -> Result<(), Status>,
-) -> Result<(), Status> {
-    while let Some((number, field)) = next_message(&mut message)? {
-        visit(number, field)?;
-    }
-    Ok(())
 }
 
 /// Takes the next field that has a length from a message, and returns its number and its bytes.

@@ -4,9 +4,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::mem;
 
-use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
-use raftwright_protocol::{Consistency, Index};
+use raftwright_protocol::Consistency;
 use raftwright_store::standby::{Error, Records};
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
@@ -66,7 +65,9 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
         return Err(records.next().await.err().unwrap_or(Error::NoStandby));
     };
     let commands = changes(before.whole_view(), users.whole_view());
-    replace_users(node, before.last_change(), commands).await?;
+    let command = AdminCommand::IfUnchanged { since: before.last_change(), commands };
+    let (result, _) = node.administer(command).await.map_err(cluster_error)?;
+    result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))?;
     Ok((compacted, records))
 }
 
@@ -99,16 +100,6 @@ fn read(
         send(mem::take(&mut batch))
     })?;
     send(batch).map(|()| database.bumped)
-}
-
-async fn replace_users(
-    node: &Node<Store>,
-    since: Index,
-    commands: Vec<AdminCommand>,
-) -> Result<(), Error> {
-    let command = AdminCommand::IfUnchanged { since, commands };
-    let (result, _) = node.administer(command).await.map_err(cluster_error)?;
-    result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))
 }
 
 /// Returns the commands that make users and roles equal to the wanted ones. Logins that are not affected stay valid.

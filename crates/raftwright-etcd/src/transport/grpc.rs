@@ -19,7 +19,7 @@ use crate::services::health::HEALTH_CHECK;
 use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::watch;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
+use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
@@ -86,7 +86,7 @@ async fn answer_within_limits(
     if json::is_stream(call) {
         return Box::pin(answer_stream(Arc::clone(etcd), call, needs_leader, reader)).await;
     }
-    let answer = async { etcd.call(call, only_message(etcd, &mut reader).await?, recording).await };
+    let answer = async { etcd.call(call, reader.only_message(etcd).await?, recording).await };
     let message = match time_limit(headers) {
         // The limit may be that of a proxy, and the client may still wait.
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
@@ -111,13 +111,6 @@ async fn answer_within_limits(
     Ok(response(stream::iter([Ok(Frame::data(chunk)), end])))
 }
 
-async fn only_message(etcd: &Etcd, reader: &mut BodyReader) -> Result<bytes::Bytes, Status> {
-    let message = timeout(REQUEST_TIMEOUT, reader.only_message(etcd)).await;
-    let message = message.map_err(|_| Status::incomplete())??.ok_or_else(Status::incomplete)?;
-    etcd.counters.count_received(message.len());
-    Ok(message)
-}
-
 async fn answer_stream(
     etcd: Arc<Etcd>,
     call: &str,
@@ -129,7 +122,7 @@ async fn answer_stream(
         "Watch/Watch" => watch::serve(service, requests(&etcd, reader)).boxed(),
         "Lease/LeaseKeepAlive" => keep_leases_alive(service, reader).boxed(),
         _ => {
-            let request = only_message(&etcd, &mut reader).await?;
+            let request = reader.only_message(&etcd).await?;
             charge.grow(request.len())?;
             match call {
                 "Election/Observe" => observe(service, request)?.boxed(),

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Limited};
 use raftwright::budget::{Charge, OverBudget};
 use tokio::time::timeout;
 
-use crate::services::Etcd;
+use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
 /// Maximum bytes of a message, as in etcd.
@@ -96,10 +96,15 @@ impl BodyReader {
     }
 
     /// Waits for the gRPC message of a call that has only one.
-    pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Option<Bytes>, Status> {
-        let Some((message, plain_bytes)) = self.next_frame().await? else { return Ok(None) };
-        etcd.spend(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
-        decompress(message, plain_bytes).map(Some)
+    pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Bytes, Status> {
+        let read = async {
+            let (message, plain_bytes) = self.next_frame().await?.ok_or_else(Status::incomplete)?;
+            etcd.spend(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
+            decompress(message, plain_bytes)
+        };
+        let message = timeout(REQUEST_TIMEOUT, read).await.map_err(|_| Status::incomplete())??;
+        etcd.counters.count_received(message.len());
+        Ok(message)
     }
 
     /// Waits for the next gRPC message of a stream. Returns `None` after the last one.

@@ -91,20 +91,18 @@ impl Renewals {
         ids: &[u64],
         now: Instant,
     ) -> Result<Renewed, Status> {
+        let shared = async {
+            let (answer, answered) = oneshot::channel();
+            self.queue.send(Request { user, ids: ids.to_vec(), answer }).await.ok()?;
+            answered.await.ok()
+        };
         let limit = locked(&self.ends).wait_limit(ids, now);
         if let Some(limit) = limit
-            && let Ok(Some(result)) =
-                timeout_at(limit, self.share_command(user, ids.to_vec())).await
+            && let Ok(Some(result)) = timeout_at(limit, shared).await
         {
             return result;
         }
         write(&self.node.as_user(user), ids.to_vec()).await
-    }
-
-    async fn share_command(&self, user: UserId, ids: Vec<u64>) -> Option<Result<Renewed, Status>> {
-        let (answer, answered) = oneshot::channel();
-        self.queue.send(Request { user, ids, answer }).await.ok()?;
-        answered.await.ok()
     }
 }
 

@@ -112,10 +112,6 @@ impl Feed {
         self.recent.through()
     }
 
-    pub(crate) const fn has_watchers(&self) -> bool {
-        self.watchers > 0
-    }
-
     /// Returns the number of watchers.
     pub(crate) const fn watchers(&self) -> usize {
         self.watchers
