@@ -219,10 +219,8 @@ impl Etcd {
             self.give_vote(&address).await?;
         }
         let members = self.changed_members().await?;
-        let member = members.iter().find(|member| member.peer_ur_ls == urls).cloned();
-        if member.is_none() {
-            return Err(Status::timed_out());
-        }
+        let member = members.iter().find(|member| member.peer_ur_ls == urls);
+        let member = Some(member.ok_or_else(Status::timed_out)?.clone());
         Ok(MemberAddResponse { header: self.header(0).await?, member, members })
     }
 

@@ -104,14 +104,8 @@ impl Etcd {
         if has_successor {
             let mut changes = self.own.leadership();
             self.own.hand_over();
-            let follows = async {
-                while changes
-                    .next()
-                    .await
-                    .is_some_and(|now| !matches!(now, Leadership::Follower { .. }))
-                {
-                }
-            };
+            let is_unsettled = |now| !matches!(now, Leadership::Follower { .. });
+            let follows = async { while changes.next().await.is_some_and(is_unsettled) {} };
             // The node tries again when it stops.
             let _handed_over = timeout(TIMEOUT, follows).await;
         }

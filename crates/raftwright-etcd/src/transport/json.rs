@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use bytes::{Buf, Bytes};
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use prost::Message as _;
@@ -308,12 +308,7 @@ fn stream_response(
     responses: impl Stream<Item = Responses> + Send + 'static,
     kind: MessageDescriptor,
 ) -> Response {
-    let messages = responses.flat_map(|responses| {
-        stream::iter(
-            responses
-                .map_or_else(|status| vec![Err(status)], |all| all.into_iter().map(Ok).collect()),
-        )
-    });
+    let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten();
     let lines = stream::unfold(Some((messages.boxed(), etcd, kind)), async |state| {
         let (mut messages, etcd, kind) = state?;
         let line = match messages.next().await? {

@@ -66,14 +66,11 @@ impl Etcd {
         let operation = Request::RequestDeleteRange(request.clone());
         let (revision, mut results) = self.run_operation(&operation).await?;
         let header = self.header(revision).await?;
-        let [Done::Got(old), ..] = results.0.as_mut_slice() else {
-            return Ok(results.delete_range(&request, |_| header));
-        };
-        if !old.more {
-            return Ok(results.delete_range(&request, |_| header));
+        match results.0.as_mut_slice() {
+            // The answer to a command has only the first of many deleted values.
+            [Done::Got(old), ..] if old.more => old.records = Vec::new(),
+            _ => return Ok(results.delete_range(&request, |_| header)),
         }
-        // The answer to a command has only the first of many deleted values.
-        old.records = Vec::new();
         let mut message = results.delete_range(&request, |_| header);
         let DeleteRangeRequest { key, range_end, .. } = request;
         let revision = revision - 1;
