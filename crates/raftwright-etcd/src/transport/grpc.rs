@@ -25,11 +25,8 @@ use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
 use crate::transport::long_responses::chunks;
 use crate::transport::request_body::{BodyReader, discard};
-use crate::transport::streams::{Responses, observe, snapshot};
+use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
 use crate::transport::{Response, ResponseBody, json};
-
-/// Memory of a call with a stream of responses, besides that of any call.
-const STREAM_BYTES: usize = 8 * 1024;
 
 /// Memory for a request that renews leases, and for each of them.
 const RENEWAL_BYTES: usize = 1024;

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, Method};
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
@@ -30,8 +30,8 @@ use crate::status::{Code, Status};
 use crate::top::Recording;
 use crate::transport::call_limits::limit_stream;
 use crate::transport::request_body::{BodyReader, check_message_size};
-use crate::transport::streams::{Responses, observe, snapshot};
-use crate::transport::{Response, whole_body};
+use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
+use crate::transport::{Response, whole_response};
 
 pub(super) const UNKNOWN_CALL: &str =
     "this server does not have the call; docs/etcd/differences.md lists the differences from etcd";
@@ -42,9 +42,6 @@ const BYTE_WORK: usize = 8;
 /// Memory for converting a response: for each of its bytes, and for each record in it.
 const BYTE_BYTES: usize = 3;
 const ITEM_BYTES: usize = 1024;
-
-/// Memory of a call with a stream of responses, besides that of any call.
-const STREAM_BYTES: usize = 8 * 1024;
 
 /// Maximum bytes of a request: more than in gRPC, because bytes are in base64.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
@@ -113,13 +110,7 @@ pub(crate) fn calls() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
-    let mut response = Response::new(whole_body(json.into()));
-    *response.status_mut() =
-        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+    whole_response(status, "application/json", json)
 }
 
 /// Returns the response to a call that failed.

@@ -110,8 +110,13 @@ impl Protocol {
     }
 }
 
-fn whole_body(chunk: Chunk) -> ResponseBody {
-    Full::new(chunk).map_err(|never| match never {}).boxed_unsync()
+fn whole_response(status: u16, content_type: &'static str, body: impl Into<Chunk>) -> Response {
+    let body = Full::new(body.into()).map_err(|never| match never {});
+    let mut response = Response::new(body.boxed_unsync());
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
 }
 
 /// Reads what is left of a short request, and refuses it.
@@ -131,12 +136,7 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
         }
         Protocol::Other => {
             let text = Bytes::from(format!("{}\n", status.reason().unwrap_or(&status.text)));
-            let mut response = Response::new(whole_body(text.into()));
-            *response.status_mut() =
-                StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
-            let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-            response.headers_mut().insert(CONTENT_TYPE, plain);
-            response
+            whole_response(status.http_status(), "text/plain; charset=utf-8", text)
         }
     };
     response.extensions_mut().insert(status);

@@ -14,6 +14,9 @@ use crate::status::Status;
 /// Responses that a stream prepares before its client has read them.
 const RESPONSES_AHEAD: usize = 1;
 
+/// Memory of a call with a stream of responses, besides that of any call.
+pub(super) const STREAM_BYTES: usize = 8 * 1024;
+
 /// Responses that are ready together, or the error that ends their stream.
 pub(super) type Responses = Result<Vec<Message>, Status>;
 
