@@ -48,7 +48,7 @@ pub struct EtcdUrl {
 pub struct HttpListeners {
     address: HttpAddress,
     content: Content,
-    gate: Gate,
+    pub(crate) gate: Gate,
     tcp: Vec<TcpListener>,
     unix: Option<UnixListener>,
 }
@@ -255,10 +255,6 @@ impl HttpListeners {
         }
     }
 
-    pub(crate) const fn gate(&self) -> &Gate {
-        &self.gate
-    }
-
     /// Returns the paths that the address serves.
     pub const fn content(&self) -> Content {
         self.content
@@ -324,13 +320,8 @@ mod tests {
 
     #[test]
     fn urls_for_people() {
-        let listeners = |text, gate| HttpListeners {
-            address: address(text),
-            content: Content::Everything,
-            gate,
-            tcp: Vec::new(),
-            unix: None,
-        };
+        let listeners =
+            |text, gate| HttpListeners::without_sockets(address(text), Content::Everything, gate);
         let everywhere = listeners("0.0.0.0:2379", Gate::Certificate);
         assert_eq!(everywhere.client_url(&address("a:9990")), "https://a:2379");
         assert_eq!(everywhere.client_url(&address(":9990")), "https://127.0.0.1:2379");

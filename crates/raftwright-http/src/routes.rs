@@ -11,7 +11,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, StreamExt};
 use raftwright::UserId;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Etcd, READY_CHECKS};
@@ -172,26 +172,17 @@ async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<Use
     ([(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
-/// Streams changes of the cluster to the console until it disconnects.
-async fn stream_events(State(app): State<Arc<App>>) -> Response {
-    let pictures = stream_pictures(Arc::clone(&app.watch));
-    Sse::new(pictures).keep_alive(KeepAlive::default()).into_response()
-}
-
 /// Sends the cluster's whole state to a console first, then changes. A client that reads too
 /// slowly gets the whole state again, because nothing is buffered for single clients.
-fn stream_pictures(watch: Arc<ClusterMonitor>) -> impl Stream<Item = Result<Event, Infallible>> {
-    stream::unfold(None, move |changes| {
-        let watch = Arc::clone(&watch);
-        async move {
-            if let Some(mut changes) = changes
-                && let Ok(text) = Receiver::<Arc<str>>::recv(&mut changes).await
-            {
-                return Some((Ok(Event::default().event("changes").data(&*text)), Some(changes)));
-            }
-            let (whole, changes) = watch.subscribe();
-            let event = Event::default().event("whole").retry(RETRY).data(whole);
-            Some((Ok(event), Some(changes)))
+async fn stream_events(State(app): State<Arc<App>>) -> Response {
+    let events = stream::unfold((app, None::<Receiver<Arc<str>>>), async |(app, changes)| {
+        if let Some(mut changes) = changes
+            && let Ok(text) = changes.recv().await
+        {
+            return Some((Event::default().event("changes").data(&*text), (app, Some(changes))));
         }
-    })
+        let (whole, changes) = app.watch.subscribe();
+        Some((Event::default().event("whole").retry(RETRY).data(whole), (app, Some(changes))))
+    });
+    Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default()).into_response()
 }

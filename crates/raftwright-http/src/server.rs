@@ -86,35 +86,22 @@ fn spawn_thread(
     thread::Builder::new().name(name.into()).spawn(run).map(drop)
 }
 
-impl Worker {
-    fn new(runtime: Handle, etcd: Option<&Etcd>) -> Self {
-        let entered = runtime.enter();
-        let etcd = etcd.map(|etcd| Arc::new(etcd.for_this_thread()));
-        drop(entered);
-        Self { runtime, etcd }
-    }
-}
-
 /// Starts the threads for clients, and etcd's API on the first of them. They end with the node.
 fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
     let Some(OwnServer { node, collector, .. }) = source.own else { return Ok((Vec::new(), None)) };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
+    let interval = source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL);
     let options = source.client_options;
     let connect = move |member| create_client(options, vec![member], TIMEOUT);
     let (mut workers, mut etcd) = (Vec::new(), None);
     for _ in 0..count {
         let runtime = new_runtime()?;
-        let etcd = etcd.get_or_insert_with(|| {
-            let _entered = runtime.enter();
-            Etcd::start(
-                node.clone(),
-                Arc::clone(collector),
-                source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL),
-                connect,
-            )
-        });
-        workers.push(Worker::new(runtime.handle().clone(), Some(etcd)));
+        let entered = runtime.enter();
+        let start = || Etcd::start(node.clone(), Arc::clone(collector), interval, connect);
+        let etcd = Some(Arc::new(etcd.get_or_insert_with(start).for_this_thread()));
+        drop(entered);
+        workers.push(Worker { runtime: runtime.handle().clone(), etcd });
         let node = node.clone();
         spawn_thread("http-clients", runtime, async move { _ = node.ended().await })?;
     }

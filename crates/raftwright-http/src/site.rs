@@ -51,7 +51,7 @@ impl Site {
     pub(crate) fn new(app: &Arc<App>, address: &HttpListeners, tls: Option<Tls>) -> Self {
         Self {
             own_host: address.own_host().map(Into::into),
-            gate: address.gate().clone(),
+            gate: address.gate.clone(),
             tls,
             etcd: app.etcd.clone().filter(|_| address.content() == Content::Everything),
             routes: routes::router(Arc::clone(app), address.content()),
@@ -85,7 +85,6 @@ impl Site {
 
     /// Refuses a request without looking at it.
     pub(crate) fn refuse_at_once(
-        &self,
         connection: &Connection,
         head: &Parts,
         status: Status,

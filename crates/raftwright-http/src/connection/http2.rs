@@ -17,14 +17,14 @@ use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
 use raftwright::budget::{Account, Charge, OverBudget};
-use raftwright_etcd::{Chunk, Response, ResponseBody};
+use raftwright_etcd::{Chunk, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::throttle::{self, Throttle};
-use super::{Connection, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Stream};
+use super::{Connection, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Site, Stream};
 
 /// Memory of a call, besides its headers and its messages.
 const CALL_BYTES: usize = 6 * 1024;
@@ -177,8 +177,7 @@ where
             Ok(charge) => self.calls.push((self.begin)(head, body, respond, charge)),
             Err(error) => {
                 // A body could wait for ever, and so would need memory.
-                let refusal =
-                    self.connection.site.refuse_at_once(self.connection, &head, error.into());
+                let refusal = Site::refuse_at_once(self.connection, &head, error.into());
                 let _sent = respond.send_response(refusal.map(drop), true);
                 self.throttle.add(throttle::REFUSED);
             }
@@ -228,13 +227,8 @@ fn poll_piece(
     stream: &mut RecvStream,
     context: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, h2::Error>>> {
-    stream.poll_data(context).map(|piece| {
-        Some(
-            piece?.and_then(|piece| {
-                stream.flow_control().release_capacity(piece.len()).map(|()| piece)
-            }),
-        )
-    })
+    let Some(piece) = ready!(stream.poll_data(context)?) else { return Poll::Ready(None) };
+    Poll::Ready(Some(stream.flow_control().release_capacity(piece.len()).map(|()| piece)))
 }
 
 /// Returns the body of a request that arrives in pieces, and a future that fills it and never completes.
@@ -276,17 +270,12 @@ async fn send_response(
     respond: &mut SendResponse<Chunk>,
     account: &Arc<Account>,
 ) -> Result<(), h2::Error> {
-    let (head, body) = response.into_parts();
+    let (head, mut body) = response.into_parts();
     let is_empty = body.is_end_stream();
     let mut stream = respond.send_response(axum::http::Response::from_parts(head, ()), is_empty)?;
-    if is_empty { Ok(()) } else { send_body(body, &mut stream, account).await }
-}
-
-async fn send_body(
-    mut body: ResponseBody,
-    stream: &mut SendStream<Chunk>,
-    account: &Arc<Account>,
-) -> Result<(), h2::Error> {
+    if is_empty {
+        return Ok(());
+    }
     let mut is_first = true;
     loop {
         let frame = tokio::select! {
@@ -310,7 +299,7 @@ async fn send_body(
             chunk.charge.insert(account.empty_charge()).set(bytes);
         }
         if !std::mem::take(&mut is_first) {
-            wait_for_capacity(stream).await?;
+            wait_for_capacity(&mut stream).await?;
         }
         stream.send_data(chunk, false)?;
     }
