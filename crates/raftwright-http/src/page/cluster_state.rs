@@ -51,7 +51,7 @@ impl ClusterState {
     pub(super) fn new(own: Option<String>, known: &[String]) -> Self {
         let mut cluster = Self { own: own.clone(), ..Self::default() };
         for address in known.iter().chain(&own) {
-            cluster.find_or_add_member(address);
+            cluster.add_member(address);
         }
         cluster
     }
@@ -80,17 +80,12 @@ impl ClusterState {
 
     fn apply_members(&mut self, view: MembersView) {
         for row in &view.members {
-            self.find_or_add_member(&row.address);
+            self.add_member(&row.address);
         }
-        let own = self.own.clone();
-        let is_in = |member: &ObservedMember| {
-            Some(&member.address) == own.as_ref()
-                || view.members.iter().any(|row| row.address == member.address)
-        };
-        self.members.retain(is_in);
-        for member in &mut self.members {
+        self.members.retain_mut(|member| {
             member.row = view.members.iter().find(|row| row.address == member.address).cloned();
-        }
+            member.row.is_some() || Some(&member.address) == self.own.as_ref()
+        });
         // Sorted by id; members without one come last.
         self.members.sort_by_key(|member| member.row.as_ref().map_or(u64::MAX, |row| row.id.0));
         self.view = Some(view);
@@ -122,7 +117,7 @@ impl ClusterState {
         // Without a leader, the other members' addresses come from this answer.
         if self.view.is_none() {
             for other in &known {
-                self.find_or_add_member(&other.address);
+                self.add_member(&other.address);
             }
         }
         for event in recent.events {
@@ -148,13 +143,10 @@ impl ClusterState {
         self.members.iter_mut().find(|member| member.address == address)
     }
 
-    fn find_or_add_member(&mut self, address: &str) -> &mut ObservedMember {
-        let at = self.members.iter().position(|member| member.address == address);
-        let at = at.unwrap_or_else(|| {
+    fn add_member(&mut self, address: &str) {
+        if self.find_member(address).is_none() {
             self.members.push(ObservedMember { address: address.into(), ..Default::default() });
-            self.members.len() - 1
-        });
-        &mut self.members[at]
+        }
     }
 
     /// Returns the console's whole state as JSON, for a page that was just opened.
@@ -238,8 +230,6 @@ mod tests {
                 at_ms: uptime_ms,
                 kind: "role".into(),
                 text: (*text).into(),
-                voted_for: None,
-                vote_term: None,
             })
         };
         let entry = |index: &u64| {

@@ -105,13 +105,9 @@ impl ClusterMonitor {
                 shared.cluster.apply_update(update, at);
             }
             let addresses = shared.cluster.addresses();
-            looked_at.retain(|address, task| {
-                let stays = addresses.contains(address);
-                if !stays {
-                    task.abort();
-                }
-                stays
-            });
+            for (_, task) in looked_at.extract_if(.., |address, _| !addresses.contains(address)) {
+                task.abort();
+            }
             for address in addresses {
                 looked_at.entry(address).or_insert_with_key(|at| {
                     tasks.spawn(Arc::clone(&self).poll_report(at.clone(), updates.clone()))
