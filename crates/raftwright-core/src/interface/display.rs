@@ -9,7 +9,6 @@ use crate::interface::message::{
     AppendResult, Message, ReadIndexResponse, ReadRefused, RequestVote, VoteRefusal, VoteResponse,
 };
 use crate::interface::output::{Output, Persist, RoleKind, SnapshotRefused};
-use crate::interface::status::Status;
 use crate::interface::types::{EntryKind, NodeId};
 
 /// Displays an optional id; `None` becomes "none".
@@ -319,23 +318,6 @@ impl fmt::Display for ChangeRefused {
             Self::NotVoter => f.write_str("no voter"),
             Self::OtherIncarnation { id } => write!(f, "{id} has another incarnation"),
             Self::LastMember => f.write_str("last member"),
-        }
-    }
-}
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let leader = or_none(self.leader);
-        write!(f, "{} {} term={} leader={leader}", self.id, self.role, self.term)?;
-        write!(f, " last={} durable={}", self.last_log_id, self.durable_index)?;
-        write!(f, " commit={}", self.commit_index)?;
-        for peer in &self.peers {
-            let (id, up) = (peer.id, if peer.connected { "" } else { " down" });
-            write!(f, " {id}[match={} next={}{up}]", peer.match_index, peer.next_index)?;
-        }
-        match self.handing_over {
-            Some(to) => write!(f, " handing over to {to}"),
-            None => Ok(()),
         }
     }
 }

@@ -53,10 +53,14 @@ pub(crate) fn log(entries: &[Entry]) -> String {
 /// One line about a member, and for a leader one line for each peer.
 pub(crate) fn status(node: &Node) -> String {
     let Some(raft) = &node.raft else { return format!("{} down", node.id()) };
-    let mut status = raft.status();
-    let peers = std::mem::take(&mut status.peers);
-    let mut text = format!("{status} applied={}", node.applied);
-    for peer in peers {
+    let status = raft.status();
+    let leader = status.leader.map_or("none".into(), |id| id.to_string());
+    let mut text = format!("{} {} term={} leader={leader}", status.id, status.role, status.term);
+    let _ = write!(text, " last={} durable={}", status.last_log_id, status.durable_index);
+    let _ = write!(text, " commit={}", status.commit_index);
+    text.extend(status.handing_over.map(|to| format!(" handing over to {to}")));
+    let _ = write!(text, " applied={}", node.applied);
+    for peer in status.peers {
         let _ =
             write!(text, "\n   {} match={} next={}", peer.id, peer.match_index, peer.next_index);
         if !peer.connected {
