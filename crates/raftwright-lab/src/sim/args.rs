@@ -70,10 +70,10 @@ pub(crate) struct SimArgs {
     #[arg(long)]
     pub(crate) probes: bool,
     /// Fail if fewer than N probes were reached
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["trace", "story", "diagram"])]
     pub(crate) probes_min: Option<usize>,
     /// Fail if any probe was not reached
-    #[arg(long, conflicts_with = "probes_min")]
+    #[arg(long, conflicts_with_all = ["probes_min", "trace", "story", "diagram"])]
     pub(crate) probes_all: bool,
 }
 
