@@ -191,6 +191,15 @@ fn ports_in_use_are_skipped() {
 }
 
 #[test]
+fn the_variables_of_another_server_are_ignored() {
+    let (scene, ports) = (Scene::new(), share_dev_ports());
+    let mut command = command(&scene, &[]);
+    command.envs([("RAFT_SOURCE", "http://127.0.0.1:1"), ("RAFT_PEER_CERT", "missing.pem")]);
+    let process = Process::spawn(command, "raft dev", &scene.record("dev"));
+    shown(Begun { process, ports }, 3).append_everywhere(&scene);
+}
+
+#[test]
 fn two_local_clusters_can_start_at_the_same_time() {
     let scene = Scene::new();
     let both = [begin(&scene, &[]), begin(&scene, &[])].map(|begun| shown(begun, 3));

@@ -27,6 +27,22 @@ const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
 /// Port at which programs look for etcd.
 const ETCD_PORT: u16 = 2379;
 
+/// The variables `RAFT_…` that local servers get. Addresses, certificates and the like are meant for another server.
+const INHERITED: [&str; 12] = [
+    "CLIENT_MEMORY",
+    "HISTORY",
+    "HTTP_THREADS",
+    "LOCAL_USERS",
+    "LOG_LEVEL",
+    "QUOTA",
+    "SECRET",
+    "SECRET_FILE",
+    "SNAPSHOT_BYTES",
+    "TEXT_LOG_MAX",
+    "VERIFY_INTERVAL",
+    "WATCH_PROGRESS_INTERVAL",
+];
+
 /// Directory of a local cluster. It holds one directory for each server, named by its port.
 #[derive(Debug)]
 pub(super) struct ClusterDir {
@@ -135,8 +151,10 @@ impl ClusterDir {
     ) -> io::Result<Command> {
         let mut command = Command::new(env::current_exe()?);
         command.args(self.server_arguments(address, election_timeout)).arg("--until-stdin-closes");
-        for name in ["RAFT_OUTPUT", "RAFT_INSECURE", "RAFT_HTTP", "RAFT_BIND"] {
-            command.env_remove(name);
+        for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+            if name.strip_prefix("RAFT_").is_some_and(|name| !INHERITED.contains(&name)) {
+                command.env_remove(name);
+            }
         }
         // Ctrl-C must reach this process only.
         command.process_group(0).stdin(Stdio::piped());
