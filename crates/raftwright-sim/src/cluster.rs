@@ -275,9 +275,7 @@ impl Cluster {
         match work {
             Work::LogWrite => process.complete_log_write(world),
             Work::LogTimer => process.run_log_thread(world),
-            Work::LogRead { request, first, last, bytes_max } => {
-                process.read_log(world, request, first, last, bytes_max);
-            }
+            Work::LogRead(read) => process.read_log(world, read),
             Work::Snapshot => process.complete_snapshot_job(world),
             Work::Spare => process.make_spare_segment(world),
             // All such work ended when the faults did.

@@ -7,7 +7,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_server::Show;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
-    Halt, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, Replica,
+    Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica,
 };
 use raftwright_server::server::{Action, ReplicaHooks, Server};
 
@@ -166,9 +166,9 @@ impl Process {
             Action::Close(connection) => self.sockets.close_socket(world, connection),
             Action::Dial { dial, address, .. } => self.start_dial(world, dial, address),
             Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
-            Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
+            Action::ReadLog(read) => {
                 let delay = world.random.below(10);
-                self.schedule(world, delay, Work::LogRead { request, first, last, bytes_max });
+                self.schedule(world, delay, Work::LogRead(read));
             }
             Action::MakeSegment => {
                 let delay = world.random.below(200);

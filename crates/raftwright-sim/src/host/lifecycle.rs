@@ -11,7 +11,9 @@ use raftwright_log::{
 };
 use raftwright_server::StateMachine;
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
+use raftwright_server::replica::{
+    Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
+};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
@@ -343,16 +345,9 @@ impl Process {
     }
 
     /// Reads old log entries for the server.
-    pub(crate) fn read_log(
-        &mut self,
-        world: &mut World,
-        request: u64,
-        first: Index,
-        last: Index,
-        bytes_max: u64,
-    ) {
+    pub(crate) fn read_log(&mut self, world: &mut World, read: LogRead) {
         let Some(workers) = &self.workers else { return };
-        let chunk = match workers.reader.read(first, last, bytes_max) {
+        let chunk = match workers.reader.read(read.first, read.last, read.bytes_max) {
             Ok(range) => {
                 world.checkers.check_read_entries(self.index, &range);
                 Some(range.into())
@@ -364,6 +359,6 @@ impl Process {
                 return self.ends = Some(error.to_string());
             }
         };
-        self.queue_own_input(world, Incoming::LogRead(request, chunk));
+        self.queue_own_input(world, Incoming::LogRead(read.request, chunk));
     }
 }

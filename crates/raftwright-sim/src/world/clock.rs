@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_core::{Index, Time};
+use raftwright_core::Time;
+use raftwright_server::replica::LogRead;
 
 use crate::network::{DialResult, Participant, WireEnd, WireId};
 
@@ -101,8 +102,8 @@ pub(crate) enum Work {
     LogWrite,
     /// The timer of the log thread expires.
     LogTimer,
-    /// Old log entries are read for a request of the replica, about `bytes_max` at most.
-    LogRead { request: u64, first: Index, last: Index, bytes_max: u64 },
+    /// Old log entries are read for a request of the replica.
+    LogRead(LogRead),
     /// A snapshot job is finished.
     Snapshot,
     /// A spare segment is made, if one is needed.
@@ -128,7 +129,7 @@ impl ScheduledEvent {
                 Work::Snapshot => (8, *host as u64),
                 Work::LogWrite => (9, *host as u64),
                 Work::LogTimer => (10, *host as u64),
-                Work::LogRead { request, .. } => (11, *request),
+                Work::LogRead(read) => (11, read.request),
                 Work::Spare => (12, *host as u64),
                 Work::Machine => (23, *host as u64),
             },

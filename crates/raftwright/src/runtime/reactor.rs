@@ -19,7 +19,7 @@ use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{LogRead, MachineResult, Origin};
+use raftwright_server::replica::{MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
@@ -40,7 +40,7 @@ use crate::runtime::notice;
 use crate::runtime::observe::count;
 use crate::runtime::probes::Prober;
 use crate::security::policy::DeniedMember;
-use crate::workers::helper::{HelperJob, Read};
+use crate::workers::helper::HelperJob;
 use crate::workers::output::OutputThread;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
@@ -498,9 +498,8 @@ impl<'a> Reactor<'a> {
             Action::Write { write_id, write } => {
                 self.with_workers(|workers| workers.wal.submit(write_id, write));
             }
-            Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
-                let read = HelperJob::Read(Read { request, first, last, bytes_max });
-                self.with_workers(|workers| workers.helper.submit(read));
+            Action::ReadLog(read) => {
+                self.with_workers(|workers| workers.helper.submit(HelperJob::Read(read)));
             }
             Action::Compact(compaction) => {
                 self.with_workers(|workers| workers.wal.compact(compaction))

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use raftwright_core::Index;
 use raftwright_log::{Disk, LogReader, ReadError, SpareMaker};
+use raftwright_server::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::runtime::incoming::ReactorEvent;
@@ -19,20 +19,11 @@ use crate::{Failure, FailureClass};
 #[derive(Debug)]
 pub(crate) enum HelperJob {
     /// Read entries back from the log.
-    Read(Read),
+    Read(LogRead),
     /// Create a spare segment, if the log needs one.
     Spare,
     /// Check how full the disk is.
     Disk,
-}
-
-/// Job for the helper thread: log entries to read back from disk.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Read {
-    pub(crate) request: u64,
-    pub(crate) first: Index,
-    pub(crate) last: Index,
-    pub(crate) bytes_max: u64,
 }
 
 /// Pause between two steps of creating a segment, while the log does not need it sooner.
@@ -66,8 +57,8 @@ struct Helper {
 
 impl Helper {
     /// Reads log entries back from disk.
-    fn read(&self, read: &Read) -> ReactorEvent {
-        let Read { request, first, last, bytes_max } = *read;
+    fn read(&self, read: &LogRead) -> ReactorEvent {
+        let LogRead { request, first, last, bytes_max } = *read;
         let failed = |class, error: ReadError| ReactorEvent::WorkFailed {
             failure: Failure::new(class, error.to_string()),
         };
