@@ -48,7 +48,7 @@ pub use inspect::{
     InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, SegmentContents,
     inspect, snapshots_of,
 };
-pub use reader::{LogRange, LogReader};
+pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use snapshot::{

@@ -8,7 +8,7 @@ use raftwright_core::Index;
 
 use crate::error::ReadError;
 use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader};
-use crate::format::entry::{Entry, RawEntries};
+use crate::format::entry::{Entry, RawEntries, encoded_len};
 use crate::format::segment::segment_name;
 use crate::write::catalog::{BlockLocation, SegmentUse};
 use crate::write::spares::SharedLogState;
@@ -19,21 +19,53 @@ pub struct LogReader {
     pub(crate) shared: Arc<SharedLogState>,
 }
 
-/// Consecutive entries that were read from the log on disk, decoded and encoded.
+/// Consecutive log entries together with their encoded bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogRange {
-    /// The entries; payloads share the slices' memory.
+pub struct Chunk {
+    /// Decoded and verified entries, contiguous. Their payloads share the memory of `bytes`.
     pub entries: Vec<Entry>,
-    /// The same entries, encoded, in order.
-    pub encoded: Vec<Bytes>,
+    /// The encoding of exactly these entries, as on disk and on the wire.
+    pub bytes: Vec<Bytes>,
+}
+
+impl Chunk {
+    /// Returns the encoded log entries `first` to `last`, or `None` if the chunk does not contain
+    /// them all.
+    #[must_use]
+    pub fn encoded_entries(&self, first: Index, last: Index) -> Option<Vec<Bytes>> {
+        let base = self.entries.first()?.index;
+        if first < base || last > self.entries.last()?.index || first > last {
+            return None;
+        }
+        let size = |from: u64, to: u64| {
+            self.entries[from as usize..to as usize]
+                .iter()
+                .map(|entry| encoded_len(entry.payload.len()))
+                .sum::<usize>()
+        };
+        let (from, to) = (first.0 - base.0, last.0 - base.0 + 1);
+        let mut skip = size(0, from);
+        let mut take = size(from, to);
+        let mut slices = Vec::new();
+        for bytes in &self.bytes {
+            let start = skip.min(bytes.len());
+            let end = (start + take).min(bytes.len());
+            skip -= start;
+            take -= end - start;
+            if end > start {
+                slices.push(bytes.slice(start..end));
+            }
+        }
+        (take == 0).then_some(slices)
+    }
 }
 
 impl LogReader {
     /// Reads log entries from `first` up to `last` from the disk, limited by the end of the log and
     /// by about `bytes_max` encoded bytes; returns at least one. The caller checks terms, because a
     /// truncation may happen at the same time.
-    pub fn read(&self, first: Index, last: Index, bytes_max: u64) -> Result<LogRange, ReadError> {
-        let mut range = LogRange::default();
+    pub fn read(&self, first: Index, last: Index, bytes_max: u64) -> Result<Chunk, ReadError> {
+        let mut range = Chunk::default();
         let mut next = first;
         let mut bytes_left = bytes_max;
         while next <= last {
@@ -79,7 +111,7 @@ impl LogReader {
         first: Index,
         last: Index,
         bytes_left: &mut u64,
-        range: &mut LogRange,
+        range: &mut Chunk,
     ) -> Result<bool, ReadError> {
         let (mut begin, mut end) = (body.len(), 0);
         let mut done = false;
@@ -106,7 +138,7 @@ impl LogReader {
             range.entries.push(raw.with_shared_payload(body));
         }
         if begin < end {
-            range.encoded.push(body.slice(begin..end));
+            range.bytes.push(body.slice(begin..end));
         } else if !done {
             return Err(self.corrupt_block_error(at, format!("does not hold entry {first}")));
         }

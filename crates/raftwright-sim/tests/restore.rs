@@ -144,7 +144,7 @@ impl Process {
         }
         for read in &ready.log_reads {
             let range = self.log.reader.read(read.first, read.last, read.bytes_max);
-            self.replica.log_read(now, read.request, range.ok().map(Chunk::from));
+            self.replica.log_read(now, read.request, range.ok());
         }
         if let Some(frozen) = &ready.frozen {
             let info = snapshots::write(&self.log.snapshots, frozen).expect("written");

@@ -477,7 +477,7 @@ pub fn read_after(log: &Log, start: Index, last: Index) -> Vec<raftwright_log::E
         let next = Index(start.0 + entries.len() as u64 + 1);
         let range = log.reader.read(next, last, 10_000).unwrap();
         let decoded: Vec<_> =
-            range.encoded.iter().flat_map(|b| raftwright_log::decode_entries(b).unwrap()).collect();
+            range.bytes.iter().flat_map(|b| raftwright_log::decode_entries(b).unwrap()).collect();
         assert_eq!(decoded, range.entries, "the slices contain exactly the entries");
         entries.extend(range.entries);
     }

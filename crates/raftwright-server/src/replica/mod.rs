@@ -65,8 +65,9 @@ pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use log::entry_metadata;
 pub use machine::Machine;
+pub use raftwright_log::Chunk;
 pub use ready::{
-    Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
 pub(crate) use report::known_members;
 pub use snapshots::{Compaction, SnapshotLimits};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, WriteId};
-use raftwright_log::{Entry, LogRange, Write, encoded_len};
+use raftwright_log::Write;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
 
@@ -59,15 +59,6 @@ impl Origin {
     pub(crate) const fn is_urgent(&self) -> bool {
         self.client == URGENT
     }
-}
-
-/// Consecutive log entries together with their encoded bytes.
-#[derive(Clone, Debug, Default)]
-pub struct Chunk {
-    /// Decoded and verified entries, contiguous.
-    pub entries: Vec<Entry>,
-    /// The encoding of exactly these entries, as on disk and on the wire.
-    pub bytes: Vec<Bytes>,
 }
 
 /// Results of a step: the work that the replica orders from its driver.
@@ -207,43 +198,5 @@ impl Ready {
     /// Refuses a request.
     pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
         self.reply(origin, Answer::Refused(Refusal { outcome, reason }));
-    }
-}
-
-impl From<LogRange> for Chunk {
-    fn from(range: LogRange) -> Self {
-        Self { entries: range.entries, bytes: range.encoded }
-    }
-}
-
-impl Chunk {
-    /// Returns the encoded log entries `first` to `last`, or `None` if the chunk does not contain
-    /// them all.
-    #[must_use]
-    pub fn encoded_entries(&self, first: Index, last: Index) -> Option<Vec<Bytes>> {
-        let base = self.entries.first()?.index;
-        if first < base || last > self.entries.last()?.index || first > last {
-            return None;
-        }
-        let size = |from: u64, to: u64| {
-            self.entries[from as usize..to as usize]
-                .iter()
-                .map(|entry| encoded_len(entry.payload.len()))
-                .sum::<usize>()
-        };
-        let (from, to) = (first.0 - base.0, last.0 - base.0 + 1);
-        let mut skip = size(0, from);
-        let mut take = size(from, to);
-        let mut slices = Vec::new();
-        for bytes in &self.bytes {
-            let start = skip.min(bytes.len());
-            let end = (start + take).min(bytes.len());
-            skip -= start;
-            take -= end - start;
-            if end > start {
-                slices.push(bytes.slice(start..end));
-            }
-        }
-        (take == 0).then_some(slices)
     }
 }

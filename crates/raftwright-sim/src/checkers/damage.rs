@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use raftwright_core::{Index, NodeId};
-use raftwright_log::{Log, LogRange, OpenError, ReadError};
+use raftwright_log::{Chunk, Log, OpenError, ReadError};
 
 use super::disks::position_of;
 use super::log_matching::digest_of;
@@ -260,7 +260,7 @@ impl Checkers {
     }
 
     /// Checks that the entries that a server reads back from its log are those that it wrote.
-    pub(crate) fn check_read_entries(&mut self, host: usize, range: &LogRange) {
+    pub(crate) fn check_read_entries(&mut self, host: usize, range: &Chunk) {
         self.probe(Probe::LogReadBack);
         let Some(model) = self.disks.model_of(host) else { return };
         for entry in &range.entries {

@@ -350,7 +350,7 @@ impl Process {
         let chunk = match workers.reader.read(read.first, read.last, read.bytes_max) {
             Ok(range) => {
                 world.checkers.check_read_entries(self.index, &range);
-                Some(range.into())
+                Some(range)
             }
             Err(ReadError::Missing { .. }) => None,
             Err(ReadError::Io { source, .. }) => return self.ends = Some(source.to_string()),

@@ -63,7 +63,7 @@ impl Helper {
             failure: Failure::new(class, error.to_string()),
         };
         match self.reader.read(first, last, bytes_max) {
-            Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read.into()) },
+            Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read) },
             // The entries were removed after they were requested. The requester then asks for what
             // is there.
             Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
