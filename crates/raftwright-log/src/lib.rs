@@ -56,4 +56,4 @@ pub use snapshot::{
     SnapshotWriter, Snapshots, StateReader,
 };
 pub use write::spares::{Options, SpareMaker};
-pub use write::{LogWriter, Synced, Write, WriteCounters};
+pub use write::{LogWriter, Write, WriteCounters};

@@ -44,15 +44,6 @@ pub struct Write {
     pub peers: Option<Vec<PeerBoot>>,
 }
 
-/// Last entry and last block of the log that are durable after a write.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Synced {
-    /// Index of the last durable entry.
-    pub last_index: Index,
-    /// Number of the last durable block.
-    pub block_seq: u64,
-}
-
 /// Numbers of syncs, writes and bytes of the log writer since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounters {
@@ -126,12 +117,13 @@ enum CatalogChange {
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 impl LogWriter {
-    /// Makes all writes durable, in order, as one group commit. Blocks on the disk.
+    /// Makes all writes durable, in order, as one group commit. Blocks on the disk. Returns the
+    /// index of the last entry.
     ///
     /// # Panics
     /// If the writes contradict the log or each other: the caller's invariant is broken, and the
     /// result could not be read back as a log.
-    pub fn write(&mut self, writes: &[Write]) -> Result<Synced, WriteError> {
+    pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
         let planner =
@@ -148,13 +140,13 @@ impl LogWriter {
         for write in writes {
             self.state.observe_commit(write.commit_hint);
         }
-        Ok(self.synced())
+        Ok(self.state.last().index)
     }
 
     /// Writes a block that records that everything before it is durable, unless the last block
     /// already says so. Called after a pause and at a clean stop, so that later damage to the last
-    /// commit is noticed.
-    pub fn attest(&mut self) -> Result<Synced, WriteError> {
+    /// commit is noticed. Returns the index of the last entry.
+    pub fn attest(&mut self) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         // The last page of a segment is for its SEAL block.
         let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
@@ -163,7 +155,7 @@ impl LogWriter {
             let plan = vec![SegmentPlan { drafts, ..SegmentPlan::default() }];
             self.commit(plan).map_err(|error| self.record_failure(error))?;
         }
-        Ok(self.synced())
+        Ok(self.state.last().index)
     }
 
     /// Removes entries that a durable snapshot covers. Segments without entries above `through`
@@ -200,10 +192,6 @@ impl LogWriter {
     #[must_use]
     pub fn counters(&self) -> WriteCounters {
         self.counters
-    }
-
-    fn synced(&self) -> Synced {
-        Synced { last_index: self.state.last().index, block_seq: self.next_seq - 1 }
     }
 
     fn check_not_failed(&self) -> Result<(), WriteError> {

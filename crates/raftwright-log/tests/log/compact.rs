@@ -173,7 +173,7 @@ fn a_log_continues_after_a_reset_to_a_snapshot() {
     let mut write = entries(101, 2, 4, 50);
     write.reset = Some(id);
     let synced = log.writer.write(&[vote(4, Some(2)), write]).unwrap();
-    assert_eq!(synced.last_index, Index(102));
+    assert_eq!(synced, Index(102));
     assert!(matches!(log.reader.read(Index(20), Index(99), 1), Err(ReadError::Missing { .. })));
     assert_eq!(log.reader.read(Index(101), Index(200), 9999).unwrap().entries.len(), 2);
     let disk = after_power_cut(&disk, (dir, log));

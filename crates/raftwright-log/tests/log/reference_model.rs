@@ -72,7 +72,7 @@ fn the_log_agrees_with_a_vector() {
                 let writes: Vec<Write> =
                     (0..count).map(|_| model.random_write(&mut random, 9000)).collect();
                 let synced = log.writer.write(&writes).unwrap();
-                assert_eq!(synced.last_index, Index(model.last()));
+                assert_eq!(synced, Index(model.last()));
                 if random.chance(5) {
                     log.writer.attest().unwrap();
                 }
