@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::mem;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// In each period, the log gets each cause once, and at most [`CAUSES_MAX`] causes.
@@ -26,7 +26,7 @@ struct RateLimit {
 /// Reports a refusal as a `tracing` event with the target `raft`. `what` names the call or connection, and
 /// `cause` includes the remedy.
 pub fn log_refusal(what: impl Display, cause: &str) {
-    let mut limit = LIMIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut limit = crate::locked(&LIMIT);
     let Some(skipped) = limit.admit(Instant::now(), cause) else { return };
     drop(limit);
     let line = printable(&format!("refused {what}: {cause}"));

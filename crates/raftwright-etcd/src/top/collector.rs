@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{io, iter, thread};
 
@@ -14,6 +14,7 @@ use raftwright_store::{MESSAGE_FORMAT, Query, Record, Store, verb_and_key};
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{ClientName, Load, Report, Size, Sizes};
 use super::{Prefix, Ranking, Watched};
+use crate::locked;
 use crate::services::Shared;
 use crate::source::date_ms;
 
@@ -51,10 +52,6 @@ pub struct Collector {
     asked: SyncSender<Asked>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Collector {
     /// Becomes the monitor of a node, until that is stopped.
     ///
@@ -83,7 +80,7 @@ impl Collector {
     /// Returns a recorder for one more thread.
     pub(crate) fn add_recorder(&self) -> Arc<Recorder> {
         let recorder = Arc::new(Recorder::new(self.epoch));
-        lock(&self.recorders).push(Arc::clone(&recorder));
+        locked(&self.recorders).push(Arc::clone(&recorder));
         recorder
     }
 
@@ -94,7 +91,7 @@ impl Collector {
             let began = self.started.max(self.epoch + Duration::from_secs(first));
             let period_ms = began.elapsed().as_millis() as u64;
             let mut report = Report { period_ms, sizes: sizes.cloned(), ..Report::default() };
-            let recorders = lock(&self.recorders).clone();
+            let recorders = locked(&self.recorders).clone();
             recorders.iter().for_each(|recorder| recorder.add_to(&mut report.calls, first));
             report.calls.shrink();
             // Only the copy of this list holds up the feed.
@@ -173,7 +170,7 @@ impl Monitor for Collector {
     }
 
     fn record(&self, user: UserId, address: IpAddr, calls: &[Call]) {
-        let mut last = lock(&self.last_client);
+        let mut last = locked(&self.last_client);
         last.take_if(|last| (last.0, last.1) != (user, address));
         let (.., client) = last.get_or_insert_with(|| {
             (user, address, ClientName::new(self.node.users().name(user), address, b"raft"))

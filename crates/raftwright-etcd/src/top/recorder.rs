@@ -1,7 +1,7 @@
 //! The calls that one thread has answered in the last minute. Only a report competes for its lock.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use raftwright::monitor::Call;
@@ -9,6 +9,7 @@ use raftwright::monitor::Call;
 use super::prefix::printable;
 use super::ranking::Amount;
 use super::report::{Calls, ClientName, Load, Method, SlowCall};
+use crate::locked;
 use crate::message::Message;
 use crate::services::Etcd;
 use crate::services::request_limits::first_key;
@@ -50,7 +51,7 @@ impl Recorder {
     }
 
     fn lock(&self, now: Instant) -> MutexGuard<'_, Seconds> {
-        let mut seconds = self.seconds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seconds = locked(&self.seconds);
         let number = now.saturating_duration_since(self.epoch).as_secs();
         if number > seconds.number {
             let mut calls = std::mem::take(&mut seconds.current);
