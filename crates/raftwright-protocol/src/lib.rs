@@ -34,3 +34,12 @@ pub use status::{
     ServerRole, SnapshotTransfer, SnapshotsView,
 };
 pub use users::UserId;
+
+/// Joins words, as in `a, b and c`.
+#[must_use]
+pub fn join_words(words: &[&str]) -> String {
+    match words {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => words.concat(),
+    }
+}

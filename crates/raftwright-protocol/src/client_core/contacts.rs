@@ -1,6 +1,7 @@
 //! Last result of contacting each endpoint. The error of an operation that times out is derived
 //! from all of them, not only from the endpoint that was asked last.
 
+use crate::join_words;
 use crate::request::Reason;
 
 /// Last result of the client's attempts at each server address, to explain a failure to the user.
@@ -77,7 +78,7 @@ impl EndpointResults {
                 None => groups.push((why, vec![name])),
             }
         }
-        let groups = groups.iter().map(|(why, names)| format!("{}: {why}", join_names(names)));
+        let groups = groups.iter().map(|(why, names)| format!("{}: {why}", join_words(names)));
         let text = groups.collect::<Vec<_>>().join(", ");
         (!text.is_empty()).then_some(text)
     }
@@ -96,18 +97,18 @@ impl EndpointResults {
         });
         let (one, verb) = (answering.len() == 1, if silent.len() == 1 { "does" } else { "do" });
         let answers =
-            format!("{} {}", join_names(&answering), if one { "answers" } else { "answer" });
+            format!("{} {}", join_words(&answering), if one { "answers" } else { "answer" });
         if self.0.len() == 1 || (answering.len() + silent.len()) * 2 <= self.0.len() {
             return format!(
                 "{} {} no leader",
-                join_names(&answering),
+                join_words(&answering),
                 if one { "knows" } else { "know" }
             );
         }
         if silent.is_empty() {
             return format!("the cluster has no leader: {answers}, and none of them leads");
         }
-        format!("the cluster has no leader: {answers}, {} {verb} not", join_names(&silent))
+        format!("the cluster has no leader: {answers}, {} {verb} not", join_words(&silent))
     }
 }
 
@@ -127,13 +128,5 @@ const fn refusal_rank(reason: &Reason) -> u8 {
         Reason::NoLeader | Reason::NotLeader { leader: None } | Reason::LeaderLost => NO_LEADER,
         // Refusals by the leader itself.
         _ => 3,
-    }
-}
-
-/// Joins names to a list: `:9990, :9991 and :9992`.
-fn join_names(names: &[&str]) -> String {
-    match names {
-        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-        _ => names.concat(),
     }
 }

@@ -3,6 +3,7 @@
 
 use raftwright_protocol::{
     KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole, SnapshotsView,
+    join_words,
 };
 use raftwright_server::notice::{add_command, replace_command};
 
@@ -483,15 +484,6 @@ fn describe_no_cluster(rows: &[ServerRow]) -> String {
 
 fn join_names(rows: &[&ServerRow]) -> String {
     join_words(&rows.iter().map(|row| row.address.as_str()).collect::<Vec<_>>())
-}
-
-/// Joins words, as in `a, b and c`.
-pub(in crate::commands) fn join_words(words: &[&str]) -> String {
-    match words {
-        [] => String::new(),
-        [only] => (*only).into(),
-        [first @ .., last] => format!("{} and {last}", first.join(", ")),
-    }
 }
 
 /// Next step if two clusters claim one address.

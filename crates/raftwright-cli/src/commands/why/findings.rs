@@ -12,13 +12,15 @@ use raftwright_etcd::top::Report;
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, VoteRefusal,
 };
-use raftwright_protocol::{NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole};
+use raftwright_protocol::{
+    NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole, join_words,
+};
 use serde::Serialize;
 
 use super::{load, wording};
 use crate::commands::status::report::{
     IssueKind, ServerRow, StatusReport, describe_incoming_snapshot, explain_missing_majority,
-    is_member_of_cluster, join_words,
+    is_member_of_cluster,
 };
 use crate::commands::status::store::StoreState;
 use crate::commands::status::survey::SurveyedServer;
