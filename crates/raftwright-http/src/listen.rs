@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use raftwright_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
@@ -25,11 +25,14 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 
 /// An address for HTTP: `HOST:PORT`, `:PORT`, a URL, or `unix:PATH`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, derive_more::From)]
 pub enum HttpAddress {
     /// A TCP port. Without a host, only this machine can connect.
+    #[display("{_0}")]
+    #[from]
     Tcp(Address),
     /// The path of a unix socket.
+    #[display("unix:{}", _0.display())]
     Unix(PathBuf),
 }
 
@@ -97,21 +100,6 @@ impl FromStr for HttpAddress {
             Some(path) => Ok(Self::Unix(path.into())),
             None => Address::parse_or_url(text).map(Self::Tcp).map_err(|error| error.to_string()),
         }
-    }
-}
-
-impl fmt::Display for HttpAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(address) => address.fmt(f),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-        }
-    }
-}
-
-impl From<Address> for HttpAddress {
-    fn from(address: Address) -> Self {
-        Self::Tcp(address)
     }
 }
 
@@ -314,7 +302,7 @@ impl AsRawFd for Accepted {
 mod tests {
     use super::*;
 
-    fn address<A: FromStr<Err: fmt::Debug>>(text: &str) -> A {
+    fn address<A: FromStr<Err: std::fmt::Debug>>(text: &str) -> A {
         text.parse().expect("an address")
     }
 

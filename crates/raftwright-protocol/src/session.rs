@@ -11,7 +11,8 @@ use sha2::{Digest, Sha256};
 pub const WINDOW_MAX: u64 = 1024;
 
 /// Identifies a client's write by its session and sequence number, written as `17/1`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{session}/{sequence}")]
 pub struct RequestName {
     /// Number of the client's session.
     pub session: u64,
@@ -91,12 +92,6 @@ impl ClientId {
     #[must_use]
     pub const fn is_known(self) -> bool {
         self.0 != 0
-    }
-}
-
-impl fmt::Display for RequestName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.session, self.sequence)
     }
 }
 

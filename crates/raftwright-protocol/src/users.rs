@@ -128,9 +128,10 @@ pub struct Permissions(pub Vec<Permission>);
 
 /// Change of the users and roles, or a note about another administrative change. Carried out once, as
 /// an entry of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum AdminCommand {
     /// Creates a user with these roles, or gives them to an existing one instead of the roles before.
+    #[display("set user {name}, roles: {}", join_or_none(roles))]
     SetUser {
         /// Name of the user. For one with a certificate, [`CERTIFICATE_PREFIX`] and the name in it.
         name: String,
@@ -138,11 +139,13 @@ pub enum AdminCommand {
         roles: BTreeSet<String>,
     },
     /// Removes a user.
+    #[display("remove user {name}")]
     RemoveUser {
         /// Name of the user.
         name: String,
     },
     /// Creates a role with these permissions, or gives them to an existing one instead of those before.
+    #[display("set role {name}, may {}", join_or_none(permissions))]
     SetRole {
         /// Name of the role.
         name: String,
@@ -150,6 +153,11 @@ pub enum AdminCommand {
         permissions: Vec<Permission>,
     },
     /// Stands for [`Self::SetRole`] in an audit record, if the difference is shorter. It is refused as a command.
+    #[display(
+        "change role {name}, granted: {}; revoked: {}",
+        join_or_none(granted),
+        join_or_none(revoked)
+    )]
     ChangeRole {
         /// Name of the role.
         name: String,
@@ -159,14 +167,17 @@ pub enum AdminCommand {
         revoked: Vec<Permission>,
     },
     /// Removes a role, also from all users who have it.
+    #[display("remove role {name}")]
     RemoveRole {
         /// Name of the role.
         name: String,
     },
     /// Adds an audit record, such as a membership change.
+    #[display("{_0}")]
     Note(String),
     /// Carries out several commands, unless users or roles have changed since the entry at this index. Only here,
     /// the user `root` can get a password and roles. Ends at the first command that is refused.
+    #[display("{}", commands.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     IfUnchanged {
         /// Index of the last change that the administrator knows.
         since: Index,
@@ -174,6 +185,7 @@ pub enum AdminCommand {
         commands: Vec<Self>,
     },
     /// Sets the password of a user.
+    #[display("set the password of user {name}")]
     SetPassword {
         /// Name of the user.
         name: String,
@@ -181,14 +193,17 @@ pub enum AdminCommand {
         hash: String,
     },
     /// Requires a login for etcd's API, or ends that.
+    #[display("require {}logins for etcd's API", if token_key.is_some() { "" } else { "no " })]
     RequireLogins {
         /// New random key for the tokens of clients that have logged in; `None` if no login is required. Empty in
         /// the list of audit records.
         token_key: Option<Bytes>,
     },
     /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
+    #[display("end all tokens, because a member has left")]
     RevokeTokens,
     /// Sets a new random key for tokens, if logins are required. Empty in the list of audit records.
+    #[display("create a new key for tokens")]
     SetTokenKey(Bytes),
 }
 
@@ -358,39 +373,6 @@ impl fmt::Display for Scope {
         }
         let until = until.as_deref().map(String::from_utf8_lossy).unwrap_or_default();
         write!(f, "{text}..{until}")
-    }
-}
-
-impl fmt::Display for AdminCommand {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::SetUser { name, roles } => {
-                write!(f, "set user {name}, roles: {}", join_or_none(roles))
-            }
-            Self::RemoveUser { name } => write!(f, "remove user {name}"),
-            Self::SetRole { name, permissions } => {
-                write!(f, "set role {name}, may {}", join_or_none(permissions))
-            }
-            Self::ChangeRole { name, granted, revoked } => {
-                let [granted, revoked] = [granted, revoked].map(join_or_none);
-                write!(f, "change role {name}, granted: {granted}; revoked: {revoked}")
-            }
-            Self::RemoveRole { name } => write!(f, "remove role {name}"),
-            Self::Note(what) => f.write_str(what),
-            Self::IfUnchanged { commands, .. } => {
-                let texts: Vec<String> = commands.iter().map(ToString::to_string).collect();
-                f.write_str(&texts.join("; "))
-            }
-            Self::SetPassword { name, .. } => write!(f, "set the password of user {name}"),
-            Self::RequireLogins { token_key: Some(_) } => {
-                f.write_str("require logins for etcd's API")
-            }
-            Self::RequireLogins { token_key: None } => {
-                f.write_str("require no logins for etcd's API")
-            }
-            Self::RevokeTokens => f.write_str("end all tokens, because a member has left"),
-            Self::SetTokenKey(_) => f.write_str("create a new key for tokens"),
-        }
     }
 }
 

@@ -1,21 +1,23 @@
 //! Notices for the operator, one line each.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use raftwright_core::Index;
 use raftwright_protocol::hello::ExpectedIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
 /// A message for the operator. Its text is one line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Notice {
     /// General information, such as the data directory, this member's identity, or the state found
     /// at start.
+    #[display("{_0}")]
     Fact(String),
     /// A problem that the server handles, for example a refused connection.
+    #[display("{_0}")]
     Warning(String),
     /// A server needs a change of the membership.
+    #[display("{text}")]
     ChangeNeeded {
         /// Description of the problem.
         text: String,
@@ -23,16 +25,28 @@ pub enum Notice {
         remedy: String,
     },
     /// This server has no cluster. It creates one on request, or joins one.
+    #[display(
+        "this server belongs to no cluster, and serves no client until it creates or joins one"
+    )]
     AwaitsInit {
         /// Address of this server.
         address: String,
     },
     /// This server has no cluster. One with another secret looks for a member at its address.
+    #[display(
+        "a cluster exists already: {by} looks for one of its members at this address, but \
+         this server has neither the data of that member nor the secret of the cluster"
+    )]
     LacksSecret {
         /// IP address of a server of that cluster.
         by: String,
     },
     /// This member's log differs from the leader's.
+    #[display(
+        "this member's log differs from the leader's at committed index {at}: two \
+         histories exist, and this member serves no more requests; keep its data directory \
+         to compare them, start it with an empty one, and replace the member"
+    )]
     Diverged {
         /// Committed index at which they differ.
         at: Index,
@@ -40,6 +54,10 @@ pub enum Notice {
         remedy: String,
     },
     /// This member's state differs from that of a majority.
+    #[display(
+        "a majority has another state than this member at index {at}, so it serves no more \
+         requests; copy its data directory if you want to find the cause, and refill it"
+    )]
     Outvoted {
         /// Index at which they differ.
         at: Index,
@@ -47,6 +65,10 @@ pub enum Notice {
         address: String,
     },
     /// The node's host name resolves to a loopback address, and another member cannot reach it.
+    #[display(
+        "{member} cannot reach this server: the host name {host} leads to loopback on this \
+         machine; correct /etc/hosts, or listen at another address"
+    )]
     Unreachable {
         /// Address of the other member.
         member: String,
@@ -56,6 +78,7 @@ pub enum Notice {
         bind: String,
     },
     /// A leader is known.
+    #[display("{} leads in term {term}", if *own { "this server" } else { address })]
     Leads {
         /// Address of the leader.
         address: String,
@@ -65,11 +88,13 @@ pub enum Notice {
         own: bool,
     },
     /// This member knows no leader.
+    #[display("no leader in term {term}")]
     NoLeader {
         /// Current term.
         term: u64,
     },
     /// The disk is full, and writes wait.
+    #[display("{what}")]
     NoSpace {
         /// Path, bytes needed, and advice, as text for people.
         what: String,
@@ -124,46 +149,6 @@ impl Notice {
         match remedy {
             Some(remedy) => Self::ChangeNeeded { text, remedy },
             None => Self::Warning(text),
-        }
-    }
-}
-
-impl fmt::Display for Notice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Fact(text) | Self::Warning(text) | Self::ChangeNeeded { text, .. } => {
-                f.write_str(text)
-            }
-            Self::AwaitsInit { .. } => f.write_str(
-                "this server belongs to no cluster, and serves no client until it creates or joins one",
-            ),
-            Self::LacksSecret { by } => write!(
-                f,
-                "a cluster exists already: {by} looks for one of its members at this address, but \
-                 this server has neither the data of that member nor the secret of the cluster"
-            ),
-            Self::Diverged { at, .. } => write!(
-                f,
-                "this member's log differs from the leader's at committed index {at}: two \
-                 histories exist, and this member serves no more requests; keep its data directory \
-                 to compare them, start it with an empty one, and replace the member"
-            ),
-            Self::Outvoted { at, .. } => write!(
-                f,
-                "a majority has another state than this member at index {at}, so it serves no more \
-                 requests; copy its data directory if you want to find the cause, and refill it"
-            ),
-            Self::Unreachable { member, host, .. } => write!(
-                f,
-                "{member} cannot reach this server: the host name {host} leads to loopback on this \
-                 machine; correct /etc/hosts, or listen at another address"
-            ),
-            Self::Leads { term, own: true, .. } => write!(f, "this server leads in term {term}"),
-            Self::Leads { address, term, own: false } => {
-                write!(f, "{address} leads in term {term}")
-            }
-            Self::NoLeader { term } => write!(f, "no leader in term {term}"),
-            Self::NoSpace { what } => f.write_str(what),
         }
     }
 }

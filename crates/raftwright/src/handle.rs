@@ -1,7 +1,5 @@
 //! The handle of a running node.
 
-use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -41,9 +39,12 @@ use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 /// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
 ///
 /// When the last clone is dropped, the node ends like after [`Node::stop`]. A start with its directory waits for that.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Node")]
 pub struct Node<M> {
     shared: Arc<SharedHandle>,
     state: StateView<M>,
+    #[deref]
     admin: Admin,
 }
 
@@ -489,24 +490,10 @@ impl Drop for SharedHandle {
     }
 }
 
-impl<M> Deref for Node<M> {
-    type Target = Admin;
-
-    fn deref(&self) -> &Admin {
-        &self.admin
-    }
-}
-
 impl<M> Clone for Node<M> {
     fn clone(&self) -> Self {
         let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
         Self { shared, state, admin: self.admin.clone() }
-    }
-}
-
-impl<M> fmt::Debug for Node<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Node")
     }
 }
 

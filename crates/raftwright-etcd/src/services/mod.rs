@@ -14,7 +14,6 @@ mod view;
 pub(crate) mod watch;
 
 use std::io;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -77,7 +76,8 @@ const FIRST_DIGIT: u64 = 1 << 60;
 type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 
 /// Service that answers the calls of etcd's API from a node, for one client and one user.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug, derive_more::Deref)]
+#[debug("Etcd {{ .. }}")]
 pub struct Etcd {
     /// Handle with the client and the user.
     pub(crate) node: Node<Store>,
@@ -86,6 +86,7 @@ pub struct Etcd {
     /// Counters and recorder of the thread that serves the client.
     pub(crate) counters: Arc<CallCounters>,
     pub(crate) recorder: Arc<Recorder>,
+    #[deref(forward)]
     shared: Arc<Shared>,
 }
 
@@ -130,14 +131,6 @@ impl Shared {
     }
 }
 
-impl Deref for Etcd {
-    type Target = Shared;
-
-    fn deref(&self) -> &Shared {
-        &self.shared
-    }
-}
-
 /// Numbers for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counts {
@@ -149,12 +142,6 @@ pub struct Counts {
     pub watchers: usize,
     /// Milliseconds and revisions by which a standby is behind its source.
     pub standby_lag: Option<[u64; 2]>,
-}
-
-impl std::fmt::Debug for Etcd {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Etcd").finish_non_exhaustive()
-    }
 }
 
 impl Etcd {

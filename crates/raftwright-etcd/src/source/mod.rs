@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fmt, io, thread};
+use std::{io, thread};
 
 use bytes::Bytes;
 use raftwright::client::Client;
@@ -31,7 +31,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
 const BEGIN_PAUSE: Duration = Duration::from_millis(20);
 
 /// A client URL of etcd's API.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("http{}://{}", if *is_tls { "s" } else { "" }, self.authority())]
 pub struct SourceUrl {
     /// Host and port.
     pub address: Address,
@@ -94,12 +95,6 @@ impl SourceUrl {
     /// Returns `HOST:PORT`.
     fn authority(&self) -> String {
         format!("{}{}", if self.address.is_hostless() { "localhost" } else { "" }, self.address)
-    }
-}
-
-impl fmt::Display for SourceUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http{}://{}", if self.is_tls { "s" } else { "" }, self.authority())
     }
 }
 

@@ -11,7 +11,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
-use std::{fmt, process, thread};
+use std::{process, thread};
 
 use raftwright_cli::client::ClientConfig;
 use raftwright_cli::errors::Problem;
@@ -33,13 +33,17 @@ const STATUS_MAX: Duration = Duration::from_millis(500);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
 /// Server of the local cluster as named on the command line: by address, by id, or as the leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// It is printed in the form that [`Self::parse`] accepts.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ServerName {
     /// The server at this address.
+    #[display("{_0}")]
     Address(Address),
     /// The member with this id.
+    #[display("n{_0}")]
     Id(u64),
     /// The current leader.
+    #[display("leader")]
     Leader,
 }
 
@@ -56,17 +60,6 @@ impl ServerName {
             Problem::usage(format!("ID '{text}': {why}"))
                 .hint("use an address (:9991), an id (n2) or leader")
         })
-    }
-}
-
-/// Prints what [`ServerName::parse`] accepts.
-impl fmt::Display for ServerName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => write!(f, "{address}"),
-            Self::Id(id) => write!(f, "n{id}"),
-            Self::Leader => f.write_str("leader"),
-        }
     }
 }
 

@@ -1,7 +1,5 @@
 //! Results of a client's operations, and notices for the user.
 
-use std::fmt;
-
 use crate::request::{Answer, Outcome, Reason};
 use crate::session::RequestToken;
 
@@ -32,10 +30,11 @@ pub struct ClientError {
 }
 
 /// Message to the client's user about a server that is unreachable, slow or busy.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum ClientNotice {
     /// An endpoint cannot be reached.
+    #[display("{endpoint} cannot be reached: {error}")]
     Unreachable {
         /// Address of the endpoint.
         endpoint: String,
@@ -43,6 +42,7 @@ pub enum ClientNotice {
         error: String,
     },
     /// A server does not let this user or machine in.
+    #[display("{endpoint} denies access: {why}")]
     Denied {
         /// Address of the endpoint.
         endpoint: String,
@@ -50,6 +50,7 @@ pub enum ClientNotice {
         why: String,
     },
     /// A connection was lost with requests in flight. They are sent to the next endpoint.
+    #[display("lost the connection to {endpoint} with {in_flight} requests under way")]
     Lost {
         /// Address of the endpoint.
         endpoint: String,
@@ -57,11 +58,13 @@ pub enum ClientNotice {
         in_flight: usize,
     },
     /// A server did not answer a read in time. The next endpoint is tried.
+    #[display("{endpoint} is slow to answer: the next server is asked")]
     Slow {
         /// Address of the server.
         endpoint: String,
     },
     /// A server refused a request for now. It will be sent again.
+    #[display("{endpoint} asks to wait: {reason}")]
     Waiting {
         /// Address of the server.
         endpoint: String,
@@ -86,25 +89,5 @@ impl ClientError {
 
     pub(super) fn unexpected_answer(outcome: Outcome) -> Self {
         Self::new(outcome, None, "the server's answer does not fit the question")
-    }
-}
-
-impl fmt::Display for ClientNotice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable { endpoint, error } => {
-                write!(f, "{endpoint} cannot be reached: {error}")
-            }
-            Self::Denied { endpoint, why } => write!(f, "{endpoint} denies access: {why}"),
-            Self::Lost { endpoint, in_flight } => {
-                write!(f, "lost the connection to {endpoint} with {in_flight} requests under way")
-            }
-            Self::Slow { endpoint } => {
-                write!(f, "{endpoint} is slow to answer: the next server is asked")
-            }
-            Self::Waiting { endpoint, reason } => {
-                write!(f, "{endpoint} asks to wait: {reason}")
-            }
-        }
     }
 }

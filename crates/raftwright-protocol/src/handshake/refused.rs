@@ -1,14 +1,13 @@
 //! Reasons why one server refuses a connection of another, and their texts for people. The texts
 //! say what is wrong, and not what to do: the data of a refusal is enough to find a remedy.
 
-use std::fmt;
-
 use raftwright_core::Index;
 
 use crate::hello::{ExpectedIdentity, PeerIdentity, Protocols};
 
 /// Refusal of a connection between two servers or from a client, with the identities of both sides.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{refuser} refuses {refused}: {}", self.why())]
 pub struct HelloRefused {
     /// Reason for the refusal.
     pub reason: HelloReason,
@@ -194,12 +193,6 @@ impl HelloRefused {
             HelloReason::Removed { at } if is_meant => Some(at),
             _ => None,
         }
-    }
-}
-
-impl fmt::Display for HelloRefused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} refuses {}: {}", self.refuser, self.refused, self.why())
     }
 }
 

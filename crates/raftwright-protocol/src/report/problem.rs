@@ -1,8 +1,6 @@
 //! Problems of a member. `raft status`, `raft why`, `/readyz` and `/metrics` show these, and do not
 //! look for others.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::stats::{DISK_FREE_LOW, Usage};
@@ -16,8 +14,9 @@ const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 
 /// A problem of a member. Programs decide by its kind. The server writes the texts, so that a client
 /// also shows problems that it does not know.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[non_exhaustive]
+#[display("{summary}{}{details}", if details.is_empty() { "" } else { ": " })]
 pub struct MemberProblem {
     /// Kind of the problem.
     pub kind: ProblemKind,
@@ -64,13 +63,6 @@ impl MemberProblem {
     #[must_use]
     pub fn new(kind: ProblemKind, summary: &str, details: &str) -> Self {
         Self { kind, summary: summary.into(), details: details.into() }
-    }
-}
-
-impl fmt::Display for MemberProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let colon = if self.details.is_empty() { "" } else { ": " };
-        write!(f, "{}{colon}{}", self.summary, self.details)
     }
 }
 

@@ -268,28 +268,23 @@ pub fn member_data_bytes(data: &MemberData) -> usize {
 }
 
 /// Membership of a server, as stored in its data directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(tag = "membership_state", rename_all = "snake_case")]
 pub enum MembershipState {
     /// In no cluster yet: being created, or waiting to be added.
     #[default]
+    #[display("new")]
     New,
     /// Member of a cluster.
+    #[display("member")]
     Member,
     /// Removed from its cluster.
+    #[display("removed at index {at}")]
     Removed {
         /// Index of the configuration that removed it.
         #[serde(rename = "removed_at")]
         at: Index,
     },
-}
-
-impl fmt::Display for MembershipState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::New => f.write_str("new"),
-            Self::Member => f.write_str("member"),
-            Self::Removed { at } => write!(f, "removed at index {at}"),
-        }
-    }
 }

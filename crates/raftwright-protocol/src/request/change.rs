@@ -1,17 +1,18 @@
 //! Membership changes that a client can request, and their results.
 
-use std::fmt;
-
 use raftwright_core::NodeId;
 
 /// A membership change, as requested by a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum MemberChange {
     /// Makes the server at this address a voter. It may be a learner already.
+    #[display("add member {_0}")]
     Add(String),
     /// Adds the running server at this address without a vote. The result is [`Changed::Demoted`].
+    #[display("add learner {_0}")]
     AddLearner(String),
     /// Gives an id to a server that need not run yet. It joins when it connects to the leader.
+    #[display("invite {address}{}", if *is_learner { " as a learner" } else { "" })]
     Invite {
         /// Address of the server.
         address: String,
@@ -19,10 +20,13 @@ pub enum MemberChange {
         is_learner: bool,
     },
     /// Removes a member.
+    #[display("remove member {_0}")]
     Remove(MemberName),
     /// Makes a voter a learner: it still receives entries, but does not vote.
+    #[display("demote member {_0}")]
     Demote(MemberName),
     /// Replaces a voter by another server, in one step.
+    #[display("replace member {old} by {new}")]
     Replace {
         /// Voter to be removed.
         old: MemberName,
@@ -31,6 +35,7 @@ pub enum MemberChange {
         new: String,
     },
     /// Changes the address of a member.
+    #[display("update member {member} to {address}")]
     Update {
         /// Member whose address changes.
         member: MemberName,
@@ -55,35 +60,23 @@ impl MemberChange {
     }
 }
 
-impl fmt::Display for MemberChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Add(address) => write!(f, "add member {address}"),
-            Self::AddLearner(address) => write!(f, "add learner {address}"),
-            Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
-            Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
-            Self::Remove(name) => write!(f, "remove member {name}"),
-            Self::Demote(name) => write!(f, "demote member {name}"),
-            Self::Replace { old, new } => write!(f, "replace member {old} by {new}"),
-            Self::Update { member, address } => write!(f, "update member {member} to {address}"),
-        }
-    }
-}
-
 /// Id or address by which a client's request names a member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum MemberName {
     /// Id of the member, which never belongs to another one.
+    #[display("{_0}")]
     Id(NodeId),
     /// Address; means the member that has it when the leader receives the request.
+    #[display("{_0}")]
     Address(String),
 }
 
 /// Result of a membership change.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Changed {
     /// The server was added as a voter.
+    #[display("added {address} as {id}")]
     Added {
         /// Its id.
         id: NodeId,
@@ -91,6 +84,7 @@ pub enum Changed {
         address: String,
     },
     /// No change was needed: the server was a voter already, or had that address already.
+    #[display("{address} is a member already: {id}")]
     AlreadyMember {
         /// Its id.
         id: NodeId,
@@ -98,6 +92,7 @@ pub enum Changed {
         address: String,
     },
     /// The member was removed.
+    #[display("removed {address}, which was {id}")]
     Removed {
         /// Its id.
         id: NodeId,
@@ -105,6 +100,7 @@ pub enum Changed {
         address: String,
     },
     /// The member is now a learner.
+    #[display("{address} is a learner now: {id}")]
     Demoted {
         /// Its id.
         id: NodeId,
@@ -112,6 +108,7 @@ pub enum Changed {
         address: String,
     },
     /// No change was needed: the member was a learner already.
+    #[display("{address} is a learner already: {id}")]
     AlreadyLearner {
         /// Its id.
         id: NodeId,
@@ -119,6 +116,7 @@ pub enum Changed {
         address: String,
     },
     /// The server replaced a voter, which was removed.
+    #[display("replaced {old_address}, which was {old}, by {address} as {id}")]
     Replaced {
         /// Id of the new voter.
         id: NodeId,
@@ -130,6 +128,7 @@ pub enum Changed {
         old_address: String,
     },
     /// The address of the member was changed.
+    #[display("{id} is at {address} now")]
     Updated {
         /// Its id.
         id: NodeId,
@@ -137,6 +136,7 @@ pub enum Changed {
         address: String,
     },
     /// The change was reverted, because the new server made no progress in time.
+    #[display("{address} made no progress as {id}, so the members are as they were before")]
     Undone {
         /// Id that the new server had.
         id: NodeId,
@@ -158,36 +158,5 @@ impl Changed {
         | Self::Updated { id, address }
         | Self::Undone { id, address }) = self;
         (*id, address)
-    }
-}
-
-impl fmt::Display for MemberName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Id(id) => write!(f, "{id}"),
-            Self::Address(address) => f.write_str(address),
-        }
-    }
-}
-
-impl fmt::Display for Changed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Added { id, address } => write!(f, "added {address} as {id}"),
-            Self::AlreadyMember { id, address } => write!(f, "{address} is a member already: {id}"),
-            Self::Removed { id, address } => write!(f, "removed {address}, which was {id}"),
-            Self::Demoted { id, address } => write!(f, "{address} is a learner now: {id}"),
-            Self::AlreadyLearner { id, address } => {
-                write!(f, "{address} is a learner already: {id}")
-            }
-            Self::Replaced { id, address, old, old_address } => {
-                write!(f, "replaced {old_address}, which was {old}, by {address} as {id}")
-            }
-            Self::Updated { id, address } => write!(f, "{id} is at {address} now"),
-            Self::Undone { id, address } => write!(
-                f,
-                "{address} made no progress as {id}, so the members are as they were before"
-            ),
-        }
     }
 }

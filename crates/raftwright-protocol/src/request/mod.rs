@@ -4,8 +4,6 @@
 
 mod change;
 
-use std::fmt;
-
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, RequestId, SameKind};
 use serde::{Deserialize, Serialize};
@@ -248,7 +246,7 @@ pub struct WaitCondition {
 }
 
 /// A server's answer to a client's [`Request`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::From)]
 pub enum Answer {
     /// Answer to `Register`.
     Registered {
@@ -309,6 +307,7 @@ pub enum Answer {
         at: LogId,
     },
     /// Answer to any request that was not carried out.
+    #[from]
     Refused(Refusal),
 }
 
@@ -338,14 +337,17 @@ pub struct Reply {
 /// Outcome of a request that was not answered with success. It covers all attempts of the request:
 /// after one attempt with an unknown outcome, the outcome of the request stays unknown, unless it
 /// turns out to be applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// The request is not applied, and never will be.
+    #[display("not applied")]
     NotApplied,
     /// The request is not applied, because it was never sent. Only a client concludes this.
+    #[display("nothing was sent")]
     NotSent,
     /// The request may have been applied, or may still be.
+    #[display("outcome unknown")]
     Unknown,
 }
 
@@ -562,16 +564,6 @@ pub enum InitObstacle {
     },
 }
 
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotApplied => "not applied",
-            Self::NotSent => "nothing was sent",
-            Self::Unknown => "outcome unknown",
-        })
-    }
-}
-
 fn describe_leader(leader: Option<&str>) -> String {
     leader.map_or("does not know who does".into(), |at| format!("cannot reach {at}, which does"))
 }
@@ -587,12 +579,6 @@ impl Refusal {
     #[must_use]
     pub const fn unknown(reason: Reason) -> Self {
         Self { outcome: Outcome::Unknown, reason }
-    }
-}
-
-impl From<Refusal> for Answer {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
     }
 }
 

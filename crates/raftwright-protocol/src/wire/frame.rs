@@ -1,8 +1,7 @@
 //! Frame format: header, checksum and lengths, and a decoder for streams of frames.
 
-use std::fmt;
-
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use derive_more::{Display, TryFrom};
 
 /// Size of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 24;
@@ -37,8 +36,9 @@ const CRC_AT: usize = 16;
 
 /// Kind of a message between servers and clients, as its frame's header names it. The numbers are
 /// part of the format and never change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, TryFrom)]
 #[repr(u8)]
+#[try_from(repr)]
 pub enum Kind {
     /// First message of the dialler.
     Hello = 1,
@@ -138,38 +138,6 @@ pub enum FrameError {
         /// Its value.
         value: u64,
     },
-}
-
-impl Kind {
-    /// All kinds.
-    pub const ALL: [Self; 16] = [
-        Self::Hello,
-        Self::Welcome,
-        Self::Refused,
-        Self::Bootstrap,
-        Self::Admit,
-        Self::Message,
-        Self::Request,
-        Self::Reply,
-        Self::Forward,
-        Self::ForwardReply,
-        Self::Ping,
-        Self::Pong,
-        Self::SnapshotOffer,
-        Self::SnapshotWant,
-        Self::SnapshotChunk,
-        Self::SnapshotAnswer,
-    ];
-
-    fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| *kind as u8 == byte)
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
 }
 
 impl EncodedFrame {
@@ -320,8 +288,8 @@ impl FrameHeader {
                 return Err(FrameError::Unsupported { what, value });
             }
         }
-        Kind::from_byte(self.kind)
-            .ok_or(FrameError::Unsupported { what: "kind", value: u64::from(self.kind) })
+        Kind::try_from(self.kind)
+            .map_err(|_| FrameError::Unsupported { what: "kind", value: u64::from(self.kind) })
     }
 }
 

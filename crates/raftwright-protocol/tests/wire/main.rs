@@ -114,7 +114,7 @@ fn every_kind_is_among_the_golden_frames() {
             Some(decoder.next_frame().ok()??.kind)
         })
         .collect();
-    assert_eq!(kinds, Kind::ALL.into());
+    assert_eq!(kinds, (0..=u8::MAX).filter_map(|byte| Kind::try_from(byte).ok()).collect());
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! A state machine in use.
 
 use std::any::Any;
-use std::fmt;
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -137,6 +136,8 @@ pub trait DynStateMachine: Send {
 }
 
 /// A state machine in use.
+#[derive(derive_more::Debug)]
+#[debug("Hosted")]
 pub struct Hosted<M> {
     state: Arc<StateLock<M>>,
     view: StateView<M>,
@@ -153,6 +154,8 @@ enum Home<M> {
 }
 
 /// Access to the state machine that a server currently uses, and to the users.
+#[derive(derive_more::Debug)]
+#[debug("StateView")]
 pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 
 /// What the program reads.
@@ -241,18 +244,6 @@ impl<M> StateView<M> {
 impl<M> Clone for StateView<M> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
-    }
-}
-
-impl<M> fmt::Debug for StateView<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StateView")
-    }
-}
-
-impl<M> fmt::Debug for Hosted<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Hosted")
     }
 }
 

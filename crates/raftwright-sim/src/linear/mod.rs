@@ -33,8 +33,6 @@ mod search;
 mod shrink;
 mod timeline;
 
-use std::fmt;
-
 pub use history::{History, Moment, Operation, OperationOutcome};
 pub use models::{
     HistoryOf, List, ListInput, Model, Place, Register, RegisterInput, RegisterOutput,
@@ -64,7 +62,8 @@ pub enum Verdict {
 }
 
 /// A few operations of a history that no order explains.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("no order explains these {} of {of} operations:\n{timeline}", timeline.bars.len())]
 pub struct CounterExample {
     /// Number of operations in the whole history.
     pub of: usize,
@@ -85,11 +84,4 @@ pub fn check<M: Model>(model: &M, history: &HistoryOf<M>, limits: SearchLimits) 
         }
     };
     Checked { verdict, steps }
-}
-
-impl fmt::Display for CounterExample {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let few = self.timeline.bars.len();
-        write!(f, "no order explains these {few} of {} operations:\n{}", self.of, self.timeline)
-    }
 }

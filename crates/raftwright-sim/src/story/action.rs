@@ -1,39 +1,52 @@
 //! Things that a script or a person can do to the cluster of a lesson.
 
-use std::fmt;
 use std::str::FromStr;
 
 /// Maximum number of characters in a command.
 const COMMAND_MAX: usize = 24;
 
 /// An action. Servers are named by their numbers, from 1 on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// It is printed as a verb and its arguments, such as `cut 1 2`.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Action {
     /// Cuts the power of a server.
+    #[display("kill {_0}")]
     Kill(usize),
     /// Starts a server again.
+    #[display("restart {_0}")]
     Restart(usize),
     /// Lets the election timer of a server run out.
+    #[display("timeout {_0}")]
     Timeout(usize),
     /// Cuts a server off from all others.
+    #[display("isolate {_0}")]
     Isolate(usize),
     /// Cuts the connection between two servers.
+    #[display("cut {_0} {_1}")]
     Cut(usize, usize),
     /// Slows down the connection between two servers.
+    #[display("slow {_0} {_1}")]
     Slow(usize, usize),
     /// Repairs the connection between two servers.
+    #[display("repair {_0} {_1}")]
     Repair(usize, usize),
     /// Repairs all connections.
+    #[display("heal")]
     Heal,
     /// Opens the session of the client at a server.
+    #[display("register {_0}")]
     Register(usize),
     /// Gives a server a command.
+    #[display("command {_0} {_1}")]
     Command(usize, String),
     /// Asks the first server to add the second one.
+    #[display("add {_0} {_1}")]
     Add(usize, usize),
     /// Asks the first server to remove the second one.
+    #[display("remove {_0} {_1}")]
     Remove(usize, usize),
     /// Asks the first server to replace the second one with the third one.
+    #[display("replace {_0} {_1} {_2}")]
     Replace(usize, usize, usize),
 }
 
@@ -77,29 +90,6 @@ impl Action {
                 format!("An operator asks n{one} to replace n{old} with n{new}.")
             }
         })
-    }
-}
-
-/// Prints an action as a verb and its arguments, such as `cut 1 2`.
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Kill(_) => "kill",
-            Self::Restart(_) => "restart",
-            Self::Timeout(_) => "timeout",
-            Self::Isolate(_) => "isolate",
-            Self::Cut(..) => "cut",
-            Self::Slow(..) => "slow",
-            Self::Repair(..) => "repair",
-            Self::Heal => "heal",
-            Self::Register(_) => "register",
-            Self::Command(..) => "command",
-            Self::Add(..) => "add",
-            Self::Remove(..) => "remove",
-            Self::Replace(..) => "replace",
-        })?;
-        self.servers().iter().try_for_each(|server| write!(f, " {server}"))?;
-        if let Self::Command(_, text) = self { write!(f, " {text}") } else { Ok(()) }
     }
 }
 

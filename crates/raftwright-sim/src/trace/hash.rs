@@ -12,7 +12,8 @@ use std::fmt;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Hash of the events of a run. Two runs with equal hashes did the same.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("{:032x}", self.digest())]
 pub struct TraceHash(Box<Xxh3>);
 
 impl TraceHash {
@@ -45,11 +46,5 @@ impl fmt::Write for TraceHash {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.update(text.as_bytes());
         Ok(())
-    }
-}
-
-impl fmt::Debug for TraceHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.digest())
     }
 }

@@ -13,7 +13,8 @@ use crate::network::Participant;
 use crate::story::Sentence;
 
 /// An event of a simulated run with its time.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("{:>7} {what}", at.0)]
 pub struct TraceLine {
     /// True time of the event.
     pub at: Time,
@@ -61,12 +62,6 @@ pub enum TraceEvent {
     FaultsEnded,
     /// A checker found a violation.
     Violation(String),
-}
-
-impl fmt::Display for TraceLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>7} {}", self.at.0, self.what)
-    }
 }
 
 /// Prints a server as its address, such as `:7001`, and a client as `c` with its index.

@@ -41,15 +41,19 @@ pub enum Test {
 }
 
 /// Comparison operator in a transaction's condition: equal, not equal, less or greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Is {
     /// Equal.
+    #[display("=")]
     Equal,
     /// Not equal.
+    #[display("!=")]
     NotEqual,
     /// Less than the given value.
+    #[display("<")]
     Less,
     /// Greater than the given value.
+    #[display(">")]
     Greater,
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::command::Command;
-use crate::command::compare::{Compare, Is, Test};
+use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Op, Txn};
 
 impl fmt::Display for Command {
@@ -79,17 +79,6 @@ impl fmt::Display for Compare {
                 write!(f, "for {}: {each}", self.keys())
             }
         }
-    }
-}
-
-impl fmt::Display for Is {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Equal => "=",
-            Self::NotEqual => "!=",
-            Self::Less => "<",
-            Self::Greater => ">",
-        })
     }
 }
 

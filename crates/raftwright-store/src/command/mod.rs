@@ -34,11 +34,12 @@ pub const RENEWED_MAX: usize = 10_000;
 const OTHER_BYTES: usize = 256;
 
 /// A command of the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::From)]
 pub enum Command {
     /// Text to append to the text log.
     Message(Bytes),
     /// Transaction on the map.
+    #[from]
     Txn(Txn),
     /// Creates a lease. When it ends, its keys are deleted.
     GrantLease {
@@ -161,10 +162,4 @@ pub(crate) fn parse_single_put(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 pub(crate) fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-}
-
-impl From<Txn> for Command {
-    fn from(txn: Txn) -> Self {
-        Self::Txn(txn)
-    }
 }

@@ -19,7 +19,6 @@ mod recover;
 mod restore;
 mod save;
 
-use std::fmt;
 use std::path::PathBuf;
 
 use raftwright_core::{Index, LogId, Membership};
@@ -37,8 +36,9 @@ pub use restore::{Restore, open_saved};
 pub use save::{Saved, save_newest_snapshot};
 
 /// The cluster that a [`Restore`] or a [`Recovery`] creates, and one of its members.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
+#[display("member n{member_id} {address} of the new cluster {id:032x}")]
 pub struct NewCluster {
     /// Id of the cluster. All its members must show the same one.
     pub id: u128,
@@ -68,13 +68,6 @@ impl NewCluster {
             address: me.address.clone(),
             dir,
         }
-    }
-}
-
-impl fmt::Display for NewCluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, member_id, address, .. } = self;
-        write!(f, "member n{member_id} {address} of the new cluster {id:032x}")
     }
 }
 

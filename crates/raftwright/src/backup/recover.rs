@@ -4,8 +4,8 @@
 //! that could confirm them are gone.
 
 use std::path::{Path, PathBuf};
+use std::process;
 use std::sync::Arc;
-use std::{fmt, process};
 
 use bytes::Bytes;
 use raftwright_core::{Index, Term};
@@ -23,8 +23,9 @@ use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
 
 /// All that the survivor of a cluster has. Its directory is locked, and nothing is changed yet. It is displayed as
 /// its warnings.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 #[must_use = "nothing is recovered before `confirm`"]
+#[display("{}", warnings.join("\n"))]
 pub struct Recovery {
     /// The cluster that [`Self::confirm`] makes.
     pub new: NewCluster,
@@ -152,12 +153,6 @@ impl Recovery {
             return Err(Failure::new(FailureClass::Refused, what));
         }
         NewDataDir::make(new, initial_members, machine, *term, FirstState::Snapshot)?.replace_old()
-    }
-}
-
-impl fmt::Display for Recovery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.warnings.join("\n"))
     }
 }
 

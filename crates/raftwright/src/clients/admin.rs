@@ -1,6 +1,5 @@
 //! The requests that a [`Node`](crate::Node) and a [`Client`](crate::client::Client) have in common.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -36,7 +35,8 @@ const TIMEOUT_MAX: u64 = 1 << 50;
 ///
 /// If an operation fails, [`ClientError::outcome`](crate::ClientError::outcome) says if it may have been
 /// carried out. Dropping a result does not cancel the operation.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Admin")]
 pub struct Admin {
     submit: Arc<dyn Fn(Submission) + Send + Sync>,
     /// Queue of the thread's batches, which takes the place of `submit`.
@@ -270,12 +270,6 @@ impl Admin {
         // If the thread has ended, the channel for the result is closed.
         let _sent = batches.send(Call::Submit(submission, Vec::new()));
         Pending { result, take, cancel: may_cancel.then(|| (id, batches.clone())) }
-    }
-}
-
-impl fmt::Debug for Admin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Admin")
     }
 }
 

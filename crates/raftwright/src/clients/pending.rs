@@ -1,6 +1,5 @@
 //! Handle of a client's operation until it ends.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -15,18 +14,14 @@ use crate::clients::batch::Call;
 use crate::handle::ended_error;
 
 /// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
+#[derive(derive_more::Debug)]
 #[must_use = "the result says if the operation succeeded"]
+#[debug("Pending")]
 pub struct Pending<T> {
     pub(super) result: oneshot::Receiver<Result<Success, ClientError>>,
     pub(super) take: fn(Success) -> Option<T>,
     /// The operation, and the queue for its cancellation, if dropping this value cancels it.
     pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
-}
-
-impl<T> fmt::Debug for Pending<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Pending")
-    }
 }
 
 impl<T> Pending<T> {

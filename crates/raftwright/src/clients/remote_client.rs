@@ -1,7 +1,6 @@
 //! The client: passes each operation to its driver, and returns the result.
 
 use std::future::Future;
-use std::ops::Deref;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -72,7 +71,7 @@ impl fmt::Debug for ClientOptions {
 /// effect once, however often it had to be sent.
 ///
 /// [`Admin`] has its requests about the cluster itself. Dropping the client does not wait for operations that are under way.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Client(Admin);
 
 /// The way to a client's driver, which ends with it.
@@ -167,14 +166,6 @@ impl Client {
     /// when all writes are done. Sessions with an unknown outcome stay for [`Admin::result`], until they expire.
     pub fn end_session(&self) -> Pending<()> {
         self.submit(Op::EndSession, |_| Some(()))
-    }
-}
-
-impl Deref for Client {
-    type Target = Admin;
-
-    fn deref(&self) -> &Admin {
-        &self.0
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use std::{fmt, fs, mem};
+use std::{fs, mem};
 
 use raftwright_protocol::UserId;
 use raftwright_server::notice::Notice;
@@ -36,7 +36,8 @@ pub(super) const PEM_BEGIN: &str = "-----BEGIN ";
 ///
 /// A user with fewer rights has a secret that is derived from it. Servers can check it without a list of
 /// secrets, and nobody can find out the other one.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Secret(…)")]
 pub struct Secret {
     /// The first is used, and the others are accepted too.
     texts: Arc<Mutex<Vec<String>>>,
@@ -228,12 +229,6 @@ fn user_of(line: &str) -> UserId {
     let number =
         parts.filter(|(_, digits)| is_digits(digits)).and_then(|(user, _)| user.parse().ok());
     number.map_or(UserId::ROOT, UserId)
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
-    }
 }
 
 #[cfg(test)]

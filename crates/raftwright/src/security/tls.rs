@@ -3,7 +3,6 @@
 //! host names matter.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::sync::Arc;
 
@@ -46,7 +45,8 @@ const ENCRYPTED_BYTES_MAX: usize = 64 * 1024;
 const SLICES_MAX: usize = 64;
 
 /// A private key, with the TLS settings that use it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("TlsKey {{ .. }}")]
 pub(crate) struct TlsKey {
     /// Hash of the public key.
     pub(crate) hash: KeyHash,
@@ -56,11 +56,14 @@ pub(crate) struct TlsKey {
 }
 
 /// The TLS part of a connection.
+#[derive(derive_more::Debug)]
 pub(crate) struct TlsStream {
+    #[debug(skip)]
     connection: Connection,
     /// Plain bytes that are encrypted already, and that the socket has not taken completely.
     unsent: usize,
     /// Encrypted bytes from the socket.
+    #[debug(skip)]
     received: BytesMut,
 }
 
@@ -478,17 +481,5 @@ impl ClientCertVerifier for AnyKey {
 
     fn requires_raw_public_keys(&self) -> bool {
         true
-    }
-}
-
-impl fmt::Debug for TlsKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsKey").finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for TlsStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsStream").field("unsent", &self.unsent).finish_non_exhaustive()
     }
 }

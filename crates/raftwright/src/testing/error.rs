@@ -22,46 +22,37 @@ pub struct CheckError {
 }
 
 /// Likely cause of a [`CheckError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Cause {
     /// Each run has the same bytes in another order, as from a `HashMap`.
+    #[display("iteration over a HashMap or HashSet; use a BTreeMap or BTreeSet")]
     Order,
     /// Runs agree unless a second passes.
+    #[display("a clock; use entry.time_ms")]
     Clock,
     /// Runs differ for no visible reason, as with a random number.
+    #[display(
+        "a random number, a fine clock, a global variable, or a choice by the order of a HashMap; \
+         use only the state and the entry"
+    )]
     Chance,
     /// Runs agree unless a snapshot is restored.
+    #[display("a field is missing from the snapshot, or restore does not replace the whole state")]
     Restore,
     /// Runs agree unless [`StateMachine::tidy`](crate::StateMachine::tidy) is called.
+    #[display("tidy changes the replicated state; it may only do work that nobody sees")]
     Tidy,
     /// Runs agree unless the database is opened again.
+    #[display(
+        "commit does not store the checkpoint and the whole state, or changes are stored without commit"
+    )]
     Reopen,
     /// The state machine returned an error or panicked, or a command cannot be decoded.
+    #[display(
+        "a command that cannot be carried out needs a response; after an error or a panic, a member stops"
+    )]
     Failed,
-}
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Order => "iteration over a HashMap or HashSet; use a BTreeMap or BTreeSet",
-            Self::Clock => "a clock; use entry.time_ms",
-            Self::Chance => {
-                "a random number, a fine clock, a global variable, or a choice by the order of a HashMap; \
-                 use only the state and the entry"
-            }
-            Self::Restore => {
-                "a field is missing from the snapshot, or restore does not replace the whole state"
-            }
-            Self::Tidy => "tidy changes the replicated state; it may only do work that nobody sees",
-            Self::Reopen => {
-                "commit does not store the checkpoint and the whole state, or changes are stored without commit"
-            }
-            Self::Failed => {
-                "a command that cannot be carried out needs a response; after an error or a panic, a member stops"
-            }
-        })
-    }
 }
 
 impl fmt::Debug for CheckError {
