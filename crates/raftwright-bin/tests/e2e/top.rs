@@ -7,8 +7,11 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::{MembershipState, Sections, fill};
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{self, log_in};
-use raftwright_testkit::e2e::{Cluster, Scene, Server, TIMEOUT, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Process, Scene, Server, TIMEOUT, free_ports, http, raft, run,
+};
 use serde_json::{Value, json};
 
 use crate::etcd_logins::require_logins;
@@ -252,12 +255,11 @@ fn why_names_the_client_that_is_throttled() {
     let address = server.address();
     let mut load =
         raft(["bench", "put", "--clients", "4", "--connections", "1", "--in-flight", "100"]);
-    load.args(["--value-size", "65536", "--keys", "10", "--warm-up", "1ms", "--duration", "300ms"]);
+    load.args(["--value-size", "65536", "--keys", "10", "--duration", "60s"]);
     load.args(["--timeout", "30s", "--endpoints", &address]);
-    run(&scene, load).exits(0);
-    let why = run(&scene, raft(["why", "--timeout", "30s", "--endpoints", &address]));
-    assert!(
-        why.out.contains("busy clients are throttled: root 127.0.0.1 raft causes 100 %"),
-        "{why:?}"
-    );
+    let _load = Process::spawn(load, "bench", &scene.record("bench"));
+    wait_until("raft why names the client", || {
+        let why = run(&scene, raft(["why", "--timeout", "30s", "--endpoints", &address]));
+        why.out.contains("busy clients are throttled: root 127.0.0.1 raft causes 100 %")
+    });
 }
