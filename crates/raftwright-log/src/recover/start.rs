@@ -83,7 +83,10 @@ impl StartupState {
         let first_segment_seq = header.first_segment_seq;
         let recovered = self.replay.recovered(boot);
         let LogOwner { cluster, incarnation, .. } = self.owner;
-        let ends = SegmentEnd::WhenFullOrCompacted;
+        let ends = match self.found.newest() {
+            Some(_) => SegmentEnd::WhenFullOrCompacted,
+            None => SegmentEnd::WhenFull,
+        };
         let mut writer = LogWriter {
             shared: Arc::clone(&shared),
             options: self.options,

@@ -100,8 +100,8 @@ pub(crate) struct OpenSegment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentEnd {
     WhenFull,
-    /// For the first segment of a start. Its header repeats the old beginning of the log, so a member
-    /// that always restarts before it is full would never record a compaction, and its log would grow forever.
+    /// From a restart until its first compaction. Only the next header records a compaction, so the
+    /// log of a member that always restarts before that would grow forever.
     WhenFullOrCompacted,
     AtNextWrite,
 }
@@ -150,9 +150,14 @@ impl LogWriter {
         self.check_not_failed()?;
         // The last page of a segment is for its SEAL block.
         let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
-        if !self.attested && fits {
+        let spare = match self.segment.ends {
+            SegmentEnd::AtNextWrite => self.shared.pool().take(0, self.segment.file.bytes),
+            _ => None,
+        };
+        if spare.is_some() || !self.attested && fits {
             let drafts = vec![self.new_attest_block()];
-            let plan = vec![SegmentPlan { drafts, ..SegmentPlan::default() }];
+            // The first part gets the SEAL block, if the second has a new segment.
+            let plan = vec![SegmentPlan::default(), SegmentPlan { spare, reset: None, drafts }];
             self.commit(plan).map_err(|error| self.record_failure(error))?;
         }
         Ok(self.state.last().index)
@@ -162,7 +167,8 @@ impl LogWriter {
     /// become spares, except the newest of them, at least `keep_bytes` in total. Returns the entry
     /// before the new beginning of the log. Nothing is written: the next segment's header records
     /// the change, and a spare is written to only after that header. If the log is opened before
-    /// that, it may begin earlier. If this start is still in its first segment, the next write begins the second.
+    /// that, it may begin earlier. So after the first compaction since a restart, the next write
+    /// or attestation begins a new segment.
     ///
     /// # Panics
     /// If `through` is not an entry of the log: a broken invariant of the caller.
@@ -272,7 +278,11 @@ impl LogWriter {
         spare.repair_header()?;
         write_header(&spare.file, &header, &mut self.counters)?;
         let (segment_seq, salt) = (header.segment_seq, header.salt);
-        let (file, ends) = (spare.file, SegmentEnd::WhenFull);
+        let file = spare.file;
+        let ends = match self.segment.ends {
+            SegmentEnd::AtNextWrite => SegmentEnd::WhenFull,
+            same => same,
+        };
         self.segment =
             OpenSegment { file: file.clone(), segment_seq, salt, cursor: DATA_OFFSET, ends };
         self.attested = false;

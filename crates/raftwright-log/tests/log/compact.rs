@@ -75,24 +75,34 @@ fn compaction_frees_segments_for_reuse() {
     assert_eq!(found.commit_hint, Index(20));
 }
 
-/// Each start writes too much for the next one to copy, and too little to fill its segment.
+/// Each start writes too much for the next one to copy, and fills no segment after its compaction.
 #[test]
 fn frequent_restarts_do_not_grow_the_log() {
-    let mut disk = MemDisk::default();
-    disk = after_power_cut(&disk, filled(&disk));
-    let mut files = Vec::new();
-    for start in 2..22 {
-        let (dir, mut log) = open(&disk, start).unwrap();
-        let last = log.recovered.last_index.0;
-        log.writer.compact(snapshot(&dir, last, 1), 0);
-        for index in [last + 1, last + 2] {
-            log.writer.write(&[entries(index, 1, 1, 14_000)]).unwrap();
+    for steps in [
+        "compact write write",
+        "write write compact attest",
+        "write write write write compact write",
+    ] {
+        let mut disk = MemDisk::default();
+        disk = after_power_cut(&disk, filled(&disk));
+        let (mut files, mut last) = (Vec::new(), 20);
+        for start in 2..22 {
+            let (dir, mut log) = open(&disk, start).unwrap();
+            for step in steps.split(' ') {
+                match step {
+                    "write" => {
+                        last = log.writer.write(&[entries(last + 1, 1, 1, 14_000)]).unwrap().0
+                    }
+                    "compact" => drop(log.writer.compact(snapshot(&dir, last, 1), 0)),
+                    _ => drop(log.writer.attest().unwrap()),
+                }
+            }
+            disk = after_power_cut(&disk, (dir, log));
+            files.push(format::segments(&disk).len());
         }
-        disk = after_power_cut(&disk, (dir, log));
-        files.push(format::segments(&disk).len());
+        assert_eq!(files.first(), files.last(), "{steps}: {files:?}");
+        assert_eq!(recovered(&disk).last_index, Index(last));
     }
-    assert_eq!(files.first(), files.last(), "{files:?}");
-    assert_eq!(recovered(&disk).last_index, Index(60));
 }
 
 #[test]

@@ -121,6 +121,8 @@ impl GroupCommit {
     /// Records that a compaction has ended: the log now begins after the entry `start`.
     pub fn compacted(&mut self, start: LogId) {
         self.report.start = Some(start);
+        // The log may have to record its new beginning, even if no write follows.
+        self.attest_at.get_or_insert(Time(0));
     }
 
     /// Records that the last log write or attestation failed. A write that failed for lack of disk

@@ -103,6 +103,16 @@ fn a_commit_without_room_waits_and_is_reported_once() {
 }
 
 #[test]
+fn an_idle_log_is_attested_after_a_compaction() {
+    let mut thread = Thread::default();
+    thread.commits.compact(COMPACTION);
+    assert_eq!(thread.next(7), Task::Compact(COMPACTION));
+    thread.commits.compacted(COMPACTION.through);
+    assert_eq!(thread.next(7), Task::Attest);
+    assert_eq!(thread.next(7), Task::Wait(None));
+}
+
+#[test]
 fn after_a_failed_write_no_other_write_is_tried() {
     let mut thread = Thread::default();
     thread.submit(1);

@@ -135,7 +135,7 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
         observed.log_write_ends();
         let task = shared.next_task(clock, &mut batch, awake);
         observed.log_write_begins();
-        let begun = Instant::now();
+        let (begun, before) = (Instant::now(), writer.counters());
         let result = match task {
             Task::Compact(compaction) => {
                 let start = compaction.carry_out(&mut writer);
@@ -151,7 +151,9 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
             shared.record_result(|commits| commits.failed(elapsed_since(clock), &error));
             continue;
         }
-        observed.synced(begun.elapsed());
+        if writer.counters() != before {
+            observed.synced(begun.elapsed());
+        }
         let WriteCounters { writes: made, bytes, .. } = writer.counters();
         observed.counters.log_writes.store(made, Ordering::Relaxed);
         observed.counters.log_bytes.store(bytes, Ordering::Relaxed);
