@@ -65,7 +65,7 @@ fn one_server(stage: &mut Stage) -> Option<()> {
     stage.act(Action::Kill(1));
     stage.say("n1 crashes. x was in its memory, and is gone. The log is still on the disk.");
     stage.act(Action::Command(1, "x=3".into()));
-    stage.say("The client gets no answer. While its only server is down, the service is down.");
+    stage.say("The client sends x=3, and gets no answer. While its only server is down, the service is down.");
     stage.wait(100);
     stage.act(Action::Restart(1));
     stage.wait(100);

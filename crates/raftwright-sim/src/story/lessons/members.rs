@@ -87,7 +87,7 @@ fn split_with_one_winner(stage: &mut Stage) -> Option<()> {
     stage.wait(100);
     stage.draw(Sketch { groups: &[OLD, NEW_IS_STUCK], ..LISTS });
     stage.say(
-        "n1 and n4 both have x=1, and are a majority of the new voters. But the joint entry also demands a majority \
+        "n1 and n4 both have a new command, x=1, and are a majority of the new voters. But the joint entry also demands a majority \
          of the old voters. So n1 *cannot commit*.",
     );
     stage.say_at(
