@@ -135,8 +135,7 @@ impl TakeOverArgs {
         let (mut config, output) = (self.client.load(context)?, &context.output);
         let source = self.source.load()?;
         if source.is_none() && !self.source_lost {
-            let hint =
-                "give the same --source as to the servers; if it is lost for good, --source-lost";
+            let hint = "give the source's client URLs in --source or RAFT_SOURCE; if it is lost for good, --source-lost";
             return Err(Problem::usage("the take-over needs the URLs of the source").hint(hint));
         }
         let state = await_standby(&config, output)?;
