@@ -68,7 +68,9 @@ impl Exit {
                 Self::NotSent
             }
             (Outcome::NotApplied, Some(Reason::NotMember { .. })) => Self::NotFound,
-            (Outcome::NotApplied, _) => Self::Refused,
+            // Scripts repeat a command that was not sent, which does not help at a wrong address.
+            (Outcome::NotSent, Some(Reason::OtherStateMachine { .. } | Reason::Invalid(_)))
+            | (Outcome::NotApplied, _) => Self::Refused,
             (Outcome::NotSent, _) => Self::NotSent,
             (Outcome::Unknown, _) => Self::Unknown,
         }

@@ -115,7 +115,7 @@ fn commands_of_the_store_are_not_sent_to_another_state_machine() {
     // This message has the length of a command of the counter.
     for line in ["append 1234567", "count", "put a b", "del a", "get a", "watch a"] {
         let ended = run_line(&scene, &format!("{line} --endpoints :{port}"));
-        ended.exits(4).says(["\"counter\"", "only with the built-in store"]);
+        ended.exits(1).says(["\"counter\"", "only with the built-in store"]);
     }
     for line in ["status", "member list"] {
         run_line(&scene, &format!("{line} --endpoints :{port}")).exits(0);

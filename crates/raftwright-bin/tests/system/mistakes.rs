@@ -44,5 +44,5 @@ fn a_command_at_an_address_for_https_is_sent_to_the_right_one() {
     server.wait_err("this server leads");
     let mut get = raft(["get", "beer", "--endpoints", &format!("https://localhost:{http}")]);
     get.env("RAFT_SECRET", "the secret of this cluster");
-    run(&scene, get).exits(4).says(["this is an address for HTTP", "--listen"]);
+    run(&scene, get).exits(1).says(["this is an address for HTTP", "--listen"]);
 }
