@@ -312,6 +312,9 @@ impl Cluster {
     pub(crate) fn toggle_flapping_links(&mut self, number: u32) {
         let world = &mut self.world;
         let Some(flap) = world.injected_faults.flaps.get_mut(&number) else { return };
+        if world.faults_ended {
+            return;
+        }
         flap.is_cut = !flap.is_cut;
         let delay = 10 + flap.random.below(world.settings.t / 3);
         if flap.is_cut {
