@@ -12,7 +12,9 @@ use std::error::Error;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use raftwright::{Address, AddressList, Codec, Entry, Snapshot, StateMachine, block_on};
+use raftwright::{
+    Address, AddressList, Codec, Consistency, Entry, Snapshot, StateMachine, block_on,
+};
 
 #[derive(Default)]
 struct Counter(u64);
@@ -49,6 +51,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .start(Counter::default)?;
     // The other members have a minute to start.
     let count = node.with_timeout(Duration::from_secs(60)).write(1).wait()?;
+    println!("this start has raised the counter to {count}");
+    let count = block_on(node.read(Consistency::Linearizable, |counter| counter.0))?;
     println!("the counter is {count} now");
     Ok(block_on(node.ended())?)
 }
