@@ -7,7 +7,7 @@
 //! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
 //! ```
 //!
-//! The first command takes about ten minutes, so only `.ci/run --long` runs it; `.ci/run` skips the search, and
+//! The first command takes about twenty minutes, so only `.ci/run --long` runs it; `.ci/run` skips the search, and
 //! checks that all mutants still apply. The second command searches for one fault only, and prints what other checkers report. The third
 //! writes the table of `docs/internals/mutation-tests.md` again, with the times of this machine.
 
