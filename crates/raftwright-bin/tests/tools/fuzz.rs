@@ -10,6 +10,8 @@ use raftwright_testkit::fuzz::{Random, Target, kept, mutate};
 
 /// The exit codes: intact, missing, damaged, failed read, wrong identity, too new.
 const EXITS: [i32; 6] = [0, 3, 7, 8, 10, 11];
+/// The longest file name that Linux accepts, in bytes.
+const NAME_MAX: usize = 255;
 
 #[test]
 fn log_of_any_directory() {
@@ -41,7 +43,8 @@ fn look(files: &Files, verb: &[&str], number: usize) -> i32 {
         let path = dir.path().join(name);
         // A name may be used for a file and for a directory. The first use is valid.
         let made = path.parent().is_some_and(|parent| fs::create_dir_all(parent).is_ok());
-        if made && !path.is_dir() {
+        let fits = path.file_name().is_some_and(|name| name.len() <= NAME_MAX);
+        if made && fits && !path.is_dir() {
             fs::write(&path, bytes).expect("a file");
         }
     }
