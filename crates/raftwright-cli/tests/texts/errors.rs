@@ -228,6 +228,7 @@ fn the_exit_code_follows_the_outcome_of_the_request() {
         let (not_applied, not_sent) = match reason {
             Some(Reason::NotMember { .. }) => (3, 4),
             Some(Reason::Denied { .. }) => (6, 6),
+            Some(Reason::OtherStateMachine { .. } | Reason::Invalid(_)) => (1, 1),
             _ => (1, 4),
         };
         assert_eq!(code(Outcome::NotApplied), not_applied, "{reason:?}");
