@@ -68,9 +68,8 @@ impl Replica {
         if self.needs_step {
             return None;
         }
-        let can_commit = !self.is_machine_busy()
-            && !self.jobs.halted
-            && self.raft.durable_index() >= self.machine.applied();
+        let can_commit =
+            !self.is_machine_busy() && self.raft.durable_index() >= self.machine.applied();
         self.commit_due_at().filter(|_| can_commit).into_iter().chain(self.files_expire_at()).min()
     }
 

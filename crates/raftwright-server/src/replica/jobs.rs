@@ -65,7 +65,7 @@ pub(super) struct Jobs {
     /// The machine that stands in for the one at work, while it is not needed.
     stand_in: Option<Box<Machine>>,
     /// A committed entry cannot be applied, so none after it may be.
-    pub(super) halted: bool,
+    halted: bool,
 }
 
 /// Result of applying one log entry.
@@ -208,6 +208,11 @@ impl Replica {
             && !self.snapshots.is_resetting_log()
     }
 
+    /// Returns `true` if the state machine gets no more jobs, because it has failed or diverged.
+    pub(super) const fn has_stopped_applying(&self) -> bool {
+        self.jobs.halted || self.diverged_at.is_some()
+    }
+
     /// Returns the state machine, unless it works.
     pub(super) fn idle_machine(&self) -> Option<&Machine> {
         (!self.is_machine_busy()).then_some(&self.machine)
@@ -217,7 +222,6 @@ impl Replica {
     /// The caller should then call [`Self::finish_step`] again soon.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
-        let is_stopped = self.jobs.halted || self.diverged_at.is_some();
         let waits = self.log.is_reading_ahead()
             || self.snapshots.holds
             || self.is_last_commit_begun()
@@ -227,7 +231,7 @@ impl Replica {
                 || self.queries.has_backlog(&self.machine)
                 || self.has_verification_work()
                 || !self.postponed.is_empty());
-        !is_stopped && (has_work || self.can_fill_database())
+        !self.has_stopped_applying() && (has_work || self.can_fill_database())
     }
 
     /// Returns `true` if there are committed entries that this member has yet to apply.
@@ -238,7 +242,7 @@ impl Replica {
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
     pub(super) fn prepare_job(&mut self, now: Time) {
-        if self.jobs.halted || self.diverged_at.is_some() {
+        if self.has_stopped_applying() {
             return;
         }
         if self.can_fill_database() {

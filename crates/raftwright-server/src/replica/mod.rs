@@ -238,7 +238,7 @@ impl Replica {
     /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        if self.diverged_at.is_some() {
+        if self.has_stopped_applying() {
             return self.core_due;
         }
         // A read that waits for changes is answered by the state machine, once it is back.
