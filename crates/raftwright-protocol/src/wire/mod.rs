@@ -188,7 +188,8 @@ pub struct Admit {
     pub address: String,
     /// Initial members in the order of their addresses. They form the configuration at index 0.
     pub initial_members: Vec<InitialMember>,
-    /// Index of the entry that added the member.
+    /// Index of a committed configuration with this id and incarnation. A server that was removed at
+    /// or after it ignores this message.
     pub at: Index,
 }
 

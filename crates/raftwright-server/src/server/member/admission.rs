@@ -155,7 +155,10 @@ impl Member {
         let added_at = raft.membership().added_at(peer);
         // An invited member gets its incarnation in a later entry than its id.
         let committed = raft.membership_at(raft.commit_index());
-        let committed = committed.and_then(|(_, membership)| membership.members.get(&peer));
+        let Some((at, committed)) = committed else {
+            return self.handle_peer_refusal(peer, refused);
+        };
+        let committed = committed.members.get(&peer);
         let member = raft.membership().members.get(&peer).filter(|member| {
             refused.waits_for_a_cluster()
                 && raft.is_leader()
@@ -170,7 +173,7 @@ impl Member {
             incarnation: member.incarnation,
             address: member.address.clone(),
             initial_members: self.me.initial_members.clone(),
-            at: added_at,
+            at,
         };
         self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
     }
