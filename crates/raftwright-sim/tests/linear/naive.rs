@@ -75,7 +75,7 @@ impl Model for WholeList {
             list.push(*value);
         }
         let told = output.cloned().unwrap_or_default();
-        let fits = told.at.is_none_or(|at| at > *last)
+        let fits = told.at.is_none_or(|at| at > *last && *input != ListInput::Read)
             && told.count.is_none_or(|count| count == list.len() as u64)
             && told.list.is_none_or(|told| told == list);
         fits.then_some((list, told.at.unwrap_or(*last)))

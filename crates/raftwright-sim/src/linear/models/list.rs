@@ -26,7 +26,7 @@ pub enum ListInput<V> {
 /// Answer of a list: the known properties of the place where the operation took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place<V> {
-    /// Number of the place. It rises from append to append, perhaps with gaps.
+    /// Number of the place. It rises from append to append, perhaps with gaps. A read has none.
     pub at: Option<u64>,
     /// Number of values in the list.
     pub count: Option<u64>,
@@ -79,7 +79,7 @@ impl<V: Ord + Clone + Display> Model for List<V> {
             end.count += 1;
         }
         if let Some(Place { at, count, list }) = output {
-            if at.is_some_and(|at| at <= end.last)
+            if at.is_some_and(|at| at <= end.last || self.is_read(input))
                 || count.is_some_and(|count| count != end.count)
                 || list.as_ref().is_some_and(|list| !self.is_expected_list(list, end.count))
             {
