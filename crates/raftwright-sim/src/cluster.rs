@@ -118,6 +118,8 @@ impl Cluster {
                 self.world.clock.advance_to(end);
                 return;
             };
+            // The deadlines of a server whose pause has ended early are in the past.
+            let next = next.max(self.world.time());
             self.check_time_advances(next, first);
             if let Some(event) = self.world.clock.take_due_event(next) {
                 self.world.record_event_time(next, event.trace_number());
