@@ -290,6 +290,11 @@ impl Checkers {
         }
     }
 
+    /// Records that a frame made a member close its connection, and ignore the frames behind it.
+    pub(crate) fn messages_dropped(&mut self, host: usize) {
+        self.votes.forget_refusals(host);
+    }
+
     /// Checks a write that a replica submitted to its log.
     pub(crate) fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
         self.leadership.write_submitted(host, self.now);

@@ -51,6 +51,11 @@ impl VoteChecker {
         }
     }
 
+    /// Forgets the refusals of this step, because the member may not have read them.
+    pub(super) fn forget_refusals(&mut self, host: usize) {
+        self.steps.entry(host).and_modify(|step| step.taught = Term(0));
+    }
+
     /// Checks a granted pre-vote, which is sent in the step that receives the request.
     pub(super) fn check_granted_pre_vote(
         &self,

@@ -184,17 +184,25 @@ impl Process {
                 {
                     world.checkers.requests_received(connection, &frames);
                 }
-                if let Some(peer) = self.server.member().and_then(|it| it.peer_at(connection)) {
+                let peer = self.peer_at(connection);
+                if let Some(peer) = peer {
                     self.check_identity_of_peer(world, peer, wire, end);
                     world.checkers.messages_received(self.index, peer, &frames);
                 }
                 self.server.handle_frames(now, connection, frames, 0);
+                if peer.is_some() && self.peer_at(connection).is_none() {
+                    world.checkers.messages_dropped(self.index);
+                }
             }
             Err(what) => {
                 self.handle_undecodable_bytes(world, wire, end, &what);
                 self.server.handle_closed_connection(now, connection, Some(what));
             }
         }
+    }
+
+    fn peer_at(&self, connection: ConnectionId) -> Option<NodeId> {
+        self.server.member()?.peer_at(connection)
     }
 
     /// Checks that a member whose messages are accepted has the key that the configuration names.
