@@ -233,24 +233,27 @@ impl Answer {
             0 => Self::Txn {
                 revision: from.u64()?,
                 succeeded: from.flag()?,
-                done: from.list(COMMAND_OPS_MAX, |from| Done::decode(from, NESTING_MAX))?,
+                done: from
+                    .reserved_list(COMMAND_OPS_MAX, |from| Done::decode(from, NESTING_MAX))?,
             },
             1 => Self::Range { revision: from.u64()?, found: Found::decode(from)? },
             2 => Self::Events {
                 revision: from.u64()?,
                 through: from.u64()?,
-                events: from.list(usize::MAX, take_record)?,
+                events: from.reserved_list(usize::MAX, take_record)?,
             },
             3 => Self::Count(from.u64()?),
             4 => Self::Refused(Refusal::decode(from)?),
             5 => Self::Changed { revision: from.u64()? },
             6 => Self::Renewed {
                 revision: from.u64()?,
-                ttls_ms: from.list(RENEWED_MAX, Reader::u64)?,
+                ttls_ms: from.reserved_list(RENEWED_MAX, Reader::u64)?,
             },
-            7 => Self::SomeEvents(from.list(usize::MAX, take_record)?),
+            7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
             8 => Self::Standby(from.optional(Standby::decode)?.map(Box::new)),
-            9 => Self::Leases(from.list(usize::MAX, |from| Ok([from.u64()?, from.u64()?]))?),
+            9 => {
+                Self::Leases(from.reserved_list(usize::MAX, |from| Ok([from.u64()?, from.u64()?]))?)
+            }
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| answer)
@@ -294,7 +297,10 @@ impl Done {
             2 => Ok(Self::Got(Found::decode(from)?)),
             3 if nesting > 0 => {
                 let inner = |from: &mut Reader| Self::decode(from, nesting - 1);
-                Ok(Self::Txn { succeeded: from.flag()?, done: from.list(COMMAND_OPS_MAX, inner)? })
+                Ok(Self::Txn {
+                    succeeded: from.flag()?,
+                    done: from.reserved_list(COMMAND_OPS_MAX, inner)?,
+                })
             }
             _ => Err(Refusal::Malformed),
         }
@@ -310,7 +316,7 @@ impl Found {
 
     fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         let (count, more) = (from.u64()?, from.flag()?);
-        Ok(Self { records: from.list(usize::MAX, take_record)?, count, more })
+        Ok(Self { records: from.reserved_list(usize::MAX, take_record)?, count, more })
     }
 }
 

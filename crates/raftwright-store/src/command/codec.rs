@@ -22,11 +22,13 @@ pub(crate) struct Reader {
     bytes: Bytes,
     /// Number of items that all further lists may have together.
     items_left: usize,
+    /// Number of items for which memory may still be reserved: one for each byte of the input.
+    reservable: usize,
 }
 
 impl Reader {
     pub(crate) const fn new(bytes: Bytes) -> Self {
-        Self { bytes, items_left: usize::MAX }
+        Self { reservable: bytes.len(), bytes, items_left: usize::MAX }
     }
 
     /// Creates a reader for bytes that must begin with this format number.
@@ -101,12 +103,32 @@ impl Reader {
         max: usize,
         take: impl Fn(&mut Self) -> Result<T, Refusal>,
     ) -> Result<Vec<T>, Refusal> {
+        (0..self.list_length(max)?).map(|_| take(self)).collect()
+    }
+
+    /// Reads a list of at most `max` small items with one allocation. A vector that doubles would
+    /// hold three times its items for a moment.
+    pub(crate) fn reserved_list<T>(
+        &mut self,
+        max: usize,
+        take: impl Fn(&mut Self) -> Result<T, Refusal>,
+    ) -> Result<Vec<T>, Refusal> {
+        let count = self.list_length(max)?;
+        self.reservable = self.reservable.checked_sub(count).ok_or(Refusal::Malformed)?;
+        let mut items = Vec::with_capacity(count);
+        for _ in 0..count {
+            items.push(take(self)?);
+        }
+        Ok(items)
+    }
+
+    fn list_length(&mut self, max: usize) -> Result<usize, Refusal> {
         let count = self.u32()? as usize;
         if count > max.min(self.items_left) {
             return Err(Refusal::TooManyOps);
         }
         self.items_left -= count;
-        (0..count).map(|_| take(self)).collect()
+        Ok(count)
     }
 
     /// Returns an error unless all bytes have been decoded.

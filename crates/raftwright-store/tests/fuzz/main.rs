@@ -11,9 +11,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use raftwright_server::{Index, StateMachine};
 use raftwright_store::standby::Step;
-use raftwright_store::{
-    Answer, Command, Done, Keys, Query, Range, Record, Refusal, Store, message,
-};
+use raftwright_store::{Answer, Command, Keys, Query, Range, Record, Refusal, Store, message};
 
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
@@ -198,8 +196,7 @@ fn answer() {
 
 fn check_answer(input: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(input);
-    // One byte can be a result, and a vector that doubles holds three times its items for a moment.
-    let cap = Cap { base: 4096, each: 3 * size_of::<Done>() as u64 };
+    let cap = Cap { base: 4096, each: 40 };
     let answer = within(cap, input.len(), || Answer::decode(&bytes));
     let answer = answer.map_err(|refusal| refusal.to_string())?;
     assert_eq!(answer.encode(), bytes);
