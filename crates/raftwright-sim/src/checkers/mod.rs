@@ -278,6 +278,15 @@ impl Checkers {
 
     /// Records the messages in these frames, which a member handles in this step.
     pub(crate) fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
+        // A pong can make the member close the connection.
+        let pong = frames.iter().position(|frame| matches!(frame, Frame::Pong { .. }));
+        let (before, behind) = frames.split_at(pong.unwrap_or(frames.len()));
+        self.record_messages(host, from, before);
+        self.votes.confirm_refusals(host);
+        self.record_messages(host, from, behind);
+    }
+
+    fn record_messages(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
         for frame in frames {
             let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
             else {
@@ -292,7 +301,7 @@ impl Checkers {
 
     /// Records that a frame made a member close its connection, and ignore the frames behind it.
     pub(crate) fn messages_dropped(&mut self, host: usize) {
-        self.votes.forget_refusals(host);
+        self.votes.forget_unread_refusals(host);
     }
 
     /// Checks a write that a replica submitted to its log.

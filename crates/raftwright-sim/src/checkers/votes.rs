@@ -26,6 +26,8 @@ struct VotingStep {
     offered: BTreeMap<(NodeId, Term), LogId>,
     /// Highest term in a refusal.
     taught: Term,
+    /// Value of `taught` before the first pong among the latest frames.
+    surely_taught: Term,
 }
 
 impl VoteChecker {
@@ -51,9 +53,14 @@ impl VoteChecker {
         }
     }
 
-    /// Forgets the refusals of this step, because the member may not have read them.
-    pub(super) fn forget_refusals(&mut self, host: usize) {
-        self.steps.entry(host).and_modify(|step| step.taught = Term(0));
+    /// Records that the member reads the refusals so far, whatever happens to the connection.
+    pub(super) fn confirm_refusals(&mut self, host: usize) {
+        self.steps.entry(host).and_modify(|step| step.surely_taught = step.taught);
+    }
+
+    /// Forgets the refusals since [`Self::confirm_refusals`].
+    pub(super) fn forget_unread_refusals(&mut self, host: usize) {
+        self.steps.entry(host).and_modify(|step| step.taught = step.surely_taught);
     }
 
     /// Checks a granted pre-vote, which is sent in the step that receives the request.
