@@ -51,6 +51,11 @@ pub(crate) struct LinkFaults {
 }
 
 impl LinkFaults {
+    /// Returns `true` if no link has a fault.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_link.is_empty() && self.message_faults.is_empty()
+    }
+
     /// Adds a fault to the network link from one participant to another. `number` is that of the
     /// injected fault that causes it.
     pub(crate) fn add_fault(&mut self, number: u32, link: Link, fault: LinkFault) {

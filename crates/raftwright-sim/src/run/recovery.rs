@@ -141,6 +141,11 @@ impl Cluster {
                 break;
             }
         }
+        if !self.world.network.link_faults.is_empty() {
+            self.world
+                .checkers
+                .fail("simulator", "a link has a fault after the faults ended".into());
+        }
         give_up
     }
 
