@@ -131,30 +131,20 @@ pub(crate) fn without_tests(manifest: &str) -> String {
 pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
     let target = target.join("built");
     let output = cargo()
-        .args([
-            "build",
-            "--offline",
-            "--locked",
-            "--package",
-            "raftwright-sim",
-            "--example",
-            "hunter",
-        ])
+        // In a debug build, an assertion that users do not have might stop a fault before the
+        // checker sees it.
+        .args(["build", "--release", "--offline", "--locked"])
+        .args(["--package", "raftwright-sim", "--example", "hunter"])
         .current_dir(copy)
         .env("CARGO_TARGET_DIR", &target)
-        // Without debug assertions, like a release: otherwise an assertion that users do not have
-        // might stop a fault before the checker sees it.
-        .env("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false")
-        .env("CARGO_PROFILE_DEV_OVERFLOW_CHECKS", "false")
-        .env("CARGO_PROFILE_DEV_DEBUG", "none")
         // The crates are compiled one after the other, so each may use both cores.
-        .env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "2")
+        .env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "2")
         .env_remove("RUSTFLAGS")
         .output()
         .expect("cargo starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "the mutated copy does not compile:\n{said}");
-    target.join("debug/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
+    target.join("release/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
 }
 
 /// The cargo that runs this test, or else the one in `PATH`.
