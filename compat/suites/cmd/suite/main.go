@@ -50,6 +50,10 @@ var groups = map[string][]group{
 	"envtest": {{name: "envtest", program: "envtest.test"}},
 }
 
+// runsAlone matches the tests that load all cores while they measure a delay. If they run at the same
+// time on two cores, etcd fails them too.
+var runsAlone = regexp.MustCompile(`^TestWatchDelay`)
+
 type outcome int
 
 const (
@@ -174,12 +178,19 @@ func (r runner) runGroup(g group) (count [outcomes]int, err error) {
 	}
 	var tests errgroup.Group
 	var counting sync.Mutex
+	var machine sync.RWMutex
 	tests.SetLimit(r.parallel)
 	for _, test := range strings.Fields(string(list)) {
 		if !r.only.MatchString(g.name + "/" + test) {
 			continue
 		}
+		turn := machine.RLocker()
+		if runsAlone.MatchString(test) {
+			turn = &machine
+		}
 		tests.Go(func() error {
+			turn.Lock()
+			defer turn.Unlock()
 			result, err := r.runTest(g, test)
 			counting.Lock()
 			defer counting.Unlock()
