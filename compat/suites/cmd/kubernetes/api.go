@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -177,8 +178,14 @@ func (c *controlPlane) addPod() error {
 
 func (c *controlPlane) waitForPods() error {
 	return c.waitFor(fmt.Sprint(c.pods, " scheduled pods"), func() error {
-		var list struct{ Items []struct{} }
+		type pod struct {
+			Metadata struct{ DeletionTimestamp string }
+		}
+		var list struct{ Items []pod }
 		err := c.api.call("GET", "/api/v1/namespaces/default/pods?fieldSelector=spec.nodeName!%3D", "", &list)
+		if c.ignoresDeletedPods {
+			list.Items = slices.DeleteFunc(list.Items, func(p pod) bool { return p.Metadata.DeletionTimestamp != "" })
+		}
 		if err == nil && len(list.Items) != c.pods {
 			err = fmt.Errorf("there are %d", len(list.Items))
 		}
