@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -178,14 +177,8 @@ func (c *controlPlane) addPod() error {
 
 func (c *controlPlane) waitForPods() error {
 	return c.waitFor(fmt.Sprint(c.pods, " scheduled pods"), func() error {
-		type pod struct {
-			Metadata struct{ DeletionTimestamp string }
-		}
-		var list struct{ Items []pod }
+		var list struct{ Items []struct{} }
 		err := c.api.call("GET", "/api/v1/namespaces/default/pods?fieldSelector=spec.nodeName!%3D", "", &list)
-		if c.ignoresDeletedPods {
-			list.Items = slices.DeleteFunc(list.Items, func(p pod) bool { return p.Metadata.DeletionTimestamp != "" })
-		}
 		if err == nil && len(list.Items) != c.pods {
 			err = fmt.Errorf("there are %d", len(list.Items))
 		}

@@ -28,9 +28,6 @@ type controlPlane struct {
 	pods        int // the size of the deployment
 	// With leader election, the controllers end by themselves if they cannot write for ten seconds.
 	hasLeaderElection bool
-	// After a restore, the controllers refresh their caches one by one. Meanwhile they may create a pod too
-	// many. They delete it again, but no kubelet is there to finish that.
-	ignoresDeletedPods bool
 }
 
 const initConfig = `apiVersion: kubeadm.k8s.io/v1beta4

@@ -134,7 +134,6 @@ func (c *controlPlane) restartMember(n *node) error {
 }
 
 func moveSteps(c *controlPlane) []step {
-	c.ignoresDeletedPods = true
 	first, snapshot := c.nodes[0], filepath.Join(c.dir, "etcd.db")
 	return []step{
 		{"kubeadm starts the control plane on etcd", func() error { return c.create(c.reference("etcd")) }},
