@@ -166,7 +166,7 @@ pub enum Change {
 /// Reason for refusing a membership change. In every case the change was certainly not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeRefused {
-    /// This member does not lead; ask `leader`.
+    /// This member does not lead, or hears no majority and may have been replaced; ask `leader`.
     NotLeader {
         /// Current leader, as far as this member knows.
         leader: Option<NodeId>,

@@ -218,7 +218,7 @@ impl Raft {
             let silent = current.voters.iter().copied().filter(|&voter| voter != id).collect();
             let refused = match self.handing_over() {
                 Some(to) => ChangeRefused::HandingOver { to },
-                None => ChangeRefused::NoNewQuorum { silent },
+                None => self.refusal_for_silence(silent),
             };
             return ChangeDecision::Ended(Err(refused));
         }
@@ -229,11 +229,22 @@ impl Raft {
         let silent = self.silent_voters(&membership.voters);
         if membership.is_quorum(|id| !silent.contains(&id)) {
             ChangeDecision::Begins(membership)
-        } else if self.leads_since_less_than_a_timeout() {
-            // Voters that have not answered yet may still do so in time.
-            ChangeDecision::Ended(Err(ChangeRefused::LeaderNotReady))
         } else {
-            ChangeDecision::Ended(Err(ChangeRefused::NoNewQuorum { silent }))
+            ChangeDecision::Ended(Err(self.refusal_for_silence(silent)))
+        }
+    }
+
+    /// Returns a final refusal only if this leader can tell that the silent voters are at fault. They may not have
+    /// answered a new leader yet. A leader that hears no majority soon hears one again, or steps down.
+    fn refusal_for_silence(&self, silent: Vec<NodeId>) -> ChangeRefused {
+        let current = self.membership();
+        let unheard = self.silent_voters(&current.voters);
+        if self.leads_since_less_than_a_timeout() {
+            ChangeRefused::LeaderNotReady
+        } else if current.is_quorum(|id| !unheard.contains(&id)) {
+            ChangeRefused::NoNewQuorum { silent }
+        } else {
+            ChangeRefused::NotLeader { leader: None }
         }
     }
 

@@ -326,6 +326,18 @@ fn refused_changes_have_a_reason() {
 }
 
 #[test]
+fn a_leader_that_is_cut_off_does_not_blame_the_other_voters() {
+    for change in [Change::Add(member(4)), Change::Remove(N1), Change::Remove(N2)] {
+        let mut one = One::leader(3);
+        one.pass(2 * T, &[N2, N3], Index(1));
+        one.link(N2, false);
+        one.link(N3, false);
+        let answer = one.change(1, change).join(";");
+        assert!(answer.contains("not leader, leader=none"), "{answer}");
+    }
+}
+
+#[test]
 fn a_removal_goes_through_a_joint_configuration_and_is_remembered() {
     let mut one = One::leader(3);
     one.answer(N2, Index(1));
