@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -191,6 +192,10 @@ func (r runner) runGroup(g group) (count [outcomes]int, err error) {
 		tests.Go(func() error {
 			turn.Lock()
 			defer turn.Unlock()
+			if runsAlone.MatchString(test) {
+				// Otherwise the files of earlier tests reach the disk during this one, and delay its fsyncs.
+				syscall.Sync()
+			}
 			result, err := r.runTest(g, test)
 			counting.Lock()
 			defer counting.Unlock()
