@@ -132,6 +132,7 @@ impl Raft {
             }
             Input::Propose { sizes } => self.on_propose(&sizes),
             Input::Read { requests } => self.on_read(requests),
+            Input::Committed { from, at } => self.on_committed(from, at),
             Input::ChangeMembership { request, change } => self.on_change(request, &change),
             Input::TransferLeadership { to } => self.on_transfer(to),
             Input::Link { peer, direction, up } => self.on_link(peer, direction, up),

@@ -4,19 +4,27 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use raftwright_testkit::e2e::etcd::{ask, start_raft};
-use raftwright_testkit::e2e::{Cluster, Scene, TIMEOUT};
+use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
 
 #[test]
 fn a_follower_shows_the_writes_that_it_has_answered() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
-    let follower = ports[(cluster.leader() + 1) % 3];
+    let leader = cluster.leader();
+    let follower = ports[(leader + 1) % 3];
+    let put = || ask(follower, "kv/put", r#"{"key":"a"}"#);
+    let read = || ask(follower, "kv/range", r#"{"key":"a","serializable":true}"#);
     for _ in 0..100 {
-        let put = ask(follower, "kv/put", r#"{"key":"a"}"#);
-        let read = ask(follower, "kv/range", r#"{"key":"a","serializable":true}"#);
-        assert_eq!(read["header"]["revision"], put["header"]["revision"]);
+        assert_eq!(put()["header"]["revision"], read()["header"]["revision"]);
     }
+
+    // The quorum is lost before the leader sends its commit index.
+    let others = [leader, (leader + 2) % 3].map(|other| cluster.servers[other].process());
+    let last = put();
+    others.iter().for_each(|other| other.signal(Signal::STOP));
+    assert_eq!(last["header"]["revision"], read()["header"]["revision"]);
+    others.iter().for_each(|other| other.signal(Signal::CONT));
 }
 
 #[test]

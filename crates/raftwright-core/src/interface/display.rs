@@ -44,6 +44,7 @@ impl fmt::Display for Input {
             Self::Timer => f.write_str("timer"),
             Self::Receive { from, message } => write!(f, "← {from}  {message}"),
             Self::Persisted(write_id) => write!(f, "persisted {write_id}"),
+            Self::Committed { from, at } => write!(f, "← {from}  committed {at}"),
             Self::Arriving { from } => write!(f, "arriving {from}"),
             Self::Applied(index) => write!(f, "applied ..{index}"),
             Self::Propose { sizes } => write!(f, "propose {}", sizes.len()),

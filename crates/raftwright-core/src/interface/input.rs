@@ -42,6 +42,14 @@ pub enum Input {
         /// Numbers chosen by the caller. All reads of one input share a round.
         requests: Vec<u64>,
     },
+    /// An entry is committed: a leader has answered the write that this member forwarded. A follower
+    /// can then apply it without waiting for the next `AppendEntries`.
+    Committed {
+        /// Sender of the answer. Only the present leader counts.
+        from: NodeId,
+        /// The entry of the write.
+        at: LogId,
+    },
     /// A client requests a membership change.
     ChangeMembership {
         /// Id of the request, never used for another one.

@@ -49,6 +49,24 @@ impl Raft {
         self.commit_to(commit_index.min(last));
     }
 
+    /// Only an entry of this term is certainly in the log of this term's leader. Any other may have been
+    /// committed by a later leader.
+    pub(crate) fn on_committed(&mut self, from: NodeId, at: LogId) {
+        let is_from_leader = self.leader() == Some(from) && !self.quarantined.contains(&from);
+        if is_from_leader && at.term == self.term() {
+            self.learn_leader_commit(at.index);
+        }
+    }
+
+    /// Records that the leader's log is committed up to `index`. That holds for this follower's log as far as
+    /// it is known to be equal.
+    pub(crate) fn learn_leader_commit(&mut self, index: Index) {
+        let RoleState::Follower(follower) = &mut self.role else { return };
+        follower.leader_commit = follower.leader_commit.max(index);
+        let known = index.min(follower.verified_index);
+        self.commit_to(known);
+    }
+
     /// Adds the entries of a message to the log: "If an existing entry conflicts with a new one
     /// (same index but different terms), delete the existing entry and all that follow it; append
     /// any new entries not already in the log." Only a proven conflict truncates: a message that is

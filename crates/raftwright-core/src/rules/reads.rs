@@ -113,7 +113,7 @@ impl Raft {
     /// Handles the leader's answer to a follower's [`ReadIndex`]. The returned commit index also
     /// applies here, as far as the own log is known to equal the leader's.
     pub(crate) fn on_read_response(&mut self, from: NodeId, response: ReadIndexResponse) {
-        let RoleState::Follower(follower) = &mut self.role else { return };
+        let RoleState::Follower(follower) = &self.role else { return };
         let answered = |batch: &ReadBatch| batch.number == response.request && batch.sent;
         let Some(at) = self.reads.forwarded.iter().position(answered) else { return };
         if follower.leader != Some(from) {
@@ -124,9 +124,7 @@ impl Raft {
             Ok(index) => index,
             Err(why) => return self.refuse_reads(&batch.requests, why),
         };
-        follower.leader_commit = follower.leader_commit.max(index);
-        let known = index.min(follower.verified_index);
-        self.commit_to(known);
+        self.learn_leader_commit(index);
         let ready = batch.requests.into_iter().map(|request| Output::ReadReady { request, index });
         self.outputs.extend(ready);
     }

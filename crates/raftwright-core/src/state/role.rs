@@ -34,7 +34,7 @@ pub(crate) struct Follower {
     pub(crate) heartbeat_owed: bool,
     /// Newest round of reads that arrived on this connection.
     pub(crate) round: u64,
-    /// Highest commit index that the leader returned for a read. The log here may not reach it yet.
+    /// Highest commit index that the leader returned for a read or a write. The log here may not reach it yet.
     pub(crate) leader_commit: Index,
 }
 

@@ -370,9 +370,14 @@ impl Etcd {
         let written = self.written.load(Ordering::Relaxed);
         let revision = self.read_own(Store::revision).await?;
         // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
-        let is_unfilled = revision == 1 && !self.is_current.load(Ordering::Relaxed);
-        if revision < written || is_unfilled {
+        if revision == 1 && !self.is_current.load(Ordering::Relaxed) {
             self.node.ready().await?;
+        } else if revision < written {
+            // The feed needs no quorum, but it pauses if there are many watchers.
+            tokio::select! {
+                () = Box::pin(self.reach(written)) => {}
+                ready = self.node.ready() => ready?,
+            }
         }
         Ok(())
     }

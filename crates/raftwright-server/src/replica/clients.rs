@@ -31,6 +31,9 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
         self.receive_hash(now, from, request, &reply.answer);
+        if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
+            self.step_core(now, Input::Committed { from, at: *at });
+        }
         let leader = self.address_of(from).map(str::to_owned);
         self.forwards.answer_forwarded(request, reply, leader, &mut self.ready);
     }

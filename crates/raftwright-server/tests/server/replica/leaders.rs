@@ -1,11 +1,13 @@
 //! Tests of leader changes in a replica: the answers to requests whose leader fails or is another
 //! member.
 
-use raftwright_core::{AppendEntriesResponse, AppendResult, Index, LogId, Message, Term};
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
+use bytes::Bytes;
+use raftwright_core::{AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term};
+use raftwright_log::Kind;
+use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Reply, Request};
 use raftwright_server::replica::{Chunk, Origin};
 
-use super::bench::{Bench, N2, N3, asked_by, link, timer, write};
+use super::bench::{Bench, N2, N3, asked_by, call, link, timer, write};
 
 #[test]
 fn writes_appended_by_a_failed_leader_are_unknown() {
@@ -31,6 +33,27 @@ fn forwarded_writes_are_unknown_if_the_leader_is_lost() {
         lose(&mut bench);
         assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
     }
+}
+
+/// Passes the reply to a forwarded write to a follower. Returns its commit index.
+fn hear_written(bench: &mut Bench, from: NodeId, at: LogId) -> Index {
+    let answer = Answer::Written { at, response: Bytes::new() };
+    let reply = Reply { answer, forwarded_to: None };
+    bench.step(vec![call(move |replica, now| replica.handle_forwarded_reply(now, from, 1, reply))]);
+    bench.replica.raft().commit_index()
+}
+
+#[test]
+fn the_reply_to_a_forwarded_write_commits_what_the_follower_has_of_that_term() {
+    let mut bench = Bench::new();
+    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
+    for (from, term) in [(N2, 1), (N2, 3), (N3, 2)] {
+        assert_eq!(hear_written(&mut bench, from, LogId::new(1, term)), Index(0));
+    }
+    // The reply has overtaken its entry.
+    assert_eq!(hear_written(&mut bench, N2, LogId::new(2, 2)), Index(1));
+    bench.follow(LogId::new(1, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
+    assert_eq!(bench.replica.raft().commit_index(), Index(2));
 }
 
 #[test]
