@@ -3,7 +3,8 @@
 //!
 //! - *Lease lasts*: no lease ends before its TTL has passed since the client sent the grant or the last
 //!   renewal. The holder of a lock relies on this. It is measured in true time, with an allowance for clocks
-//!   that run fast or jump ahead.
+//!   that run fast or jump ahead. Few leases end right after a jump of the cluster time, so it is also checked
+//!   for every other TTL that a client could have asked for.
 //! - *Lease kept*: the same, but only the time counts in which a leader served ([`super::service_time`]).
 //! - *Renewal in time*: a renewal that reached the leader within the TTL finds its lease, however long it
 //!   waited there.
@@ -42,6 +43,8 @@ pub(super) struct LeaseChecker {
     leases: BTreeMap<u64, Lease>,
     /// Time on the fastest clock up to which each expired lease was certain to last.
     expired: BTreeMap<u64, u64>,
+    /// Most that the cluster time of a command for leases was behind the fastest clock when it was sent.
+    lag: u64,
 }
 
 /// A moment on two clocks, in milliseconds.
@@ -162,6 +165,7 @@ impl Checkers {
             self.probe(Probe::LeaseRevoked);
         }
         self.check_expired_leases(seen);
+        self.check_time_does_not_catch_up(seen, sent);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
         // Clients send some commands many times.
         let arrival = arrival.filter(|_| is_sent_once(&seen.command));
@@ -185,6 +189,19 @@ impl Checkers {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Checks that the cluster time never regains what it has lost: a lease could end that much too early.
+    fn check_time_does_not_catch_up(&mut self, seen: &AppliedCommand, sent: Option<Moment>) {
+        let lag_at = |fastest: u64| fastest.saturating_sub(seen.time_ms);
+        let now = self.leases.fastest_clock(self.observer.now);
+        let early = self.leases.lag.saturating_sub(lag_at(now));
+        if early > ROUNDING {
+            self.fail("lease lasts", format!("a lease could end {early} ms early at {}", seen.at));
+        }
+        if let Some(sent) = sent {
+            self.leases.lag = self.leases.lag.max(lag_at(sent.fastest));
         }
     }
 
