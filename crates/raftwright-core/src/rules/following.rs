@@ -49,8 +49,8 @@ impl Raft {
         self.commit_to(commit_index.min(last));
     }
 
-    /// Only an entry of this term is certainly in the log of this term's leader. Any other may have been
-    /// committed by a later leader.
+    /// Raises the commit index to a forwarded write that the leader has answered. Only an entry of this term
+    /// counts: any other may have been committed in a later term, and be missing from this leader's log.
     pub(crate) fn on_committed(&mut self, from: NodeId, at: LogId) {
         let is_from_leader = self.leader() == Some(from) && !self.quarantined.contains(&from);
         if is_from_leader && at.term == self.term() {

@@ -43,7 +43,7 @@ pub(super) struct LeaseChecker {
     leases: BTreeMap<u64, Lease>,
     /// Time on the fastest clock up to which each expired lease was certain to last.
     expired: BTreeMap<u64, u64>,
-    /// Most that the cluster time of a command for leases was behind the fastest clock when it was sent.
+    /// Largest lag of the cluster time behind the fastest clock at any lease command, in milliseconds.
     lag: u64,
 }
 
