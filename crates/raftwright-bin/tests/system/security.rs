@@ -15,6 +15,8 @@ use raftwright_testkit::e2e::{
     require, require_root, run,
 };
 
+use crate::package::done;
+
 /// The secret of the cluster.
 const SECRET: &str = "the secret of this cluster";
 
@@ -124,10 +126,10 @@ fn three_machines_need_one_command_each() {
 pub(crate) fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a folder");
     let copy = dir.path().join(program.file_name().expect("a name"));
-    fs::copy(program, &copy).expect("copied");
-    for path in [dir.path(), &copy] {
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("allowed");
-    }
+    // Another process writes the file. Else a child of a parallel test could inherit the open file, and the
+    // copy would fail to start with ETXTBSY.
+    done(clean("install").arg("--mode=755").arg(program).arg(&copy));
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("allowed");
     (dir, copy)
 }
 
