@@ -1,12 +1,14 @@
 //! Free ports for the tests.
 
 use std::fs::File;
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::process;
 use std::sync::{Mutex, PoisonError};
+
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 /// The first port. All ports are below the range from which the system assigns ports to outgoing
 /// connections. Otherwise such a connection could use the port of a stopped server.
@@ -84,8 +86,14 @@ impl Taken {
 }
 
 fn is_free(port: u16) -> bool {
-    let v4 = TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    let v6 = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
-    // Without IPv6, the error is not `AddrInUse`.
-    v4.is_ok() && !v6.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    // The socket does not listen: a child of a parallel test may hold it until its exec, and would block the port.
+    let bind = |family, ip: IpAddr| {
+        let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        net::sockopt::set_socket_reuseaddr(&socket, true)?;
+        net::bind(&socket, &std::net::SocketAddr::new(ip, port))
+    };
+    let v4 = bind(AddressFamily::INET, Ipv4Addr::LOCALHOST.into());
+    let v6 = bind(AddressFamily::INET6, Ipv6Addr::LOCALHOST.into());
+    // Without IPv6, the error is not `EADDRINUSE`.
+    v4.is_ok() && v6 != Err(Errno::ADDRINUSE)
 }
