@@ -172,14 +172,14 @@ func (c *controlPlane) addPod() error {
 	if err != nil {
 		return err
 	}
-	return c.waitForPods()
+	return c.waitForPods(c.pods)
 }
 
-func (c *controlPlane) waitForPods() error {
-	return c.waitFor(fmt.Sprint(c.pods, " scheduled pods"), func() error {
+func (c *controlPlane) waitForPods(count int) error {
+	return c.waitFor(fmt.Sprint(count, " scheduled pods"), func() error {
 		var list struct{ Items []struct{} }
 		err := c.api.call("GET", "/api/v1/namespaces/default/pods?fieldSelector=spec.nodeName!%3D", "", &list)
-		if err == nil && len(list.Items) != c.pods {
+		if err == nil && len(list.Items) != count {
 			err = fmt.Errorf("there are %d", len(list.Items))
 		}
 		return err

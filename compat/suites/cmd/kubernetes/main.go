@@ -133,32 +133,45 @@ func (c *controlPlane) restartMember(n *node) error {
 	return c.addPod()
 }
 
+// The restore loses a pod, but no change of the deployment. The controllers refresh their caches one by one,
+// so with two wrong caches they would sometimes create or delete a pod too many, on etcd as well.
 func moveSteps(c *controlPlane) []step {
-	first, snapshot := c.nodes[0], filepath.Join(c.dir, "etcd.db")
+	snapshot := filepath.Join(c.dir, "etcd.db")
 	return []step{
 		{"kubeadm starts the control plane on etcd", func() error { return c.create(c.reference("etcd")) }},
 		{"pods are created and scheduled", c.addPod},
-		{"etcdctl saves a snapshot", func() error { return first.run(c.etcdctl("snapshot", "save", snapshot)...) }},
+		{"a second pod is added", c.addPod},
+		{"a pod is deleted, and etcdctl saves a snapshot", func() error { return c.saveWithoutOnePod(snapshot) }},
 		// The controllers then know of revisions and of a pod that the restored store never had.
-		{"a pod is added that is not in the snapshot", c.addPod},
-		{"the snapshot is restored, and the API server starts on it", func() error { return c.restore(snapshot) }},
-		{"the deployment is back at its size in the snapshot", func() error {
-			c.pods--
-			return c.waitForPods()
-		}},
-		{"the controllers, which were never restarted, create and schedule a pod", c.addPod},
+		{"the controllers replace it with a pod that is not in the snapshot", func() error { return c.waitForPods(c.pods) }},
+		{"the snapshot is restored, and the API server shows its pods", func() error { return c.restore(snapshot) }},
+		{"the controllers, which were never restarted, replace the lost pod", func() error { return c.waitForPods(c.pods) }},
+		{"they create and schedule another pod", c.addPod},
 		{"they give a new namespace its service account", c.addNamespace},
 	}
+}
+
+func (c *controlPlane) signalControllers(signal syscall.Signal) {
+	for _, p := range c.controllers {
+		p.command.Process.Signal(signal)
+	}
+}
+
+func (c *controlPlane) saveWithoutOnePod(snapshot string) error {
+	c.signalControllers(syscall.SIGSTOP)
+	defer c.signalControllers(syscall.SIGCONT)
+	if err := c.api.call("DELETE", "/api/v1/namespaces/default/pods?limit=1", `{"gracePeriodSeconds": 0}`, nil); err != nil {
+		return err
+	}
+	return c.nodes[0].run(c.etcdctl("snapshot", "save", snapshot)...)
 }
 
 func (c *controlPlane) restore(snapshot string) error {
 	first := c.nodes[0]
 	// Behind a load balancer, they would not reach an API server that is not ready. Its refusals would
 	// make them list everything again, and so hide a revision that went back.
-	for _, p := range c.controllers {
-		p.command.Process.Signal(syscall.SIGSTOP)
-		defer p.command.Process.Signal(syscall.SIGCONT)
-	}
+	c.signalControllers(syscall.SIGSTOP)
+	defer c.signalControllers(syscall.SIGCONT)
 	if err := errors.Join(c.apiServer.stop(syscall.SIGKILL), first.etcd.stop(syscall.SIGTERM)); err != nil {
 		return err
 	}
@@ -179,5 +192,8 @@ func (c *controlPlane) restore(snapshot string) error {
 	if err := c.startMember(first, c.Program); err != nil {
 		return err
 	}
-	return c.startAPIServer()
+	if err := c.startAPIServer(); err != nil {
+		return err
+	}
+	return c.waitForPods(c.pods - 1)
 }
