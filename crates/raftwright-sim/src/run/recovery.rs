@@ -181,6 +181,10 @@ impl Cluster {
             if applied != due || member.replica().raft().last_log_id() != leader.last_log_id() {
                 return Err(format!("{id} has applied {applied} of {due}"));
             }
+            // A snapshot counts as applied before a database is filled from it.
+            if member.replica().is_machine_busy() {
+                return Err(format!("the state machine of {id} is still at work"));
+            }
             let own = &self.hosts[host];
             if own.moved && own.address != peer.address {
                 return Err(format!("{id} is at {}, and not {}", own.address, peer.address));
