@@ -106,6 +106,13 @@ impl DamageChecker {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RefusedIdentity))
             }
+            // Both kept snapshots can end inside the newest commit. Without it, neither fits the log.
+            OpenError::Damaged { what, .. }
+                if self.first_forgettable_entry(host).is_some()
+                    && what.matches("the log was not reset to it").count() >= 2 =>
+            {
+                return probe_for_refusal(host, what);
+            }
             OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
             OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
