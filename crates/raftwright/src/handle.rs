@@ -102,7 +102,7 @@ impl<M: StateMachine> Node<M> {
         self.with(|admin| admin.timeout = timeout)
     }
 
-    /// Returns a handle for small writes that must arrive before a cluster time, such as renewals of leases.
+    /// Returns a handle for few or small writes that other clients must not delay, such as renewals of leases.
     /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
     /// also accepts them if [`StateMachine::admits`] is undecided.
     #[must_use]

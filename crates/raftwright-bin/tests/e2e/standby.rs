@@ -290,6 +290,18 @@ fn a_standby_that_is_thousands_of_revisions_behind_needs_no_import() {
 }
 
 #[test]
+fn a_reader_does_not_throttle_the_import_of_a_standby() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let put = json!({ "key": "large", "value": "v".repeat(1_000_000) });
+    (0..12).for_each(|_| _ = source.done("kv/put", &put));
+    pair.start_all();
+    // This reads all the time, as a client with little work.
+    standby.wait_for(source.put("a"));
+    assert_eq!(metric(standby.port, "raft_client_requests_delayed_total"), Some(0.0));
+}
+
+#[test]
 fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothing_itself() {
     let mut pair = Pair::new(1, 1);
     require_logins(pair.http[0]);
