@@ -32,7 +32,7 @@ pub(crate) struct PeerProgress {
     /// Time when it last received a part of an entry that the commit waits for, because the answer
     /// to a large entry takes long.
     pub(crate) received_part_at: Option<Time>,
-    /// Time when anything was last sent to it.
+    /// Time when anything was last sent to it, except while a retry waits.
     pub(crate) sent: Option<Time>,
     /// Index up to which it was told that entries are committed, on this connection.
     pub(crate) commit_sent: Index,
@@ -82,7 +82,7 @@ pub(crate) enum SendPause {
         /// First entry of the read.
         first: Index,
     },
-    /// The read failed. It is repeated at the next heartbeat.
+    /// A log read or a snapshot transfer failed. It is repeated at the next heartbeat.
     Retry,
 }
 
@@ -232,7 +232,10 @@ impl PeerProgress {
         if self.state == ProgressState::Probe && self.pause.is_none() {
             self.pause = Some(SendPause::Answer { prev });
         }
-        self.sent = Some(context.now);
+        // Rounds of reads must not postpone the heartbeat that ends this pause.
+        if self.pause != Some(SendPause::Retry) {
+            self.sent = Some(context.now);
+        }
         self.round_sent = context.round;
         self.commit_sent = self.commit_sent.max(context.commit_index.min(last));
         context.outputs.push(Output::Send {
