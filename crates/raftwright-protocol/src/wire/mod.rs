@@ -188,8 +188,8 @@ pub struct Admit {
     pub address: String,
     /// Initial members in the order of their addresses. They form the configuration at index 0.
     pub initial_members: Vec<InitialMember>,
-    /// Index of a committed configuration with this id and incarnation. A server that was removed at
-    /// or after it ignores this message.
+    /// Index of a committed configuration with this id and incarnation. A server that was removed
+    /// after it ignores this message. The same configuration may also prove the removal of its former id.
     pub at: Index,
 }
 

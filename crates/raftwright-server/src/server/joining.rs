@@ -443,7 +443,7 @@ impl Joining {
             )));
         }
         let is_stale =
-            matches!(self.membership_state, MembershipState::Removed { at } if admit.at <= at);
+            matches!(self.membership_state, MembershipState::Removed { at } if admit.at < at);
         if admit.incarnation == self.own.incarnation && !is_stale {
             self.refuse_waiting_init(InitObstacle::Joining);
             self.become_member(admit.cluster, admit.id, admit.initial_members);

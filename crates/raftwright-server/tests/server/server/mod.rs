@@ -238,10 +238,11 @@ fn admit(at: u64) -> Frame {
 #[test]
 fn a_removed_server_ignores_an_older_admission() {
     let mut server = readmitted();
-    server.handle_frames(Time(1), GUEST, vec![admit(9)], 0);
+    server.handle_frames(Time(1), GUEST, vec![admit(8)], 0);
     take(&mut server);
     assert_eq!(server.take_end(), None);
-    server.handle_frames(Time(2), GUEST, vec![admit(10)], 0);
+    // One configuration can lack its former id and contain the new one.
+    server.handle_frames(Time(2), GUEST, vec![admit(9)], 0);
     assert_eq!(server.take_end(), None, "the change of identity is not stored yet");
     let stores = |action: &Action| matches!(action, Action::Store(_));
     assert!(take(&mut server).iter().any(stores));
