@@ -148,11 +148,12 @@ impl Member {
     }
 
     /// Handles the refusal of a peer. If the peer is new and was added by a committed entry, the
-    /// leader tells it its identity as a member. Initial members that start late are not told: they
-    /// ask, and adopt the cluster.
+    /// leader tells it its identity as a member. An initial member that starts late asks at the
+    /// initial addresses, so only a leader at another address tells it.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
         let raft = self.replica.raft();
-        let added_at = raft.membership().added_at(peer);
+        let asks_here = raft.membership().added_at(peer) == Index(0)
+            && self.me.initial_members.iter().any(|member| member.address == self.me.address);
         // An invited member gets its incarnation in a later entry than its id.
         let committed = raft.membership_at(raft.commit_index());
         let Some((at, committed)) = committed else {
@@ -164,7 +165,8 @@ impl Member {
                 && raft.is_leader()
                 && member.incarnation == refused.refuser.incarnation
                 && committed.is_some_and(|known| known.incarnation == member.incarnation)
-                && added_at > Index(0)
+                && at > Index(0)
+                && !asks_here
         });
         let Some(member) = member else { return self.handle_peer_refusal(peer, refused) };
         let admit = Admit {
