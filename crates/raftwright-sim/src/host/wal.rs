@@ -43,6 +43,9 @@ impl Process {
         write: Write,
     ) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
+        if wal.is_writing && write_id.is_some() {
+            world.wait_for_sync(self.index);
+        }
         wal.commits.submit(write_id, write);
         self.run_log_thread(world);
     }
@@ -65,7 +68,11 @@ impl Process {
                 Task::Compact(compaction) => self.carry_out_compaction(world, &compaction),
                 Task::Write => {
                     wal.is_writing = true;
-                    let usual = world.begin_sync(self.index);
+                    // Raft does not know of the writes that record the starts of peers.
+                    if wal.batch.iter().any(|write| write.peers.is_none()) {
+                        world.wait_for_sync(self.index);
+                    }
+                    let usual = world.sync_time();
                     let delay = self.sim_disk.operation_time(world.time(), usual);
                     return self.schedule(world, delay, Work::LogWrite);
                 }

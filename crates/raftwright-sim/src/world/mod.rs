@@ -72,7 +72,7 @@ pub(crate) struct World {
 struct DiskActivity {
     /// End of the current hang, or of the last one.
     hangs_until: Time,
-    /// Start of the log write that is in progress.
+    /// Time since which Raft waits for the log write that is in progress.
     writes_since: Option<Time>,
 }
 
@@ -239,10 +239,14 @@ impl World {
         (until > self.time() && !self.faults_ended).then_some(until)
     }
 
-    /// Records the start of a log write. Returns its duration in milliseconds, if the disk does not
-    /// hang.
-    pub(crate) fn begin_sync(&mut self, host: usize) -> u64 {
-        self.disks.entry(host).or_default().writes_since = Some(self.time());
+    /// Records that Raft waits for the log write that is in progress, unless it did already.
+    pub(crate) fn wait_for_sync(&mut self, host: usize) {
+        let now = self.time();
+        self.disks.entry(host).or_default().writes_since.get_or_insert(now);
+    }
+
+    /// Draws the duration of a log write in milliseconds, if the disk does not hang.
+    pub(crate) fn sync_time(&mut self) -> u64 {
         let hangs = self.settings.sync_hangs_one_in;
         if !self.faults_ended && hangs > 0 && self.random.below(hangs) == 0 {
             return self.random.below(3 * self.settings.t);
@@ -255,7 +259,7 @@ impl World {
         self.disks.entry(host).or_default().writes_since = None;
     }
 
-    /// Returns the start time of the log write that is in progress on a host.
+    /// Returns the time since which Raft waits for the log write that is in progress on a host.
     pub(crate) fn log_write_start(&self, host: usize) -> Option<Time> {
         self.disks.get(&host)?.writes_since
     }
