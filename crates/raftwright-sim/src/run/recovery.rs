@@ -172,7 +172,9 @@ impl Cluster {
                 let is_dead = at.is_some_and(|host| self.dead.contains(&host));
                 let own = self.world.checkers.host_of(*id);
                 let is_lost = own.is_some_and(|host| self.lost.contains(&host));
-                if is_dead || is_lost || own.is_some_and(|host| self.world.checkers.is_down(host)) {
+                // A server may refuse its disk before its first start with this id.
+                let is_down = own.or(at).is_some_and(|host| self.world.checkers.is_down(host));
+                if is_dead || is_lost || is_down {
                     continue;
                 }
                 return Err(format!("{id} does not run"));
