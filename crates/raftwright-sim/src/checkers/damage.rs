@@ -108,8 +108,9 @@ impl DamageChecker {
             }
             // Both kept snapshots can end inside the newest commit. Without it, neither fits the log.
             OpenError::Damaged { what, .. }
-                if self.first_forgettable_entry(host).is_some()
-                    && what.matches("the log was not reset to it").count() >= 2 =>
+                if self
+                    .first_forgettable_entry(host)
+                    .is_some_and(|first| all_snapshots_reach(what, first)) =>
             {
                 return probe_for_refusal(host, what);
             }
@@ -315,4 +316,15 @@ fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
         ("its successor", Probe::RefusedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
+}
+
+/// Returns `true` if a refusal names several snapshots, and the only fault of each is that it ends at or after `first`,
+/// where the log does not go on.
+fn all_snapshots_reach(refusal: &str, first: Index) -> bool {
+    let Some((_, notes)) = refusal.split_once("no snapshot goes so far: ") else { return false };
+    let end = |note: &str| {
+        let path = note.strip_suffix(": not used: the log was not reset to it")?;
+        path.rsplit_once('/')?.1.split_once('-')?.0.parse().ok().map(Index)
+    };
+    notes.contains("; ") && notes.split("; ").all(|note| end(note) >= Some(first))
 }
