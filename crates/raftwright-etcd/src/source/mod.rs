@@ -188,7 +188,7 @@ impl Cluster for StandbyCluster {
 /// # Errors
 /// The system has no thread left.
 pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> io::Result<()> {
-    // As a busy client, the copy would pause for every reader. It sends one piece at a time.
+    // As a busy client, the copy would pause for every reader.
     let node = node.urgent().with_timeout(LEADER_TIMEOUT).without_request_tokens();
     let connector = Connector { member: Some((node.clone(), dir)), ..Connector::new(config) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
