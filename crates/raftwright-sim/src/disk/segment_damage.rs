@@ -26,10 +26,13 @@ impl SimulatedDisk {
         random: &mut Random,
     ) -> Option<DamageRecord> {
         let of_other = lock(&other.0).copy_random_segment(random)?;
+        let newest = self.newest_segment_header();
         let mut state = lock(&self.0);
         let name = state.choose_used_segment(random)?;
         let present = state.durable_names.get(&name).and_then(|number| state.files.get(number))?;
-        if is_same_segment_use(present, &of_other) {
+        // With an earlier use of its newest segment, a log looks as it did before that segment began.
+        let is_newest = |file| newest.as_ref().is_some_and(|header| is_file_of(file, &header[..]));
+        if is_same_segment_use(present, &of_other) || is_newest(present) && is_newest(&of_other) {
             return None;
         }
         let number = state.next_file;
@@ -74,6 +77,13 @@ impl DiskState {
 fn is_same_segment_use(one: &File, other: &File) -> bool {
     let header = |file: &File, copy| file.durable.page(copy).map(|page| page.to_full_page());
     (0..2).any(|copy| header(one, copy) == header(other, copy))
+}
+
+/// Returns `true` if a segment has the data directory and the file number that this header names. The
+/// offsets are those in the description of the format.
+fn is_file_of(file: &File, header: &[u8]) -> bool {
+    let own = file.durable.page(0).map(|page| page.to_full_page());
+    own.is_some_and(|own| own[48..64] == header[48..64] && own[88..92] == header[88..92])
 }
 
 /// Creates the record of a log segment that was removed or replaced as a whole.
