@@ -55,6 +55,7 @@ pub(crate) struct CountedCall {
     counters: Arc<CallCounters>,
     method: usize,
     began: Instant,
+    ended: Option<Instant>,
     code: usize,
 }
 
@@ -77,7 +78,7 @@ impl CallCounters {
     /// Counts the start of a call. `method` is its position in [`grpc::calls`].
     pub(crate) fn begin_call(self: &Arc<Self>, method: usize, began: Instant) -> CountedCall {
         add(&self.methods[method].started, 1);
-        CountedCall { counters: Arc::clone(self), method, began, code: CANCELED }
+        CountedCall { counters: Arc::clone(self), method, began, ended: None, code: CANCELED }
     }
 
     pub(crate) const fn begin_write(&self) -> CountedWrite<'_> {
@@ -98,13 +99,18 @@ impl CountedCall {
     pub(crate) const fn set_code(&mut self, code: usize) {
         self.code = code;
     }
+
+    /// Drops the call, which counts it, with a time that the caller has already read from the clock.
+    pub(crate) fn end_at(mut self, now: Instant) {
+        self.ended = Some(now);
+    }
 }
 
 impl Drop for CountedCall {
     fn drop(&mut self) {
         let method = &self.counters.methods[self.method];
         add(&method.handled[self.code], 1);
-        method.durations.record(self.began.elapsed());
+        method.durations.record(self.ended.unwrap_or_else(Instant::now) - self.began);
     }
 }
 

@@ -56,3 +56,33 @@ fn a_full_table_keeps_the_total_and_the_sums_of_large_groups() {
     let within = clients.rows().into_iter().filter(|(client, _)| noisy.contains(client));
     assert_eq!(within.map(|(_, load)| load.calls).sum::<u64>(), 30_000);
 }
+
+#[test]
+fn keys_with_one_prefix_share_a_row_even_if_it_is_not_printable() {
+    let mut sizes = Ranking::<Prefix, Size>::default();
+    for key in [&b"\xff/a"[..], b"\xff/b", b"\xff/c", b"/x/a", b"/x/b", b"/x"] {
+        sizes.add_key(key, &Size { keys: 1, bytes: 1, history_bytes: 0 });
+    }
+    let rows: Vec<_> =
+        sizes.rows().into_iter().map(|(it, size)| (&*it.prefix, size.keys)).collect();
+    assert_eq!(rows, [("\\xff/", 3), ("/x/", 2), ("/x", 1)]);
+}
+
+#[test]
+fn equal_calls_give_equal_tables() {
+    let json = || {
+        let mut sum = Ranking::<Prefix, Load>::default();
+        for member in 0..3 {
+            let mut table = Ranking::default();
+            for number in 0..500 {
+                table.add_key(
+                    format!("/{number}/{member}/").as_bytes(),
+                    &Load { calls: 1, ..Load::default() },
+                );
+            }
+            sum.merge(&table);
+        }
+        serde_json::to_string(&sum).unwrap()
+    };
+    assert_eq!(json(), json());
+}

@@ -46,7 +46,7 @@ pub struct Collector {
     recorders: Mutex<Vec<Arc<Recorder>>>,
     /// The recorder for the own protocol, and its last client.
     own: Arc<Recorder>,
-    last_client: Mutex<Option<(UserId, IpAddr, ClientName)>>,
+    last_client: Mutex<Option<(UserId, IpAddr, Arc<ClientName>)>>,
     /// etcd's API with its watchers, if the server has it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
     asked: SyncSender<Asked>,
@@ -173,7 +173,7 @@ impl Monitor for Collector {
         let mut last = locked(&self.last_client);
         last.take_if(|last| (last.0, last.1) != (user, address));
         let (.., client) = last.get_or_insert_with(|| {
-            (user, address, ClientName::new(self.node.users().name(user), address, b"raft"))
+            (user, address, ClientName::new(self.node.users().name(user), address, b"raft").into())
         });
         self.own.record(client, calls, Load { calls: 1, ..Load::default() });
     }

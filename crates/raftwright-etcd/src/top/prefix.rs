@@ -2,6 +2,7 @@
 
 use std::borrow::{Borrow, Cow};
 use std::fmt::Write;
+use std::hash::{Hash, Hasher};
 
 use raftwright::monitor::KEY_BYTES;
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,9 @@ use super::ranking::{Amount, Group, Ranking};
 /// Maximum number of levels of a prefix. `/registry/pods/` has two.
 pub const DEPTH_MAX: usize = 4;
 
+/// The bytes that end a level.
+const SEPARATORS: [u8; 2] = *b"/:";
+
 /// A group of keys with a common beginning. The empty one has all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Prefix {
@@ -18,17 +22,15 @@ pub struct Prefix {
     pub prefix: String,
 }
 
-const fn is_separator(byte: u8) -> bool {
-    matches!(byte, b'/' | b':')
-}
-
 /// Returns the length of a key up to the end of each level.
 fn level_ends(key: &[u8]) -> impl Iterator<Item = usize> {
-    (1..).zip(key).filter(|(end, byte)| is_separator(**byte) && *end > 1).map(|(end, _)| end)
+    // A separator at the very beginning ends no level. The length includes that first byte, and the separator.
+    let rest = key.get(1..).unwrap_or_default();
+    memchr::memchr2_iter(SEPARATORS[0], SEPARATORS[1], rest).map(|at| at + 2)
 }
 
 /// Returns the prefix of a key: its levels, or else its first word, as `order-` of `order-17` or `user` of `user17`.
-fn prefix_of(key: &[u8]) -> Cow<'_, str> {
+fn prefix_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(KEY_BYTES)];
     let word_end = || {
         key.iter().enumerate().find_map(|(at, byte)| match byte {
@@ -38,7 +40,7 @@ fn prefix_of(key: &[u8]) -> Cow<'_, str> {
             _ => None,
         })
     };
-    printable(&key[..level_ends(key).take(DEPTH_MAX).last().or_else(word_end).unwrap_or(key.len())])
+    &key[..level_ends(key).take(DEPTH_MAX).last().or_else(word_end).unwrap_or(key.len())]
 }
 
 /// Returns text that has no effect on a terminal. A second call changes nothing.
@@ -68,7 +70,7 @@ impl Prefix {
     /// Returns the prefix of a key.
     #[must_use]
     pub fn of(key: &[u8]) -> Self {
-        Self { prefix: prefix_of(key).into() }
+        Self { prefix: printable(prefix_of(key)).into() }
     }
 
     /// Returns the first levels of this prefix.
@@ -87,22 +89,33 @@ impl Group for Prefix {
 
     fn contains(&self, other: &Self) -> bool {
         other.prefix.starts_with(&self.prefix)
-            && self.prefix.bytes().last().is_none_or(is_separator)
+            && self.prefix.bytes().last().is_none_or(|last| SEPARATORS.contains(&last))
             || self == other
     }
 }
 
-impl Borrow<str> for Prefix {
-    fn borrow(&self) -> &str {
-        &self.prefix
+impl Borrow<[u8]> for Prefix {
+    fn borrow(&self) -> &[u8] {
+        self.prefix.as_bytes()
+    }
+}
+
+/// `Borrow` requires the hash of the bytes, which differs from that of the string.
+impl Hash for Prefix {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.prefix.as_bytes().hash(state);
     }
 }
 
 impl<A: Amount> Ranking<Prefix, A> {
     /// Adds an amount to the prefix of a key.
     pub fn add_key(&mut self, key: &[u8], amount: &A) {
+        // Bytes that equal the text of a row are printable, so they need no escaping.
         let prefix = prefix_of(key);
-        self.add_by(&*prefix, || Prefix { prefix: prefix.to_string() }, amount);
+        match self.get_mut(prefix) {
+            Some(sum) => sum.add(amount),
+            None => self.add(&Prefix { prefix: printable(prefix).into() }, amount),
+        }
     }
 
     /// Returns the table with prefixes of this many levels. The default is two. If all keys share these, it is the

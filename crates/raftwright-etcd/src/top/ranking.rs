@@ -3,18 +3,22 @@
 //! Groups form a tree: `/registry/pods/default/` is within `/registry/pods/`. When a table is full, its smallest
 //! leaves are added to their parents. So nothing is lost from the total, and the sum over a large group with all that
 //! it contains stays exact however many small groups there are. The literature calls this "hierarchical heavy hitters".
+//!
+//! Clients choose the groups, but a fast hash is enough: at worst, a lookup compares 256 rows.
 
 use std::borrow::Borrow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::Hash;
 
+use foldhash::fast::RandomState;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Number of rows that a full table is reduced to. It may have twice as many.
 const ROWS: usize = 128;
 
 /// The key of a row. A group sorts directly before the groups that it contains.
-pub trait Group: Clone + Ord {
+pub trait Group: Clone + Ord + Hash {
     /// Returns the parent; the root is its own.
     #[must_use]
     fn parent(&self) -> Self;
@@ -35,7 +39,7 @@ pub trait Amount: Default {
 /// A table with at most 256 rows. A row has what belongs to its group, and to no narrower row. In JSON it is a list of
 /// objects with the fields of group and amount, the heaviest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ranking<G, A>(BTreeMap<G, A>);
+pub struct Ranking<G: Group, A>(HashMap<G, A, RandomState>);
 
 #[derive(Serialize, Deserialize)]
 struct Row<G, A> {
@@ -48,42 +52,48 @@ struct Row<G, A> {
 impl<G: Group, A: Amount> Ranking<G, A> {
     /// Adds an amount to a group.
     pub fn add(&mut self, group: &G, amount: &A) {
-        self.add_by(group, || group.clone(), amount);
-    }
-
-    /// The same, but makes the group only if it has no row yet.
-    pub(super) fn add_by<Q>(&mut self, key: &Q, group: impl FnOnce() -> G, amount: &A)
-    where
-        G: Borrow<Q>,
-        Q: Ord + ?Sized,
-    {
-        if let Some(sum) = self.0.get_mut(key) {
+        if let Some(sum) = self.0.get_mut(group) {
             return sum.add(amount);
         }
         if self.0.len() >= 2 * ROWS {
-            self.shrink();
+            self.fold_smallest();
         }
-        self.0.entry(group()).or_default().add(amount);
+        self.0.entry(group.clone()).or_default().add(amount);
+    }
+
+    /// Returns the amount of a group, if it has a row.
+    pub(super) fn get_mut<Q: Eq + Hash + ?Sized>(&mut self, group: &Q) -> Option<&mut A>
+    where
+        G: Borrow<Q>,
+    {
+        self.0.get_mut(group)
     }
 
     /// Adds all rows of another table.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(group, amount)| self.add(group, amount));
+        other.by_group().into_iter().for_each(|(group, amount)| self.add(group, amount));
     }
 
     /// Returns the table in which each row has gone to the group that `wider` returns.
     #[must_use]
     pub fn regroup(&self, wider: impl Fn(&G) -> G) -> Self {
         let mut table = Self::default();
-        self.0.iter().for_each(|(group, amount)| table.add(&wider(group), amount));
+        self.by_group().into_iter().for_each(|(group, amount)| table.add(&wider(group), amount));
         table
     }
 
     /// Returns the rows, the heaviest first.
     #[must_use]
     pub fn rows(&self) -> Vec<(&G, &A)> {
-        let mut rows: Vec<_> = self.0.iter().collect();
+        let mut rows = self.by_group();
         rows.sort_by_key(|(_, amount)| Reverse(amount.weight()));
+        rows
+    }
+
+    /// Returns the rows in the order of their groups, so that no result depends on the hashes.
+    fn by_group(&self) -> Vec<(&G, &A)> {
+        let mut rows: Vec<_> = self.0.iter().collect();
+        rows.sort_unstable_by_key(|(group, _)| *group);
         rows
     }
 
@@ -95,11 +105,17 @@ impl<G: Group, A: Amount> Ranking<G, A> {
         total
     }
 
-    /// Reduces the table to 128 rows.
+    /// Reduces the table to 128 rows, and frees the memory of the others.
     pub(super) fn shrink(&mut self) {
+        self.fold_smallest();
+        self.0.shrink_to_fit();
+    }
+
+    fn fold_smallest(&mut self) {
         while self.0.len() > ROWS {
-            let following = self.0.keys().skip(1).map(Some).chain([None]);
-            let mut leaves: Vec<(u64, &G)> = (self.0.iter().zip(following))
+            let rows = self.by_group();
+            let following = rows.iter().skip(1).map(|(group, _)| Some(*group)).chain([None]);
+            let mut leaves: Vec<(u64, &G)> = (rows.iter().copied().zip(following))
                 .filter(|((group, _), next)| !next.is_some_and(|next| group.contains(next)))
                 .map(|((group, amount), _)| (amount.weight(), group))
                 .collect();
@@ -113,9 +129,9 @@ impl<G: Group, A: Amount> Ranking<G, A> {
     }
 }
 
-impl<G, A> Default for Ranking<G, A> {
+impl<G: Group, A> Default for Ranking<G, A> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(HashMap::default())
     }
 }
 

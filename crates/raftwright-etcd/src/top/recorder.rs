@@ -34,8 +34,18 @@ pub(crate) struct Recorder {
 struct Seconds {
     number: u64,
     current: Calls,
+    /// The latest calls, which `current` does not have by client and by kind yet.
+    run: Option<Run>,
     /// A report shares these, and adds them up without the lock.
     past: VecDeque<(u64, Arc<Calls>)>,
+}
+
+/// Consecutive calls of one kind from one client. A busy thread answers many in a row, and looks their rows up once.
+#[derive(Debug)]
+struct Run {
+    client: Arc<ClientName>,
+    name: &'static str,
+    load: Load,
 }
 
 /// A call of etcd's API in progress. It is recorded when it is dropped, so also if its client cancels it.
@@ -43,6 +53,28 @@ pub(crate) struct Recording<'a> {
     etcd: &'a Etcd,
     call: Call,
     count: Load,
+    ended: Option<Instant>,
+}
+
+impl Seconds {
+    fn add_to_run(&mut self, client: &Arc<ClientName>, name: &'static str, load: Load) {
+        match &mut self.run {
+            Some(run) if Arc::ptr_eq(&run.client, client) && run.name == name => {
+                run.load.add(&load);
+            }
+            _ => {
+                self.end_run();
+                self.run = Some(Run { client: Arc::clone(client), name, load });
+            }
+        }
+    }
+
+    fn end_run(&mut self) {
+        if let Some(Run { client, name, load }) = self.run.take() {
+            self.current.clients.add(&client, &load);
+            self.current.calls.add(&Method { call: name.into() }, &load);
+        }
+    }
 }
 
 impl Recorder {
@@ -54,6 +86,7 @@ impl Recorder {
         let mut seconds = locked(&self.seconds);
         let number = now.saturating_duration_since(self.epoch).as_secs();
         if number > seconds.number {
+            seconds.end_run();
             let mut calls = std::mem::take(&mut seconds.current);
             calls.shrink();
             let ended = std::mem::replace(&mut seconds.number, number);
@@ -64,28 +97,28 @@ impl Recorder {
     }
 
     /// Records calls of a client that end now. `count` has the number of calls that each stands for.
-    pub(super) fn record(&self, client: &ClientName, calls: &[Call], count: Load) {
-        let now = Instant::now();
-        let tables = &mut self.lock(now).current;
-        let mut sum = Load::default();
+    pub(super) fn record(&self, client: &Arc<ClientName>, calls: &[Call], count: Load) {
+        self.record_at(Instant::now(), client, calls, count);
+    }
+
+    fn record_at(&self, now: Instant, client: &Arc<ClientName>, calls: &[Call], count: Load) {
+        let mut seconds = self.lock(now);
         for call in calls {
             let time_us = call.began.map_or(0, |began| (now - began).as_micros() as u64);
             let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
             let load = Load { received_bytes, sent_bytes, time_us, ..count };
-            sum.add(&load);
-            tables.calls.add(&Method { call: call.name.into() }, &load);
+            seconds.add_to_run(client, call.name, load);
             if !call.key().is_empty() {
-                tables.prefixes.add_key(call.key(), &load);
+                seconds.current.prefixes.add_key(call.key(), &load);
             }
-            tables.add_if_slow(time_us, || SlowCall {
-                client: client.clone(),
+            seconds.current.add_if_slow(time_us, || SlowCall {
+                client: ClientName::clone(client),
                 call: call.name.into(),
                 key: printable(call.key()).into(),
                 time_us,
                 ended_ms: date_ms(),
             });
         }
-        tables.clients.add(client, &sum);
     }
 
     pub(super) fn record_delays(&self, requests: u64) {
@@ -94,7 +127,8 @@ impl Recorder {
 
     /// Adds the calls from this second on to a sum.
     pub(super) fn add_to(&self, sum: &mut Calls, first: u64) {
-        let seconds = self.lock(Instant::now());
+        let mut seconds = self.lock(Instant::now());
+        seconds.end_run();
         let (current, past) = (seconds.current.clone(), seconds.past.clone());
         drop(seconds);
         sum.merge(&current);
@@ -106,8 +140,10 @@ impl Etcd {
     /// Begins to record a call such as `KV/Put`.
     pub(crate) fn begin_recording(&self, name: &'static str) -> Recording<'_> {
         let began = (!WAITING_CALLS.contains(&name)).then(Instant::now);
-        let call = Call::new(name.rsplit('/').next().unwrap_or(name), began);
-        Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() } }
+        // Cheaper than `rsplit`, which sets up a search for a character.
+        let method = name.bytes().rposition(|byte| byte == b'/').map_or(name, |at| &name[at + 1..]);
+        let call = Call::new(method, began);
+        Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() }, ended: None }
     }
 
     /// Records messages within a stream: this many requests, and the bytes of requests and responses.
@@ -135,6 +171,11 @@ impl Recording<'_> {
         self.call.began.unwrap_or_else(Instant::now)
     }
 
+    /// Stops the clock of the call, and returns the time at which it was first stopped.
+    pub(crate) fn end(&mut self) -> Instant {
+        *self.ended.get_or_insert_with(Instant::now)
+    }
+
     /// Notes the encoded request of a call with one request.
     pub(crate) fn set_request(&mut self, name: &str, request: &[u8]) {
         self.call.received = request.len();
@@ -154,6 +195,39 @@ impl Recording<'_> {
 
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
-        self.etcd.recorder.record(&self.etcd.client, std::slice::from_ref(&self.call), self.count);
+        let ended = self.end();
+        let calls = std::slice::from_ref(&self.call);
+        self.etcd.recorder.record_at(ended, &self.etcd.client, calls, self.count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn each_call_counts_once_for_its_client_its_kind_and_its_second() {
+        // In the future, so that the real clock ends no second.
+        let epoch = Instant::now() + Duration::from_secs(3600);
+        let recorder = Recorder::new(epoch);
+        let [a, b] = ["a", "b"].map(|user| Arc::new(ClientName::new(user, [0; 4].into(), b"")));
+        let calls =
+            [(0, &a, "Put"), (0, &a, "Put"), (0, &a, "Txn"), (0, &b, "Txn"), (1, &b, "Txn")];
+        for (second, client, name) in calls {
+            let (now, one) =
+                (epoch + Duration::from_secs(second), Load { calls: 1, ..Load::default() });
+            recorder.record_at(now, client, &[Call::new(name, None)], one);
+        }
+        let since = |second| {
+            let mut sum = Calls::default();
+            recorder.add_to(&mut sum, second);
+            let clients = sum.clients.rows().into_iter().map(|(it, load)| (&*it.user, load.calls));
+            let kinds = sum.calls.rows().into_iter().map(|(it, load)| (&*it.call, load.calls));
+            clients.chain(kinds).map(|(name, calls)| format!("{name} {calls}")).collect::<Vec<_>>()
+        };
+        assert_eq!(since(0), ["a 3", "b 2", "Txn 3", "Put 2"]);
+        assert_eq!(since(1), ["b 1", "Txn 1"]);
     }
 }

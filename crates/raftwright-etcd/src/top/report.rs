@@ -50,7 +50,7 @@ pub struct Calls {
 }
 
 /// A client. If there are too many, the fields of small ones are emptied from the last to the first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientName {
     /// Name of its user.
     pub user: String,
@@ -61,7 +61,7 @@ pub struct ClientName {
 }
 
 /// A kind of call.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Method {
     /// Its name, such as `Put`.
     pub call: Cow<'static, str>,
@@ -102,7 +102,7 @@ pub struct SlowCall {
 }
 
 /// The watchers of one client within one prefix.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Watched {
     /// The client.
     #[serde(flatten)]

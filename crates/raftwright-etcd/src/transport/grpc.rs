@@ -50,6 +50,7 @@ pub(super) async fn answer(
         Ok(response) if json::is_stream(call) => Ok(count_at_end(response, counted)),
         _ => {
             counted.set_code(answered.as_ref().err().map_or(0, |status| status.code as usize));
+            counted.end_at(recording.end());
             answered
         }
     }
