@@ -123,6 +123,16 @@ fn the_stories_fit_a_phone_in_dark_colours() {
 }
 
 #[test]
+fn each_press_counts_while_the_picture_moves() {
+    let browser = Browser::open();
+    let learn = Learn::start();
+    browser.go(&format!("{}#election", learn.url));
+    // No frame is drawn within one script, so no movement ends by itself.
+    browser.run("for (let left = 6; left; left -= 1) document.querySelector('#next').click()");
+    browser.until("document.querySelector('#step').value === '7'");
+}
+
+#[test]
 fn clicks_on_servers_and_connections_change_the_run() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);

@@ -57,9 +57,12 @@ export class Player {
     this.goToEvent(Math.max(this.run.first, this.place - 1));
   }
 
-  /** Moves to the next event. If such a move is under way, it is completed at once. */
+  /** Moves to the next event. A move that is under way is completed first, so that each press counts. */
   next() {
-    if (this.target !== null) return this.goToEvent(this.target);
+    const { target, isPlaying } = this;
+    if (target !== null) this.goToEvent(target);
+    // While the story plays, no earlier press has asked for that move.
+    if (target !== null && isPlaying) return;
     this.pause();
     this.step();
   }
