@@ -12,7 +12,7 @@ const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bott
 const PARTS = {
   ".top": "a",
   "#story-card": "#sentence, #rule, #onward button",
-  "#cluster-card": ".disc, #cluster text, #client, #lists li, #symbols li, #target",
+  "#cluster-card": ".disc, #cluster text, #client, #lists li, #symbols li, #target, #actions button",
   "#log-frame": "th, .slot",
   "#controls": "button, input",
 };
