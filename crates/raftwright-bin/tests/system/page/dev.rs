@@ -241,6 +241,9 @@ fn the_ring_the_logs_and_the_controls_are_on_one_screen() {
              && document.querySelector('#faults [data-state=down]')",
         );
         assert_eq!(browser.run(OFF_SCREEN), "", "{servers} servers");
+        let newest = "document.querySelector('#events li').getBoundingClientRect()";
+        let is_seen = browser.run(&format!("return {newest}.bottom <= innerHeight"));
+        assert!(servers > 3 || is_seen == true, "the newest event is off the screen");
         browser.screenshot(&format!("laptop-{servers}.png"));
         browser.use_phone();
         assert_eq!(browser.run("return document.documentElement.scrollWidth"), 390);
