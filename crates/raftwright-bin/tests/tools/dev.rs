@@ -72,6 +72,15 @@ fn subcommands_control_the_local_cluster() {
 }
 
 #[test]
+fn a_server_is_added_although_the_leader_is_cut_off() {
+    let scene = Scene::new();
+    let mut dev = begin(&scene, &["dev", "--dir", "kept"]);
+    dev.wait_until_said(" leads in term ");
+    scene.ok(&["dev", "cut", "leader"]);
+    scene.ok(&["dev", "add"]);
+}
+
+#[test]
 fn clients_find_the_servers_by_default() {
     let scene = Scene::new();
     let mut dev = begin(&scene, &["dev", "--dir", "kept"]);

@@ -14,7 +14,7 @@ use raftwright_cli::host::machine::spawn_thread;
 use raftwright_cli::local_cluster::{LeaderNotice, write_endpoints_file};
 use raftwright_cli::output::Printer;
 use raftwright_cli::values::address;
-use raftwright_protocol::{Address, Changed, MembersView};
+use raftwright_protocol::{Address, Changed, Consistency, MembersView};
 use serde_json::{Value, json};
 
 use super::children::{ManagedServer, ServerProcess, show_server_line};
@@ -460,7 +460,10 @@ fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> 
     let itself = ClientConfig { endpoints: vec![new.clone()], timeout: Some(READY_MAX) };
     itself.wait(itself.client_without_notices()?.status(), READ)?;
     let config = ClientConfig { endpoints, timeout: Some(ADD_MAX) };
-    match config.wait(config.client_without_notices()?.add_member(new), "added")?.0 {
+    let client = config.client_without_notices()?;
+    // A leader that was just cut off would refuse the server as unreachable. It cannot answer this read.
+    config.wait(client.read(Vec::new(), Consistency::Linearizable), READ)?;
+    match config.wait(client.add_member(new), "added")?.0 {
         Changed::Added { id, .. } | Changed::AlreadyMember { id, .. } => Ok(id.0),
         // Any other answer means that the server is not a member.
         _ => {
