@@ -402,8 +402,8 @@ impl<'a> ClusterAnswers<'a> {
             many => format!("the {} other members follow it", many - 1),
         };
         let says = format!(
-            "no problems found: {leader} is the leader of term {term}, {follow}, {last} entries \
-             are committed"
+            "no problems found: {leader} is the leader of term {term}, {follow}, the commit \
+             index is {last}"
         );
         let earlier = self.matching_refusals(|_, _| true);
         let told = earlier.iter().take(EARLIER_MAX);

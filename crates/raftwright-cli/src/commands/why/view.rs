@@ -5,7 +5,7 @@ use raftwright_protocol::NodeId;
 use raftwright_protocol::diagnosis::{Asked, PastRefusal, RefusedItem, RefusedRequest};
 use serde_json::{Value, json};
 
-use super::findings::{ClusterFindings, Evidence, Finding};
+use super::findings::{ClusterFindings, Evidence, Finding, FindingSubject};
 use super::wording;
 use crate::commands::status::survey::SurveyedServer;
 use crate::commands::status::view::status_object;
@@ -21,6 +21,9 @@ pub(super) fn format_findings(verdict: &ClusterFindings) -> String {
     for finding in &verdict.findings {
         text.push_str(&finding.says);
         text.push('\n');
+        if matches!(finding.about, FindingSubject::Nothing) && !finding.evidence.is_empty() {
+            text.push_str("earlier refusals (some are normal at a start or an election):\n");
+        }
         for evidence in &finding.evidence {
             let [who, when, times, says] = evidence_cells(evidence);
             let mut line = String::from("  ");
