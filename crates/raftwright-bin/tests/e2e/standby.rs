@@ -8,6 +8,7 @@ use std::{fs, thread};
 
 use serde_json::{Value, json};
 
+use raftwright_testkit::e2e::as_etcd::{self, READY};
 use raftwright_testkit::e2e::etcd::{open, start_raft};
 use raftwright_testkit::e2e::leases::{TTL, health, wait_until};
 use raftwright_testkit::e2e::logins::{ask, log_in};
@@ -539,6 +540,32 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     assert_eq!(standby.keys(0)["kvs"], kept[0]["kvs"]);
     assert_eq!(standby.keys(last)["error"], COMPACTED);
     assert!(standby.put("next") > 1_000_000_000);
+}
+
+#[test]
+fn a_standby_says_that_it_is_ready_only_after_its_promotion() {
+    let mut pair = Pair::new(1, 0);
+    let [client, peer] = free_ports();
+    let (scene, client_url, peer_url) = (&pair.cluster.scene, urls(&[client]), urls(&[peer]));
+    let flags = format!(
+        "--listen-client-urls {client_url} --advertise-client-urls {client_url} \
+         --listen-peer-urls {peer_url} --initial-advertise-peer-urls {peer_url}"
+    );
+    let secret = scene.join("secret");
+    raftwright::Secret::create_file(&secret).expect("a secret");
+    let mut command = as_etcd::command(scene, &flags);
+    command.env("RAFT_SOURCE", urls(&pair.http)).env("RAFT_SECRET_FILE", &secret);
+    let standby = Process::spawn(command, "etcd", &scene.record("etcd"));
+    standby.wait_err("listening at");
+
+    let mut command = Pair::command(&[peer], &pair.take_over_line("-o plain"));
+    command.env("RAFT_SECRET_FILE", &secret);
+    let take_over = Process::spawn(command, "take-over", &scene.record("take-over"));
+    take_over.wait_err("now disable and kill all members of the source");
+    assert!(!standby.seen().err.concat().contains(READY));
+    pair.cluster.servers[0].kill();
+    standby.wait_err(READY);
+    Caller::at(client).put("beer");
 }
 
 #[test]

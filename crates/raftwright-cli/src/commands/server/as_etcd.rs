@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
 
-use raftwright::{Node, block_on};
+use raftwright::{Consistency, Node, block_on};
 use raftwright_etcd::source::SourceConfig;
 use raftwright_http::{Content, HttpListeners};
 use raftwright_store::Store;
@@ -17,7 +17,7 @@ use crate::exit::Exit;
 use crate::host::machine::spawn_thread;
 use crate::source::is_at_source;
 
-/// Pause before the next attempt of a server that is not a member yet.
+/// Pause before the next attempt of a server that is not a member yet, or is a standby.
 const READY_RETRY: Duration = Duration::from_millis(50);
 
 /// Listens at the URLs for clients and for metrics. If the source has one of them, it has them all, and they wait.
@@ -69,11 +69,16 @@ pub(super) fn make_private(dir: &Path) {
     }
 }
 
-/// Logs the line for which programs that start etcd wait, once this server can answer a read.
+/// Logs the line for which programs that start etcd wait, once this server can answer a read and is no standby.
 pub(super) fn note_when_ready(node: Node<Store>, notices: Notices) -> Result<(), Problem> {
     spawn_thread("ready", move || {
+        let serves = |consistency| {
+            let is_standby = node.read_inline(consistency, Store::is_standby, |_, _| true);
+            matches!(block_on(is_standby), Ok(false))
+        };
         while !node.has_ended() {
-            if block_on(node.ready()).is_ok() {
+            // A standby may wait for days, and a local read sends no message.
+            if serves(Consistency::Local) && serves(Consistency::Linearizable) {
                 return notices.note("ready to serve client requests");
             }
             thread::sleep(READY_RETRY);
