@@ -130,6 +130,8 @@ fn each_press_counts_while_the_picture_moves() {
     // No frame is drawn within one script, so no movement ends by itself.
     browser.run("for (let left = 6; left; left -= 1) document.querySelector('#next').click()");
     browser.until("document.querySelector('#step').value === '7'");
+    browser.run("for (const id of ['next', 'next', 'back']) document.getElementById(id).click()");
+    assert_eq!(browser.run("return document.querySelector('#step').value"), "8");
 }
 
 #[test]

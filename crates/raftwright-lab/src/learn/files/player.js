@@ -54,7 +54,8 @@ export class Player {
   }
 
   back() {
-    this.goToEvent(Math.max(this.run.first, this.place - 1));
+    const from = this.isPlaying ? this.place : this.target ?? this.place;
+    this.goToEvent(Math.max(this.run.first, from - 1));
   }
 
   /** Moves to the next event. A move that is under way is completed first, so that each press counts. */
