@@ -27,7 +27,7 @@ use super::show::{KEYS, show_started_cluster};
 
 /// Maximum time until a new cluster has its first leader.
 const READY_MAX: Duration = Duration::from_secs(20);
-/// Maximum time to add one more server.
+/// Maximum time to find a leader with a majority, and again to add one more server.
 const ADD_MAX: Duration = Duration::from_secs(60);
 /// Time that servers have to end before they are killed.
 const END_MAX: Duration = Duration::from_secs(2);
