@@ -27,8 +27,8 @@ use super::show::{KEYS, show_started_cluster};
 
 /// Maximum time until a new cluster has its first leader.
 const READY_MAX: Duration = Duration::from_secs(20);
-/// Maximum time to find a leader with a majority, and again to add one more server.
-const ADD_MAX: Duration = Duration::from_secs(60);
+/// Timeout of each of the two requests that add a server.
+const ADD_MAX: Duration = Duration::from_secs(30);
 /// Time that servers have to end before they are killed.
 const END_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of servers; more are of no use in a local trial.

@@ -64,7 +64,7 @@ pub(crate) struct DevServer {
 }
 
 /// Maximum time for an answer. Adding a member takes longest.
-const ANSWER_MAX: Duration = Duration::from_secs(150);
+const ANSWER_MAX: Duration = Duration::from_secs(90);
 
 impl DevCommand {
     pub(super) fn run(&self, output: &Printer) -> Result<(), Problem> {
