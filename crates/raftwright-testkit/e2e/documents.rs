@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use super::leases::wait_until;
 use super::{Ended, Process, Scene, TIMEOUT, free_ports, run, search_path, shell, unstamped};
 
 /// The ports that documents may use.
@@ -159,6 +160,9 @@ impl Terminals {
         {
             let job = Process::spawn(self.command(line), line, &self.scene.record(name));
             self.jobs.insert(name.to_owned(), job);
+            if line.starts_with("etcd ") {
+                self.wait_for_etcd();
+            }
         } else if let Some((_, name)) =
             shown.strip_prefix("kill $").and_then(|rest| rest.split_once("; wait $"))
         {
@@ -217,6 +221,14 @@ impl Terminals {
             let port = ended.out.trim_end().rsplit(':').next().and_then(|port| port.parse().ok());
             self.ports.insert(9993, port.unwrap_or_else(|| panic!("{place}: {ended:?}")));
         }
+    }
+
+    /// etcd serves clients before its snapshots have a storage version, which `etcdctl snapshot save` prints.
+    fn wait_for_etcd(&self) {
+        let probe = self.here("ETCDCTL_ENDPOINTS=127.0.0.1:2379 etcdctl snapshot save probe.db");
+        wait_until("etcd has a storage version", || {
+            run(&self.scene, self.command(&probe)).out.contains("Server version")
+        });
     }
 
     fn start_dev(&mut self) {
