@@ -206,7 +206,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// `read` runs on a reader thread of the node, beside other reads. Up to 32 run at a time; further ones wait,
     /// without a time limit. The next command waits for the reads that have begun, and later reads wait for that
-    /// command. So for a long scan, return a read transaction or an `Arc`.
+    /// command. So for a long scan, return an `Arc` of the state. A read transaction of a database is no
+    /// substitute: it sees only the last commit, and so misses acknowledged writes.
     ///
     /// # Errors
     /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
