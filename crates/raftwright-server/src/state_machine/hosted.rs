@@ -260,6 +260,10 @@ fn wake_if_due<M: StateMachine>(state: &mut M, entry: Entry<'_, ()>) -> io::Resu
     }
 }
 
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would run in place of the wrapped method"
+)]
 impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn name(&self) -> &'static str {
         M::NAME

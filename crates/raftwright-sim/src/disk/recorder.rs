@@ -65,6 +65,10 @@ impl RecordedDisk {
     }
 }
 
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would run in place of the wrapped method"
+)]
 impl Disk for RecordedDisk {
     fn open(&self, name: &str) -> OpenedFile {
         self.file("open", name, self.disk.open(name))
@@ -101,14 +105,31 @@ impl Disk for RecordedDisk {
     fn path(&self, name: &str) -> PathBuf {
         self.disk.path(name)
     }
+
+    fn check_private(&self) -> io::Result<()> {
+        self.disk.check_private()
+    }
+
+    fn make_private(&self) -> io::Result<()> {
+        self.disk.make_private()
+    }
 }
 
 impl RecordedFile {
     fn record<T: Debug>(&self, asked: fmt::Arguments<'_>, result: io::Result<T>) -> io::Result<T> {
         self.recorder.record(format_args!("{}: {asked}", self.name), result)
     }
+
+    fn record_write(&self, parts: &[&[u8]], offset: u64, result: io::Result<()>) -> io::Result<()> {
+        parts.iter().for_each(|part| lock(&self.recorder.0).bytes(part));
+        self.record(format_args!("write {offset}"), result)
+    }
 }
 
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would run in place of the wrapped method"
+)]
 impl DiskFile for RecordedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let count =
@@ -118,14 +139,27 @@ impl DiskFile for RecordedFile {
     }
 
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
-        let mut hash = lock(&self.recorder.0);
-        parts.iter().for_each(|part| hash.bytes(part));
-        drop(hash);
-        self.record(format_args!("write {offset}"), self.file.write_at(parts, offset))
+        self.record_write(parts, offset, self.file.write_at(parts, offset))
+    }
+
+    fn write_pages(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+        self.record_write(parts, offset, self.file.write_pages(parts, offset))
+    }
+
+    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.record_write(&[bytes], offset, self.file.write_bypassing_cache(bytes, offset))
     }
 
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
         self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros(bytes))
+    }
+
+    fn fill_with_zeros_slowly(
+        &self,
+        bytes: u64,
+        pace: &mut dyn FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros_slowly(bytes, pace))
     }
 
     fn sync_data(&self) -> io::Result<()> {

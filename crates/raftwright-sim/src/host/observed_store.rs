@@ -5,13 +5,14 @@
 //! with a snapshot. The checkers see the current one.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::Disk;
+use raftwright_protocol::stats::Usage;
 use raftwright_server::{
-    Entry, Hosted, Index, NotAdmitted, Part, Snapshot, StateMachine, StateView,
+    Entry, Hosted, Index, NotAdmitted, Part, Permissions, Snapshot, StateMachine, StateView,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
@@ -228,6 +229,14 @@ impl ObservedStore {
         let state = ObservedState { store, ..ObservedState::default() };
         Self { state: Mutex::new(state), limits, database: None }
     }
+
+    /// Locks the state, and gives the store the size limits that hold now.
+    fn with_present_limits(&self) -> MutexGuard<'_, ObservedState> {
+        let limits = Limits { history: self.limits.history, ..*lock(&self.limits.size_limits) };
+        let mut state = lock(&self.state);
+        state.store.set_limits(limits);
+        state
+    }
 }
 
 /// Returns the text of an encoded message, and any other command as it is.
@@ -238,6 +247,10 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
     }
 }
 
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would run in place of the wrapped method"
+)]
 impl StateMachine for ObservedStore {
     const NAME: &str = "observed-store";
     type Command = Bytes;
@@ -291,7 +304,11 @@ impl StateMachine for ObservedStore {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if command.first() == Some(&LEASE_FORMAT) { COMMANDS_VERSION } else { 0 }
+        if command.first() == Some(&LEASE_FORMAT) {
+            COMMANDS_VERSION
+        } else {
+            Store::needed_version(command)
+        }
     }
 
     fn query(&self, query: &[u8]) -> Bytes {
@@ -307,11 +324,39 @@ impl StateMachine for ObservedStore {
     }
 
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        let mut state = lock(&self.state);
-        state
-            .store
-            .set_limits(Limits { history: self.limits.history, ..*lock(&self.limits.size_limits) });
-        state.store.admits(command, ahead)
+        self.with_present_limits().store.admits(command, ahead)
+    }
+
+    fn is_full(&self) -> bool {
+        self.with_present_limits().store.is_full()
+    }
+
+    fn usage(&self) -> Vec<Usage> {
+        self.with_present_limits().store.usage()
+    }
+
+    fn may_be_costly(command: &Bytes) -> bool {
+        Store::may_be_costly(command)
+    }
+
+    fn cost(&self, command: &Bytes) -> u32 {
+        lock(&self.state).store.cost(command)
+    }
+
+    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
+        Store::permits(permissions, command)
+    }
+
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        lock(&self.state).store.permits_now(permissions, command)
+    }
+
+    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
+        Store::permits_query(permissions, query)
+    }
+
+    fn bump_revision(&mut self, date_ms: u64) {
+        lock(&self.state).store.bump_revision(date_ms);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -379,6 +424,10 @@ impl ObservedSnapshot {
     }
 }
 
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would run in place of the wrapped method"
+)]
 impl Snapshot for ObservedSnapshot {
     fn parts(&self) -> Vec<Part> {
         let sealed = (0..self.sealed() as u64).map(|number| Part::Sealed(FIRST_NAME + number));
