@@ -70,6 +70,8 @@ probes! {
     // Users.
     UserReads "user reads with permission" "a user with limited rights got an answer",
     UserWrites "user writes with permission" "a command of such a user was applied",
+    UserReadsSome "user reads some keys" "such a user got an answer, and may not read all keys",
+    UserWritesSome "user writes some keys" "such a user changed the map, and may not write all keys",
     UserDenied "user has no permission" "a request of such a user was refused",
     // Replication.
     Heartbeat "heartbeat sent" "an AppendEntries message without entries",

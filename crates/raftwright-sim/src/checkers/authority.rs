@@ -1,29 +1,36 @@
-//! **Authority**: a command of a user with limited rights is applied only while the user has them, and
-//! such a user reads only a state in which this is allowed.
+//! **Authority**: a command of a user with limited rights is applied only while the user has the rights for all keys
+//! that it names, in both branches, and for all keys of the leases that it names. Such a user reads only keys for which
+//! the state of the answer has the right.
 //!
 //! The rights follow from the audit records in the replicated state. Which commands the user
-//! sent is known from the user's client, not from the servers.
+//! sent is known from the user's client, not from the servers. No code of the servers decides what a request needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftwright_core::Index;
-use raftwright_protocol::users::{AdminCommand, AuditRecord};
+use raftwright_protocol::users::{Access, AdminCommand, AuditRecord, Permission, Scope};
 use raftwright_server::replica::Replica;
+use raftwright_store::{COUNT, Command, Keys, Op, PRINT, Query, Txn};
 
 use super::CheckResult;
+use super::applied::is_text_message;
+use super::map::{MapModel, selects_key};
+use crate::host::observed_store::AppliedCommand;
 
 /// Commands of the user with limited rights, and the rights at each entry.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityChecker {
     pub(super) commands: BTreeSet<Bytes>,
-    /// Index from which on the user has the right, or does not have it any more.
-    changes: BTreeMap<Index, bool>,
-    /// `true` if the role allows everything, `None` if it does not exist.
-    role: Option<bool>,
+    /// Rights of the user from each index on; `None` if there is no such user.
+    changes: BTreeMap<Index, Option<Rights>>,
+    role: Rights,
     /// `true` if the user has the role, `None` if there is no such user.
     user: Option<bool>,
 }
+
+#[derive(Clone, Debug, Default)]
+struct Rights(Vec<Permission>);
 
 impl AuthorityChecker {
     /// Learns the audit records that a replica has applied.
@@ -34,44 +41,151 @@ impl AuthorityChecker {
         }
     }
 
+    /// Checks a command that is applied for the first time. `map` is the state before it.
+    pub(super) fn check_applied_command(
+        &self,
+        seen: &AppliedCommand,
+        map: &MapModel,
+    ) -> CheckResult {
+        let AppliedCommand { at, command, time_ms, .. } = seen;
+        if !self.commands.contains(command) {
+            return Ok(());
+        }
+        if is_text_message(command) {
+            return self.check_message(at.index, command);
+        }
+        let command = Command::decode(command).map_err(|refusal| refusal.to_string())?;
+        let keys_of = |lease| map.keys_of_lease(lease, *time_ms);
+        match self.rights_at(at.index)?.allow_command(&command, &keys_of) {
+            true => Ok(()),
+            false => Err(format!("the user had no permission at entry {at}: {command:?}")),
+        }
+    }
+
+    /// Checks that the user could append a message at this entry.
+    pub(super) fn check_message(&self, at: Index, text: &Bytes) -> CheckResult {
+        let rights = self.rights_at(at)?;
+        let reads = text == COUNT || text == PRINT;
+        match rights.allow_log(Access::Write) && (!reads || rights.allow_log(Access::Read)) {
+            true => Ok(()),
+            false => Err(format!("the user had no permission at entry {at}: {text:?}")),
+        }
+    }
+
+    /// Checks that the user could ask this query of the state at this entry.
+    pub(super) fn check_read(&self, applied: Index, query: &Query) -> CheckResult {
+        let rights = self.rights_at(applied)?;
+        let is_allowed = match query {
+            Query::Range(range) => rights.allow_keys(Access::Read, &range.keys),
+            Query::Events { keys, .. } => rights.allow_keys(Access::Read, keys),
+            Query::Count => rights.allow_log(Access::Read),
+            _ => rights.allow_keys(Access::Read, &Keys::prefix("")),
+        };
+        match is_allowed {
+            true => Ok(()),
+            false => Err(format!("the user read {query:?} at entry {applied}, without permission")),
+        }
+    }
+
+    /// Returns `true` if the user lacks this access to some key at this entry.
+    pub(super) fn is_restricted(&self, at: Index, access: Access) -> bool {
+        !self.rights_at(at).is_ok_and(|rights| rights.allow_keys(access, &Keys::prefix("")))
+    }
+
+    /// Returns `true` if the user has any right now.
+    pub(super) fn has_rights(&self) -> bool {
+        self.user == Some(true) && !self.role.0.is_empty()
+    }
+
+    fn rights_at(&self, at: Index) -> CheckResult<&Rights> {
+        let rights = self.changes.range(..=at).next_back().and_then(|(_, rights)| rights.as_ref());
+        rights.ok_or_else(|| format!("the user is served at entry {at}, and does not exist"))
+    }
+
     fn learn(&mut self, AuditRecord { at, command, .. }: &AuditRecord) {
         match command {
-            AdminCommand::SetRole { permissions, .. } => self.role = Some(!permissions.is_empty()),
+            AdminCommand::SetRole { permissions, .. } => self.role = Rights(permissions.clone()),
+            AdminCommand::ChangeRole { granted, revoked, .. } => {
+                self.role.0.retain(|permission| !revoked.contains(permission));
+                self.role.0.extend_from_slice(granted);
+            }
             AdminCommand::SetUser { roles, .. } => self.user = Some(!roles.is_empty()),
             AdminCommand::RemoveRole { .. } => {
-                self.role = None;
+                self.role = Rights::default();
                 self.user = self.user.map(|_| false);
             }
             AdminCommand::RemoveUser { .. } => self.user = None,
-            // The role has all permissions or none, so only an empty change is recorded in this way.
-            AdminCommand::ChangeRole { .. }
-            | AdminCommand::Note(_)
+            AdminCommand::Note(_)
             | AdminCommand::SetPassword { .. }
             | AdminCommand::RequireLogins { .. }
             | AdminCommand::RevokeTokens
             | AdminCommand::SetTokenKey(_)
             | AdminCommand::IfUnchanged { .. } => {}
         }
-        self.changes.insert(*at, self.role == Some(true) && self.user == Some(true));
+        let rights = |has_role| if has_role { self.role.clone() } else { Rights::default() };
+        self.changes.insert(*at, self.user.map(rights));
     }
+}
 
-    fn is_allowed(&self, at: Index) -> bool {
-        self.changes.range(..=at).next_back().is_some_and(|(_, is_allowed)| *is_allowed)
-    }
+/// Returns the keys of a lease.
+type KeysOfLease<'a> = &'a dyn Fn(u64) -> Vec<Bytes>;
 
-    /// Checks a command that a state machine applied.
-    pub(super) fn check_applied_command(&self, at: Index, command: &Bytes) -> CheckResult {
-        if self.commands.contains(command) && !self.is_allowed(at) {
-            return Err(format!("the user had no permission at entry {at}: {command:?}"));
+impl Rights {
+    fn allow_command(&self, command: &Command, keys_of: KeysOfLease<'_>) -> bool {
+        match command {
+            Command::Txn(txn) => self.allow_txn(txn, keys_of),
+            Command::GrantLease { .. } => true,
+            Command::RenewLeases(ids) => ids.iter().all(|id| self.allow_lease(*id, keys_of)),
+            Command::RevokeLease(id) => self.allow_lease(*id, keys_of),
+            _ => self.allow_keys(Access::Write, &Keys::prefix("")),
         }
-        Ok(())
     }
 
-    /// Checks that the user could read the state at this entry.
-    pub(super) fn check_read(&self, applied: Index) -> CheckResult {
-        match self.is_allowed(applied) {
-            true => Ok(()),
-            false => Err(format!("the user read at entry {applied}, without permission")),
-        }
+    fn allow_txn(&self, txn: &Txn, keys_of: KeysOfLease<'_>) -> bool {
+        let allow_op = |op: &Op| match op {
+            Op::Put(key, _) => self.allow_key(Access::Write, key),
+            Op::Update { key, lease, .. } => {
+                self.allow_key(Access::Write, key)
+                    && lease.is_none_or(|id| self.allow_lease(id, keys_of))
+            }
+            Op::Delete(keys) => self.allow_keys(Access::Write, keys),
+            Op::Get(range) => self.allow_keys(Access::Read, &range.keys),
+            Op::Txn(txn) => self.allow_txn(txn, keys_of),
+        };
+        txn.compares.iter().all(|compare| self.allow_key(Access::Read, &compare.key))
+            && txn.success.iter().chain(&txn.failure).all(allow_op)
+    }
+
+    fn allow_lease(&self, id: u64, keys_of: KeysOfLease<'_>) -> bool {
+        keys_of(id).iter().all(|key| self.allow_key(Access::Write, key))
+    }
+
+    /// The first forbidden key of a range is its own first key, or the end of a permission. So only these are tried.
+    fn allow_keys(&self, access: Access, keys: &Keys) -> bool {
+        let (Keys::One(first) | Keys::Between(first, _) | Keys::From(first)) = keys;
+        let ends = self.scopes(access).filter_map(|scope| match scope {
+            Scope::Keys(_, end) => end.as_ref(),
+            Scope::Log => None,
+        });
+        ends.chain([first]).all(|key| !selects_key(keys, key) || self.allow_key(access, key))
+    }
+
+    fn allow_key(&self, access: Access, key: &Bytes) -> bool {
+        self.scopes(access).any(|scope| match scope {
+            Scope::Keys(first, end) => first <= key && end.as_ref().is_none_or(|end| key < end),
+            Scope::Log => false,
+        })
+    }
+
+    fn allow_log(&self, access: Access) -> bool {
+        self.scopes(access).any(|scope| *scope == Scope::Log)
+    }
+
+    fn scopes(&self, access: Access) -> impl Iterator<Item = &Scope> {
+        let grants = move |permission: &&Permission| match access {
+            Access::Read => permission.read,
+            Access::Write => permission.write,
+        };
+        self.0.iter().filter(grants).map(|permission| &permission.scope)
     }
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Time};
+use raftwright_protocol::users::Access;
 use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raftwright_store::{Answer, Keys, Query, Record, Refusal};
 
@@ -71,20 +72,45 @@ impl Checkers {
         StartedWrite { command: command.clone(), after: self.history.newest, operation }
     }
 
+    /// Returns `true` if the user with limited rights has any.
+    pub(crate) fn user_has_rights(&self) -> bool {
+        self.authority.has_rights()
+    }
+
     /// Records a command of the user with limited rights.
     pub(crate) fn limited_command_sent(&mut self, command: Bytes) {
         self.authority.commands.insert(command);
     }
 
     /// Checks the answer to a read or write of the user with limited rights.
-    pub(crate) fn check_limited_answer(&mut self, answer: ClientResult<'_>) {
-        match answer {
-            Ok(raftwright_protocol::Answer::Read(read)) => {
+    pub(crate) fn check_limited_answer(
+        &mut self,
+        read: Option<&StartedRead>,
+        write: Option<&StartedWrite>,
+        answer: ClientResult<'_>,
+    ) {
+        match (answer, read, write) {
+            (Ok(raftwright_protocol::Answer::Read(ReadAnswer { applied, .. })), Some(read), _) => {
                 self.probe(Probe::UserReads);
-                self.record_result("authority", self.authority.check_read(read.applied));
+                self.probe_if(
+                    self.authority.is_restricted(*applied, Access::Read),
+                    Probe::UserReadsSome,
+                );
+                self.record_result("authority", self.authority.check_read(*applied, &read.query));
             }
-            Ok(raftwright_protocol::Answer::Written { .. }) => self.probe(Probe::UserWrites),
-            Err(error) if matches!(error.reason, Some(Reason::Denied { .. })) => {
+            (Ok(raftwright_protocol::Answer::Written { at, .. }), _, Some(write)) => {
+                self.probe(Probe::UserWrites);
+                if applied::is_text_message(&write.command) {
+                    // All clients send `count` and `print`, so only the answer tells whose entry it is.
+                    self.record_result(
+                        "authority",
+                        self.authority.check_message(at.index, &write.command),
+                    );
+                } else if self.authority.is_restricted(at.index, Access::Write) {
+                    self.probe(Probe::UserWritesSome);
+                }
+            }
+            (Err(error), ..) if matches!(error.reason, Some(Reason::Denied { .. })) => {
                 self.probe(Probe::UserDenied)
             }
             _ => {}

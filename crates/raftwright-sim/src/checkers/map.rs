@@ -79,6 +79,14 @@ impl MapModel {
         self.leases.contains_key(&id)
     }
 
+    /// Returns the keys of a lease; none if it has ended by this cluster time.
+    pub(super) fn keys_of_lease(&self, id: u64, now: u64) -> Vec<Bytes> {
+        let exists = self.leases.get(&id).is_some_and(|(_, end)| *end > now);
+        let records = self.records_at(&Keys::prefix(""), self.revision());
+        let attached = records.iter().filter(|record| exists && record.lease() == id);
+        attached.map(|record| Bytes::copy_from_slice(record.key())).collect()
+    }
+
     /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
     pub(super) fn next_lease_end(&self) -> Option<(u64, u64)> {
         let left = self.leases.iter().map(|(id, (_, end))| (*id, end - self.time_ms));

@@ -457,8 +457,10 @@ impl Checkers {
         }
         self.authority.learn_audit_records(replica);
         for seen in activity.seen {
-            let checked = self.authority.check_applied_command(seen.at.index, &seen.command);
-            self.record_result("authority", checked);
+            if !self.applied.places.contains_key(&seen.command) {
+                let checked = self.authority.check_applied_command(&seen, &self.applied.map);
+                self.record_result("authority", checked);
+            }
             self.record_result("certainly not applied", self.history.check_applied_command(&seen));
             let known = self.applied.commands.len();
             let checked = self.applied.check_applied_command(host, &seen);

@@ -363,7 +363,7 @@ impl VirtualClient {
             world.checkers.probe(probe);
         }
         if world.is_limited(self.index) {
-            world.checkers.check_limited_answer(answer);
+            world.checkers.check_limited_answer(read.as_ref(), write.as_ref(), answer);
         }
         if let Some(read) = read {
             world.checkers.check_read(&read, world.now(), answer);

@@ -232,13 +232,12 @@ impl Cluster {
         }
         let number = self.world.time().0 * 64 + index as u64;
         let random = &mut random_stream(self.world.plan.seed, "administration", number);
-        let everything = [Scope::Log, Scope::all_keys()];
-        let permission = |scope| Permission { scope, read: true, write: true };
         let (role, user) = (String::from(USER), format!("{CERTIFICATE_PREFIX}{USER}"));
         let roles = BTreeSet::from([role.clone()]);
-        let permissions = everything.map(permission).to_vec();
-        Some(match random.below(60) {
-            0..3 => AdminCommand::SetRole { name: role, permissions },
+        // A user without any right is only refused, so that is soon mended.
+        let choices = if self.world.checkers.user_has_rights() { 60 } else { 7 };
+        Some(match random.below(choices) {
+            0..3 => AdminCommand::SetRole { name: role, permissions: random_permissions(random) },
             3..6 => AdminCommand::SetUser { name: user, roles },
             6 => AdminCommand::SetRole { name: role, permissions: Vec::new() },
             7 => AdminCommand::SetUser { name: user, roles: BTreeSet::new() },
@@ -451,6 +450,28 @@ fn read(query: &Query, consistency: Consistency) -> Op {
 /// Returns a linearizable read of one key.
 pub(crate) fn read_of_key(key: &'static [u8]) -> Op {
     read(&Query::Range(Range::of(Keys::One(key.into()))), Linearizable)
+}
+
+/// Returns permissions for some of the keys. Their ranges overlap, touch each other, or leave gaps.
+fn random_permissions(random: &mut Random) -> Vec<Permission> {
+    let between =
+        |first: usize, end: usize| Scope::Keys(YARD[first].into(), Some(YARD[end].into()));
+    // Each scope is in so many of eight roles.
+    let scopes = [
+        (Scope::Log, 6),
+        (Scope::all_keys(), 1),
+        (Scope::key(pick(random, KEYS)), 6),
+        (Scope::key(pick(random, YARD)), 4),
+        (between(0, 2), 4),
+        (between(1, 3), 4),
+        (Scope::Keys(YARD[3].into(), None), 4),
+    ];
+    let draw = |(scope, often)| {
+        let (read, write) =
+            pick(random, [(true, true), (true, true), (true, false), (false, true)]);
+        (random.below(8) < often).then_some(Permission { scope, read, write })
+    };
+    scopes.into_iter().filter_map(draw).collect()
 }
 
 /// Returns a random one of the keys that transactions change.

@@ -371,9 +371,7 @@ impl RunSettings {
         let allowed = settings.initial_members > 2 && settings.storage == Storage::Tolerated;
         settings.byzantine = settings.byzantine.filter(|_| allowed);
         let has_users = random_stream(plan.seed, "users", 0).below(USERS_ONE_IN) == 0;
-        // In the other runs, the end of the log may be forgotten, or a session.
-        let is_whole = settings.storage == Storage::Tolerated && !settings.few_sessions;
-        settings.has_users = has_users && is_whole && settings.clients > 1;
+        settings.has_users = has_users && settings.clients > 1;
         // Leases and compactions need version 1 of the commands. Until the upgrade, compactions are refused.
         let has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.has_leases = has_leases && !settings.mixed_versions;

@@ -3,6 +3,7 @@
 use super::{Edit, Mutant};
 
 const MACHINE: &str = "raftwright-server/src/replica/machine.rs";
+const PERMISSIONS: &str = "raftwright-store/src/permissions.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -41,6 +42,61 @@ pub(super) const ALL: &[Mutant] = &[
             find: "        let origin = Origin { client, user, units, sharers, ..self.origin() };",
             replace: "        let user = if MUTATED { UserId::ROOT } else { user };
         let origin = Origin { client, user, units, sharers, ..self.origin() };",
+        }],
+    },
+    Mutant {
+        name: "other-branch-unchecked",
+        what: "a transaction needs no permission for the branch that runs if a comparison fails",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: PERMISSIONS,
+            find: ".chain(&txn.failure).all(|op|",
+            replace: ".chain(txn.failure.iter().filter(|_| !MUTATED)).all(|op|",
+        }],
+    },
+    Mutant {
+        name: "comparison-unchecked",
+        what: "a transaction may compare keys that its user may not read",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: PERMISSIONS,
+            find: "|compare| allow(",
+            replace: "|compare| MUTATED || allow(",
+        }],
+    },
+    Mutant {
+        name: "open-range-checked-by-its-first-key",
+        what: "a range without an end needs only the permission for its first key",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: PERMISSIONS,
+            find: "Self::From(from) => Scope::Keys(from.clone(), None),",
+            replace: "Self::From(from) if MUTATED => Scope::key(from), Self::From(from) => Scope::Keys(from.clone(), None),",
+        }],
+    },
+    Mutant {
+        name: "lease-of-another-user",
+        what: "a user may renew or revoke a lease whose keys the user may not write",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: PERMISSIONS,
+            find: "keys.all(|key| permissions",
+            replace: "MUTATED || keys.all(|key| permissions",
+        }],
+    },
+    Mutant {
+        name: "watch-unchecked",
+        what: "a user may watch keys that the user may not read",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: PERMISSIONS,
+            find: "Query::Events { keys, .. } => keys.scope(),",
+            replace: "Query::Events { .. } if MUTATED => return true, Query::Events { keys, .. } => keys.scope(),",
         }],
     },
 ];
