@@ -235,14 +235,17 @@ impl FrameDecoder {
             return Err(FrameError::BodyTooLong { length, body });
         }
         let whole = HEADER_BYTES + header.length as usize;
+        let checked = HEADER_BYTES + header.body_length as usize;
+        // The checksum covers the length, and is verified before the wait for the trailer. Otherwise a damaged
+        // length would swallow megabytes of later frames, while their sender counts as alive.
+        if let Some(expected) = self.buffer.get(..checked).map(checksum)
+            && header.crc != expected
+        {
+            return Err(FrameError::Checksum { found: header.crc, expected });
+        }
         if self.buffer.len() < whole {
             self.buffer.reserve(whole - self.buffer.len());
             return Ok(None);
-        }
-        let checked = HEADER_BYTES + header.body_length as usize;
-        let expected = checksum(&self.buffer[..checked]);
-        if header.crc != expected {
-            return Err(FrameError::Checksum { found: header.crc, expected });
         }
         let kind = header.kind()?;
         let mut body = self.buffer.split_to(whole).freeze();

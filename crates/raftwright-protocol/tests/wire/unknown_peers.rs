@@ -88,7 +88,8 @@ fn a_changed_bit_of_header_or_body_is_found() {
         for bit in 0..frame.encode().head.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(!matches!(decode(&damaged), Ok(Some(_))), "{name}, bit {bit}");
+            // Not even a longer length makes the receiver wait for more bytes.
+            assert!(decode(&damaged).is_err(), "{name}, bit {bit}");
         }
     }
 }

@@ -6,8 +6,6 @@ use raftwright_core::Random;
 use raftwright_log::decode_entries;
 use raftwright_protocol::wire::{Frame, PeerContent};
 
-use super::KIND_AT;
-
 /// Position of a frame that was corrupted on its way, in the bytes of its connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CorruptedFrame {
@@ -17,12 +15,10 @@ pub(super) struct CorruptedFrame {
     pub(super) read: bool,
 }
 
-/// Returns the frame with one random bit flipped, but not in its length. A frame that claims to be
-/// longer swallows those that follow until it is complete, and only then fails its checksum.
+/// Returns the frame with one random bit flipped.
 pub(super) fn flip_random_bit(frame: &Bytes, random: &mut Random) -> Bytes {
     let mut bytes = frame.to_vec();
-    let length = 8 * KIND_AT as u64;
-    let bit = length + random.below((8 * bytes.len() as u64).saturating_sub(length));
+    let bit = random.below(8 * bytes.len() as u64);
     if let Some(byte) = bytes.get_mut(bit as usize / 8) {
         *byte ^= 1 << (bit % 8);
     }
