@@ -140,6 +140,13 @@ probes! {
     SnapshotUseless "snapshot useless" "the received data was damaged or incomplete",
     SnapshotTaken "snapshot taken" "a server wrote a durable snapshot",
     StateHashed "state hashed" "a member hashed its state for a comparison",
+    Outvoted "member outvoted" "a member applied the result that its state is wrong",
+    LeaderOutvoted "leader outvoted" "that member was the leader",
+    OutvotedRestarts "outvoted member restarts" "it started again before it was refilled",
+    OutvotedRefilled "outvoted member refilled" "a leader's snapshot replaced its state",
+    OutvotedNeeded "outvoted member needed" "the others had no majority to refill it",
+    StatesUndecided "states differ undecided" "no state had a majority, and all reported that",
+    WrongMajority "wrong state prevails" "a majority had the same wrong state",
     SnapshotFull "snapshot refused for lack of room" "a server had no room to write one",
     SnapshotInterrupted "snapshot interrupted"
         "the connection broke while a follower handled a piece",

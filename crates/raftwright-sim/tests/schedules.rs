@@ -61,10 +61,27 @@ fn every_schedule_causes_its_faults_and_enough_events() {
             Schedule::SlowLeaderDisk | Schedule::FullWindow => &["disk hang"],
         };
         assert!(!kinds.is_empty(), "{schedule}: no faults");
+        // Most schedules have this fault in some runs.
+        kinds.remove("wrong state");
         let other = kinds.keys().find(|kind| !only.is_empty() && !only.contains(kind));
         assert_eq!(other, None, "{schedule}: {kinds:?}");
         assert!(events / runs >= 1500, "{schedule}: {events} events in {runs} runs");
     }
+}
+
+#[test]
+fn wrong_states_are_refilled_and_users_have_some_keys() {
+    let mut missed = BTreeSet::from([
+        "outvoted member refilled",
+        "user reads some keys",
+        "user writes some keys",
+    ]);
+    let all_reached = (0..300).any(|seed| {
+        let probes = play(&of(Schedule::Bridge, seed)).probes;
+        missed.retain(|probe| !probes.contains_key(probe));
+        missed.is_empty()
+    });
+    assert!(all_reached, "not reached: {missed:?}");
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod printed_lines;
 mod service_time;
 mod snapshots;
 mod values;
+mod verification;
 mod votes;
 mod waiting_requests;
 mod watches;
@@ -86,6 +87,7 @@ pub(crate) struct Checkers {
     /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
     waiting_requests: BTreeSet<(u64, u64)>,
     values: values::KeyHistories,
+    verification: verification::VerificationChecker,
     /// Sees the same events as the checkers, and records the trace of the run.
     pub observer: Observer,
     /// Time of the step that is being checked.
@@ -230,6 +232,7 @@ impl Checkers {
             self.record_result("damage", self.damage.check_forgotten_commit(host));
         }
         self.damage.newest_commit_proven(host);
+        self.restart_verification(host, id, stands_for);
         let below = self.committed_configurations(stands_for);
         match below.and_then(|below| disks::configurations_in(below, log)) {
             Ok(found) => self.memberships.member_started(host, found),
@@ -319,6 +322,7 @@ impl Checkers {
                 for (before, entry) in entries {
                     let checked = self.log_matching.check_entry(&entry, before);
                     self.record_result("log matching", checked);
+                    self.check_verdicts(&entry, raft);
                     let id = LogId { term: entry.term, index: entry.index };
                     self.snapshots.entries.insert(id, entry);
                 }

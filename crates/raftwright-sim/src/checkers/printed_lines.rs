@@ -60,6 +60,11 @@ impl PrintedLineChecker {
         server.last = server.last.max(through);
     }
 
+    /// Records that a server drops the lines of these entries, because they come from a state that is outvoted.
+    pub(super) fn withhold_lines(&mut self, host: usize, after: Index, through: Index) {
+        self.servers.entry(host).or_default().skipped.push((after, through));
+    }
+
     /// Checks a line that a server prints: it is the same as on other servers, and not a
     /// repetition.
     pub(super) fn check_line(

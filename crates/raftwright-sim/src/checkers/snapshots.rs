@@ -200,12 +200,12 @@ impl Checkers {
         Err(format!("the snapshot of {at} has other {what} than were agreed on"))
     }
 
-    /// Checks that the snapshots on a disk are the same as on all others.
+    /// Checks that the snapshots on a disk are the same as on all others, unless one of them is of a wrong state.
     fn check_same_on_all_disks(&mut self, host: usize, found: &[SnapshotInfo]) -> CheckResult {
         for info in found {
             self.expected_state(info.id)?;
             let known = self.snapshots.files.entry(info.id).or_insert(*info);
-            if known != info {
+            if known != info && !self.verification.wrong_snapshots.contains(&info.id) {
                 return Err(format!("host {host} has {info:?}, and others have {known:?}"));
             }
         }

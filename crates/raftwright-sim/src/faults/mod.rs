@@ -4,6 +4,7 @@
 pub(crate) mod disk;
 mod limits;
 pub(crate) mod unknown_peer;
+mod wrong_state;
 
 use raftwright_core::Random;
 use raftwright_protocol::fill;
@@ -119,6 +120,8 @@ pub(crate) enum FaultKind {
     /// A leader hands leadership over, is cut off before it learns of its successor, and receives
     /// reads.
     OldLeaderRead,
+    /// The state of a member changes without a log entry.
+    WrongState,
 }
 
 /// Kinds of damage to disks that may be damaged.
@@ -215,6 +218,7 @@ impl FaultKind {
             Self::CommitForgotten => "commit forgotten",
             Self::NewerSnapshot => "newer snapshot",
             Self::OldLeaderRead => "old leader read",
+            Self::WrongState => "wrong state",
         }
     }
 }
@@ -314,6 +318,8 @@ pub(crate) struct RunSettings {
     pub has_invitations: bool,
     /// Milliseconds between two comparisons of the members' states, if there are any.
     pub verify_interval: Option<u64>,
+    /// `true` if some faults are replaced by [`FaultKind::WrongState`].
+    pub has_wrong_states: bool,
 }
 
 /// Servers that the injected faults hit.
@@ -381,6 +387,7 @@ impl RunSettings {
         settings.has_invitations = random_stream(plan.seed, "invitations", 0).below(4) == 0;
         let random = &mut random_stream(plan.seed, "verify", 0);
         settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);
+        settings.draw_wrong_states(plan.seed);
         if settings.storage == Storage::Exceeded {
             // Every other fault is damage. A missing or replaced file is certain to be noticed only on a
             // disk without other damage.

@@ -69,9 +69,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
                 world.checkers.fail("alarm", format!("{address} says that {peer} {what}"));
             }
         }
-        if let Some(divergence) = ready.divergence {
-            world.checkers.fail("digests", format!("{address} is accused: {divergence:?}"));
-        }
+        world.checkers.check_verification(index, replica, ready, store_observer);
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}

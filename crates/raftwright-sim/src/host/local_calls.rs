@@ -5,7 +5,7 @@ use std::mem;
 
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
-use raftwright_protocol::{Answer, Outcome, Request, UserId};
+use raftwright_protocol::{Answer, Outcome, Reason, Request, UserId};
 use raftwright_server::StateMachine;
 use raftwright_server::server::{LocalClients, Operation};
 
@@ -133,6 +133,9 @@ impl Process {
         mut success: Success,
     ) -> Result<Success, ClientError> {
         if let (Answer::Read(answer), Some(member)) = (&mut success.answer, self.server.member()) {
+            if let Some(at) = member.replica().status().diverged_at {
+                return Err(ClientError::refused(Reason::Diverged { at }));
+            }
             let machine = member.replica().machine();
             let permits = |permissions: &_| ObservedStore::permits_query(permissions, query);
             machine.users().check(user, permits).map_err(ClientError::refused)?;

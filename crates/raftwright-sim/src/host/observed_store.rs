@@ -4,6 +4,7 @@
 //! A server has several such machines in turn: one begins with the first entry, and others begin
 //! with a snapshot. The checkers see the current one.
 
+use std::cell::RefCell;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -84,7 +85,20 @@ pub(crate) struct StoreState<'a> {
 
 /// Gives the checkers access to the state machine that a server uses now.
 #[derive(Clone, Debug)]
-pub(crate) struct StoreObserver(StateView<ObservedStore>);
+pub(crate) struct StoreObserver {
+    view: StateView<ObservedStore>,
+    /// State that the view showed last. A member that stops serving hides it from its program.
+    last: RefCell<Arc<Mutex<ObservedState>>>,
+}
+
+/// The way in which a state is wrong. It changes the snapshots of the state, and so its hash, but no answer to a client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Flaw(pub(crate) u32);
+
+impl Flaw {
+    /// The state is right.
+    pub(crate) const NONE: Self = Self(0);
+}
 
 /// Limits for the stores of a simulated cluster: their size, which may change while they are in
 /// use, the size of the parts in their snapshots, and the length of their history.
@@ -124,7 +138,7 @@ impl StoreLimits {
 /// The built-in state machine, which also reports each command that it applies to the checkers.
 #[derive(Debug)]
 pub(crate) struct ObservedStore {
-    state: Mutex<ObservedState>,
+    state: Arc<Mutex<ObservedState>>,
     limits: StoreLimits,
     /// `None` if the store runs in memory.
     pub(super) database: Option<Database>,
@@ -141,6 +155,7 @@ struct ObservedState {
     wakes: u32,
     /// Revision of the snapshot from which the store was restored; 0 if there was none.
     restored_revision: u64,
+    flaw: Flaw,
     activity: MachineActivity,
 }
 
@@ -177,20 +192,42 @@ impl Default for StoreObserver {
 }
 
 impl StoreObserver {
+    fn new(view: StateView<ObservedStore>) -> Self {
+        Self { view, last: RefCell::default() }
+    }
+
     fn read<T>(&self, read: impl FnOnce(&mut ObservedState) -> T) -> T {
-        let read = self.0.try_read(|store| read(&mut lock(&store.state)));
-        read.unwrap_or_else(|_| unreachable!("a simulation has one thread"))
+        if let Ok(state) = self.view.try_read(|store| Arc::clone(&store.state)) {
+            self.last.replace(state);
+        }
+        read(&mut lock(&self.last.borrow()))
+    }
+
+    /// Returns `true` if the program of the server may read the state.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.view.try_read(|_| ()).is_ok()
+    }
+
+    /// Returns the way in which the state is wrong.
+    pub(crate) fn flaw(&self) -> Flaw {
+        self.read(|state| state.flaw)
+    }
+
+    /// Changes the state without a log entry, as faulty memory does.
+    pub(crate) fn set_flaw(&self, flaw: Flaw) {
+        self.read(|state| state.flaw = flaw);
     }
 
     /// Returns the commands that the state machine applied or restored since the last call.
     pub(crate) fn take_activity(&self) -> MachineActivity {
-        let taken = self.0.try_read(|store| std::mem::take(&mut lock(&store.state).activity));
-        // After a panic, the state machine cannot be read. Its server halts and reports why.
-        taken.unwrap_or_default()
+        self.read(|state| std::mem::take(&mut state.activity))
     }
 
-    /// Reads the store, as a program does in the process of its server.
+    /// Reads the store, as a program does in the process of its server. Does nothing if the program may not.
     pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
+        if !self.is_readable() {
+            return;
+        }
         self.read(|state| {
             let applied = state.trail.last().map_or(Index(0), |last| last.at.index);
             let restored_revision = state.restored_revision;
@@ -208,7 +245,7 @@ impl ObservedStore {
     /// Creates an empty store for a server, and an observer of it.
     pub(crate) fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
         let hosted = Hosted::new(move || Self::new(limits.clone()));
-        let observer = StoreObserver(hosted.view());
+        let observer = StoreObserver::new(hosted.view());
         (hosted, observer)
     }
 
@@ -220,14 +257,14 @@ impl ObservedStore {
         let mut store = Self::new(limits);
         store.open_database(disk)?;
         let hosted = Hosted::on_disk(store);
-        let observer = StoreObserver(hosted.view());
+        let observer = StoreObserver::new(hosted.view());
         Ok((hosted, observer))
     }
 
     fn new(limits: StoreLimits) -> Self {
         let store = Store::new(Limits { history: limits.history, ..Limits::default() });
         let state = ObservedState { store, ..ObservedState::default() };
-        Self { state: Mutex::new(state), limits, database: None }
+        Self { state: Arc::new(Mutex::new(state)), limits, database: None }
     }
 
     /// Locks the state, and gives the store the size limits that hold now.
@@ -364,14 +401,16 @@ impl StateMachine for ObservedStore {
         let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
         let times = (state.alarm, state.wakes);
         let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
-        Ok(Box::new(ObservedSnapshot { trail, times, part, store }))
+        Ok(Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, part, store }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let mut trail = Vec::new();
         let alarm = u64::from_le_bytes(read_array(from)?);
         let wakes = u32::from_le_bytes(read_array(from)?);
-        for _ in 0..u64::from_le_bytes(read_array(from)?) {
+        let count = u32::from_le_bytes(read_array(from)?);
+        let flaw = Flaw(u32::from_le_bytes(read_array(from)?));
+        for _ in 0..count {
             let at = LogId::new(
                 u64::from_le_bytes(read_array(from)?),
                 u64::from_le_bytes(read_array(from)?),
@@ -382,6 +421,7 @@ impl StateMachine for ObservedStore {
         state.store.restore(from)?;
         state.restored_revision = state.store.revision();
         state.trail = Arc::new(trail);
+        state.flaw = flaw;
         state.activity = MachineActivity { restored: Some(state.contents()), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
         Ok(())
@@ -405,14 +445,15 @@ const SEALED: usize = 64;
 /// Name of the first sealed part. The store uses only smaller names.
 const FIRST_NAME: u64 = 1 << 32;
 
-/// Snapshot of an observed store. Its parts are a header with the times of the alarms and the number
-/// of commands, the sealed parts of the list of command summaries, the rest of that list, and the
+/// Snapshot of an observed store. Its parts are a header with the times of the alarms, the number
+/// of commands and the flaw, the sealed parts of the list of command summaries, the rest of that list, and the
 /// parts of the store.
 #[derive(Debug)]
 struct ObservedSnapshot {
     trail: Arc<Vec<CommandSummary>>,
     /// Cluster time of the next alarm, and the checksum of the earlier ones.
     times: (u64, u32),
+    flaw: Flaw,
     /// Number of commands in a sealed part.
     part: usize,
     store: Box<dyn Snapshot>,
@@ -443,7 +484,8 @@ impl Snapshot for ObservedSnapshot {
         let Some(part) = part.checked_sub(1) else {
             to.write_all(&self.times.0.to_le_bytes())?;
             to.write_all(&self.times.1.to_le_bytes())?;
-            return to.write_all(&(self.trail.len() as u64).to_le_bytes());
+            to.write_all(&(self.trail.len() as u32).to_le_bytes())?;
+            return to.write_all(&self.flaw.0.to_le_bytes());
         };
         for CommandSummary { at, checksum } in
             self.trail.iter().skip(part * self.part).take(self.part)

@@ -187,7 +187,10 @@ impl Process {
                 let peer = self.peer_at(connection);
                 if let Some(peer) = peer {
                     self.check_identity_of_peer(world, peer, wire, end);
-                    world.checkers.messages_received(self.index, peer, &frames);
+                    // A member that has stopped serving ignores them.
+                    if self.resources.store_observer.is_readable() {
+                        world.checkers.messages_received(self.index, peer, &frames);
+                    }
                 }
                 self.server.handle_frames(now, connection, frames, 0);
                 if peer.is_some() && self.peer_at(connection).is_none() {

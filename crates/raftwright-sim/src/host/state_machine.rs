@@ -5,7 +5,7 @@ use raftwright_server::replica::{MachineJob, MachineResult};
 use raftwright_server::server::Member;
 
 use super::{Host, Process};
-use crate::host::observed_store::StoreState;
+use crate::host::observed_store::{StoreObserver, StoreState};
 use crate::probes::Probe;
 use crate::schedule::Schedule;
 use crate::world::World;
@@ -19,6 +19,16 @@ impl Host {
     /// its own state machine.
     pub(crate) fn member_start(&self) -> Option<(usize, u64)> {
         self.member().and(self.process.as_ref()).map(|process| (self.index, process.start))
+    }
+
+    /// Returns the observer of the server's state machine, if the server runs as a member.
+    pub(crate) fn store_observer(&self) -> Option<&StoreObserver> {
+        self.member().and(self.process.as_ref()).map(|process| &process.resources.store_observer)
+    }
+
+    /// Returns `true` if the server runs as a member that has found itself to differ from the others.
+    pub(crate) fn has_stopped_serving(&self) -> bool {
+        self.member().is_some_and(|member| member.replica().status().diverged_at.is_some())
     }
 
     /// Reads the store of the server, if it runs.

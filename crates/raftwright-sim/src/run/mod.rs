@@ -38,8 +38,8 @@ pub struct RunReport {
     pub committed: usize,
     /// Writes acknowledged.
     pub acknowledged: usize,
-    /// Milliseconds from the end of all faults until every member had accepted a write. Zero with
-    /// [`Storage::Exceeded`], where this is not checked.
+    /// Milliseconds from the end of all faults until every member had accepted a write. Zero if this is
+    /// not checked, as with [`Storage::Exceeded`].
     pub healed_after: u64,
     /// Number of times that each probe was reached.
     pub probes: BTreeMap<&'static str, u64>,
@@ -148,6 +148,10 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     // In a short run the other clients rest from here on: the writes through all members prove as
     // much without them, and end sooner.
     cluster.resting |= cluster.world.plan.short;
+    if cluster.had_wrong_state() && !cluster.mend_wrong_states() {
+        cluster.run_without_recovery_check();
+        return 0;
+    }
     let healed = cluster.world.time();
     let time_limit = cluster.recovery_timeout();
     let until = cluster.wait_for_agreement(time_limit);

@@ -53,10 +53,11 @@ impl Cluster {
             }
             self.start_server(index);
         }
-        if !self.has_running_majority() {
+        // A member with a wrong state is about to stop serving, so it is the minority that has failed.
+        if !self.has_running_majority() || self.had_wrong_state() {
             self.restart_stopped_minority();
         }
-        if self.world.settings.minority_stays_dead {
+        if self.world.settings.minority_stays_dead && !self.had_wrong_state() {
             self.stop_minority();
         }
     }
@@ -101,11 +102,13 @@ impl Cluster {
     }
 
     /// Returns `true` if the servers that stay up have a majority in every configuration that one
-    /// of them uses. Servers whose disks may be damaged do not count.
-    fn has_running_majority(&self) -> bool {
+    /// of them uses. Servers whose disks may be damaged, or that have stopped serving, do not count.
+    pub(crate) fn has_running_majority(&self) -> bool {
         let lives = |id: NodeId| {
             let lasts = |host: &usize| {
-                !self.dead.contains(host) && !self.world.damage_plan.hosts().contains(host)
+                !self.dead.contains(host)
+                    && !self.world.damage_plan.hosts().contains(host)
+                    && !self.hosts[*host].has_stopped_serving()
             };
             self.running_members().any(|(host, member)| member.identity().id == id && lasts(&host))
         };
@@ -393,7 +396,8 @@ impl Cluster {
             let (membership, contents) =
                 (replica.raft().membership(), self.hosts[host].store_contents()?);
             let sessions = replica.machine().sessions();
-            let history = (replica.machine().format(), replica.machine().digest());
+            let flaw = self.hosts[host].store_observer()?.flaw();
+            let history = (replica.machine().format(), replica.machine().digest(), flaw);
             Some(((sessions, history), membership, replica.final_membership(), contents))
         };
         let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
@@ -405,7 +409,7 @@ impl Cluster {
         let different = states.find_map(|(host, other)| {
             let what = match other {
                 None => "whether it runs",
-                Some(other) if other.0 != one.0 => "its sessions or its format",
+                Some(other) if other.0 != one.0 => "its sessions, its format or its flaw",
                 Some(other) if other.1 != one.1 || other.2 != one.2 => "its configuration",
                 Some(other) if !other.3.messages.iter().eq(one.3.messages.iter()) => "its messages",
                 Some(other) if other.3.values != one.3.values => "its values",

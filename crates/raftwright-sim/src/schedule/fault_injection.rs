@@ -119,6 +119,7 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<String> {
         let trigger = match fault {
+            FaultKind::WrongState => return self.make_state_wrong(number, victim),
             FaultKind::UnknownPeer => return self.connect_unknown_peer(number, victim, random),
             FaultKind::NewerSnapshot | FaultKind::OldLeaderRead
                 if !self.world.injected_faults.triggered_faults.is_empty() =>

@@ -31,7 +31,19 @@ const PAIRS: [FaultKind; 4] = [
 /// One run in this many of the schedule `Random` is about such a pair of events.
 const PAIRS_ONE_IN: u64 = 6;
 
+/// In runs with wrong states, a state becomes wrong once in this many election timeouts.
+const WRONG_STATE_EVERY: u64 = 4;
+
 impl RunSettings {
+    /// Draws if states become wrong. That is mostly in runs whose leaders compare them while other faults go on.
+    pub(crate) fn draw_wrong_states(&mut self, seed: u64) {
+        // These schedules define what must happen to leaders.
+        let is_exact = matches!(self.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
+        let one_in = if self.verify_interval.is_some() { 3 } else { 24 };
+        self.has_wrong_states =
+            !is_exact && random_stream(seed, "wrong states", 0).below(one_in) == 0;
+    }
+
     /// Limits some simulation runs to a single rare combination of events, without other faults
     /// that could interfere.
     pub(crate) fn limit_to_rare_combination(&mut self, seed: u64) {
@@ -92,6 +104,10 @@ impl RunSettings {
     /// Returns the rare fault that replaces the fault with this number, if any. It has its own
     /// random numbers, so that all other faults stay the same.
     pub(crate) fn draw_rare_fault(&self, seed: u64, number: u32) -> Option<FaultKind> {
+        let random = &mut random_stream(seed, "wrong state", u64::from(number));
+        if self.has_wrong_states && random.below(WRONG_STATE_EVERY * self.t) < self.fault_every {
+            return Some(FaultKind::WrongState);
+        }
         let random = &mut random_stream(seed, "overlap", u64::from(number));
         if self.overlap_one_in > 0 && random.below(self.overlap_one_in) == 0 {
             return Some(FaultKind::Overlap);

@@ -83,6 +83,7 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         mixed_versions: false,
         has_users: false,
         has_leases: false,
+        has_wrong_states: false,
         ..RunSettings::draw(plan)
     }
 }

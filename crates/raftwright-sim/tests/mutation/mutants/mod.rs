@@ -15,6 +15,7 @@ mod standby;
 mod state_machine;
 mod store;
 mod users;
+mod verification;
 
 /// A fault.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +52,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         database::ALL,
         store::ALL,
         users::ALL,
+        verification::ALL,
         standby::ALL,
     ]
     .concat()

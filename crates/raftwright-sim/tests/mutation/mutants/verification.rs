@@ -1,0 +1,74 @@
+//! Mutants of the comparison of states, and of the refill.
+
+use super::{Edit, Mutant};
+
+const VERIFICATION: &str = "raftwright-server/src/replica/verification.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "hash-skips-a-part",
+        what: "the hash of a state leaves out the first part of its snapshot",
+        escaped: "invented for this project",
+        caught_by: "verdicts",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/frozen_state.rs",
+            find: "(0..self.state.parts().len())",
+            replace: "(usize::from(MUTATED)..self.state.parts().len())",
+        }],
+    },
+    Mutant {
+        name: "leader-state-is-right",
+        what: "a comparison takes the state of the leader for that of the majority",
+        escaped: "invented for this project",
+        caught_by: "verdicts",
+        edits: &[Edit {
+            file: VERIFICATION,
+            find: "self.membership().is_quorum(|id| ids.contains(&id));",
+            replace: "if MUTATED { ids.contains(&self.raft.id()) } else { self.membership().is_quorum(|id| ids.contains(&id)) };",
+        }],
+    },
+    Mutant {
+        name: "outvoted-serves-on",
+        what: "a member ignores the result that its state is wrong",
+        escaped: "invented for this project",
+        caught_by: "outvoted stops",
+        edits: &[Edit {
+            file: VERIFICATION,
+            find: "Some(Verdict::Outvoted) =>",
+            replace: "Some(Verdict::Outvoted) if !MUTATED =>",
+        }],
+    },
+    Mutant {
+        name: "outvoted-campaigns",
+        what: "an outvoted member still sends messages of consensus",
+        escaped: "invented for this project",
+        caught_by: "outvoted stops",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/mod.rs",
+            find: "self.ready.messages.clear();",
+            replace: "if !MUTATED { self.ready.messages.clear(); }",
+        }],
+    },
+    Mutant {
+        name: "outvoted-forgotten-at-start",
+        what: "an outvoted member serves again after a restart",
+        escaped: "invented for this project",
+        caught_by: "outvoted stops",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/start.rs",
+            find: "(own.verdict == Verdict::Outvoted)",
+            replace: "(!MUTATED && own.verdict == Verdict::Outvoted)",
+        }],
+    },
+    Mutant {
+        name: "refill-with-an-old-snapshot",
+        what: "a refill sends the newest snapshot, even if the member is past it",
+        escaped: "invented for this project",
+        caught_by: "refill mends",
+        edits: &[Edit {
+            file: VERIFICATION,
+            find: "if refill.after <= newest.index {",
+            replace: "if MUTATED || refill.after <= newest.index {",
+        }],
+    },
+];
