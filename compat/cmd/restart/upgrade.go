@@ -1,32 +1,43 @@
 package main
 
 import (
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 
 	"raft/compat/internal/cluster"
 )
 
+// exitTooNew is the exit code of a program that does not understand its data directory.
+const exitTooNew = 11
+
+// upgrade is a cluster on its way between two programs.
+type upgrade struct {
+	*cluster.Cluster
+	previous, current string
+	// oldFormat is the format version with which the previous program has created the cluster.
+	oldFormat int
+}
+
 // checkUpgrade creates a cluster with the previous program. Under load, it replaces the members one
 // by one, goes back, replaces them again, and finishes the upgrade.
 func checkUpgrade(s settings, options cluster.Options, previous string) error {
-	current := options.Program
+	u := upgrade{previous: previous, current: options.Program}
 	// With frequent snapshots, each program also reads those of the other one.
 	options.Program, options.Access, options.Flags = previous, cluster.Password, []string{"--snapshot-entries", "300"}
 	return cluster.With(options, func(c *cluster.Cluster) error {
-		err := underLoad(s, c, func(load *load) error {
-			for _, program := range []string{current, previous, current} {
-				fmt.Println("replacing the members by", program)
-				if err := replaceAll(c, load, program, []string{previous, current}); err != nil {
-					return err
-				}
-			}
-			if err := c.Run(current, "upgrade", "finish"); err != nil {
-				return err
-			}
-			return restartAll(c, load)
-		})
+		u.Cluster = c
+		_, known, err := u.formats(previous)
 		if err != nil {
+			return err
+		}
+		u.oldFormat = slices.Max(known)
+		if err := underLoad(s, c, u.thereAndBack); err != nil {
+			return err
+		}
+		if err := u.checkNoWayBack(); err != nil {
 			return err
 		}
 		hash, err := c.CommonHash(0)
@@ -37,23 +48,121 @@ func checkUpgrade(s settings, options cluster.Options, previous string) error {
 	})
 }
 
+func (u upgrade) thereAndBack(load *load) error {
+	for _, program := range []string{u.current, u.previous, u.current} {
+		fmt.Println("replacing the members by", program)
+		if err := u.replaceAll(load, program); err != nil {
+			return err
+		}
+	}
+	if err := u.Run(u.current, "upgrade", "finish"); err != nil {
+		return err
+	}
+	return restartAll(u.Cluster, load)
+}
+
 // replaceAll restarts all members with a program. The leader comes second, so that the last member
-// may have to follow a leader of another version. The commands of all versions must work meanwhile.
-func replaceAll(c *cluster.Cluster, load *load, program string, versions []string) error {
-	leader, err := c.Leader()
+// may have to follow a leader of another version.
+func (u upgrade) replaceAll(load *load, program string) error {
+	leader, err := u.Leader()
 	if err != nil {
 		return err
 	}
-	followers := cluster.Without(c.Members, leader)
+	followers := cluster.Without(u.Members, leader)
 	for _, m := range []*cluster.Member{followers[0], leader, followers[1]} {
 		m.Program = program
-		err := restart(c, load, m, "replaced member")
-		for _, version := range versions {
-			err = errors.Join(err, c.Run(version, "append", "from a client"))
+		if err := restart(u.Cluster, load, m, "replaced member"); err != nil {
+			return err
 		}
-		if err != nil {
+		if err := u.checkUnfinished(); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkUnfinished requires that the commands of both programs work, and that the old format stays.
+func (u upgrade) checkUnfinished() error {
+	_, known, err := u.formats(u.current)
+	if err != nil {
+		return err
+	}
+	if slices.Min(known) < slices.Max(known) {
+		// A leader with the previous program sees nothing to do, and another one refuses. Only the effect counts.
+		fmt.Println("finishing too early gives the error:", u.Run(u.current, "upgrade", "finish"))
+	}
+	for _, program := range []string{u.previous, u.current} {
+		if err := u.Run(program, "append", "from a client"); err != nil {
+			return err
+		}
+		used, _, err := u.formats(program)
+		if err != nil {
+			return err
+		}
+		if slices.Max(used) != u.oldFormat {
+			return fmt.Errorf("the upgrade from format version %d is not finished, but the members use %v", u.oldFormat, used)
+		}
+	}
+	return nil
+}
+
+// checkNoWayBack requires that all members use the newest format, and that the previous program
+// refuses it without harm to the data.
+func (u upgrade) checkNoWayBack() error {
+	used, known, err := u.formats(u.current)
+	if err != nil {
+		return err
+	}
+	if !slices.Equal(used, known) {
+		return fmt.Errorf("the upgrade is finished, but the members use the format versions %v instead of %v", used, known)
+	}
+	if used[0] == u.oldFormat {
+		fmt.Println("both programs have the same format version, so there was nothing to finish")
+		return nil
+	}
+	m := u.Members[0]
+	m.Program = u.previous
+	if err := errors.Join(m.Terminate(), m.Start()); err != nil {
+		return err
+	}
+	code, err := m.ExitCode()
+	if err != nil {
+		return err
+	}
+	if code != exitTooNew {
+		return fmt.Errorf("after the upgrade, the previous program ends with exit code %d instead of %d", code, exitTooNew)
+	}
+	fmt.Printf("the format version went from %d to %d, which the previous program refuses\n", u.oldFormat, used[0])
+	m.Program = u.current
+	return errors.Join(m.Start(), u.WaitHealthy())
+}
+
+// formats returns the format version that each member uses and the newest that it knows, as the
+// command `status` of this program reads them.
+func (u upgrade) formats(program string) (used, known []int, err error) {
+	err = u.WaitFor("the status of all members", func(context.Context) error {
+		// The command also fails for a slow disk, so its output decides.
+		output, failure := u.Output(program, "status", "-o", "json")
+		var status struct {
+			Members []struct {
+				Format int `json:"format"`
+				Newest int `json:"newest_format"`
+			}
+		}
+		if err := json.Unmarshal(output, &status); err != nil {
+			return errors.Join(failure, err)
+		}
+		used, known = nil, nil
+		for _, m := range status.Members {
+			if m.Format > 0 {
+				used = append(used, m.Format)
+				known = append(known, m.Newest)
+			}
+		}
+		if len(used) != len(u.Members) {
+			return fmt.Errorf("%s lacks the status of a member: %s", program, output)
+		}
+		return nil
+	})
+	return used, known, err
 }

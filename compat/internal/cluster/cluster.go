@@ -261,8 +261,17 @@ func (c *Cluster) createUser() error {
 
 // Run runs a command of a program raft as a client of this cluster.
 func (c *Cluster) Run(command ...string) error {
-	return run(append(command, "--timeout", Timeout.String(),
-		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))...)
+	return run(c.withAccess(command)...)
+}
+
+// Output is like Run, and returns what the command has printed, also if it has failed.
+func (c *Cluster) Output(command ...string) ([]byte, error) {
+	return exec.Command(command[0], c.withAccess(command[1:])...).Output()
+}
+
+func (c *Cluster) withAccess(command []string) []string {
+	return append(command, "--timeout", Timeout.String(),
+		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))
 }
 
 // command returns the command line of a server.

@@ -44,6 +44,18 @@ func (m *Member) Start() (err error) {
 	return err
 }
 
+// ExitCode waits until the server ends by itself, and returns its exit code.
+func (m *Member) ExitCode() (int, error) {
+	select {
+	case <-m.server.ended:
+		code := m.server.command.ProcessState.ExitCode()
+		m.server = nil
+		return code, nil
+	case <-time.After(Timeout):
+		return 0, fmt.Errorf("%s still runs after %v, see %s", m.Name, Timeout, m.logPath())
+	}
+}
+
 // Kill ends the server with SIGKILL, also if it is paused or its disk is stalled.
 func (m *Member) Kill() error {
 	err := m.checkAlive()
