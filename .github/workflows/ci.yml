@@ -14,13 +14,15 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 360
-    # The weekly run takes longer than one job may.
+    # The weekly searches take longer than one job may.
     strategy:
       fail-fast: false
       matrix:
-        options: >-
-          ${{ fromJSON(github.event_name != 'schedule' && '[""]' ||
-          '["--long --only million", "--long --only compat", "--long --skip million,compat"]') }}
+        command: >-
+          ${{ fromJSON(github.event_name != 'schedule' && '[".ci/run"]' ||
+          '[".ci/run --long", ".ci/search --complete --only short",
+          ".ci/search --complete --only mutants,models,standby,seeds",
+          ".ci/search --complete --only fuzz,tests,clusters"]') }}
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.
     container:
       image: rust:bookworm
@@ -34,7 +36,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - if: github.event_name == 'schedule'
         uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run ${{ matrix.options }}
+      - run: ${{ matrix.command }}
 
   advisories:
     runs-on: ubuntu-latest

@@ -94,7 +94,7 @@ pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
     }
     let long = crate::is_long();
     let runs = if long { target.runs * 100 } else { target.runs };
-    let seeds = alone.map_or(0..runs, |seed| seed..seed + 1);
+    let seeds = alone.map_or(crate::seeds(runs), |seed| seed..seed + 1);
     let inputs: Vec<&[u8]> = corpus.lines.iter().map(|line| &*line.bytes).collect();
     for seed in seeds {
         let input = mutate(target, &inputs, &mut Random::new(seed));

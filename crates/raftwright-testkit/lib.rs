@@ -10,11 +10,18 @@ pub mod log;
 pub mod system;
 
 use std::env;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// Returns `true` if randomised tests are to use their large counts, as in `.ci/run --long`.
+/// Returns `true` if randomised tests are to use their large counts, as in `.ci/search`, which lists each such test.
 pub fn is_long() -> bool {
     env::var_os("RAFT_TEST_LONG").is_some()
+}
+
+/// Returns this many seeds for a randomised test. They begin at zero, or at `RAFT_TEST_SEED`.
+pub fn seeds(count: u64) -> Range<u64> {
+    let first = env::var("RAFT_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    first..first + count
 }
 
 /// Returns a path from the root of the repository.

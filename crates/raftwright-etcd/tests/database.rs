@@ -152,7 +152,7 @@ fn damage(file: &mut Vec<u8>, random: &mut Random) {
 fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
     let runs = if raftwright_testkit::is_long() { 400_000 } else { 4000 };
     let mut accepted = 0;
-    for seed in 0..runs {
+    for seed in raftwright_testkit::seeds(runs) {
         let mut file = without_hash(SNAPSHOTS[seed as usize % SNAPSHOTS.len()]);
         damage(&mut file, &mut Random::new(seed));
         let cap = Cap { base: 64 << 10, each: 8 };

@@ -318,7 +318,8 @@ impl Cluster {
 #[test]
 fn revisions_never_go_back() {
     let seeds = if std::env::var_os("RAFT_TEST_LONG").is_some() { 1000 } else { 20 };
-    for seed in 0..seeds {
+    let first = std::env::var("RAFT_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    for seed in first..first + seeds {
         let run = || {
             let empty = empty_machine(Hosted::new(Store::default), Membership::default());
             // The first backup is of an empty log, and lacks a thousand revisions.

@@ -35,6 +35,11 @@ fn number(name: &str) -> Option<u64> {
     env::var(name).ok().map(|value| value.parse().expect("a number"))
 }
 
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    let first = number("RAFT_TEST_SEED").unwrap_or(0);
+    first..first + count
+}
+
 fn run_plan(plan: &Plan, traced: bool) -> RunReport {
     run(plan, traced).unwrap_or_else(|failure| {
         for line in &failure.trace {
@@ -51,7 +56,7 @@ fn random_clusters_recover_from_faults() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let (seeds, traced) = match number("RAFT_SIM_SEED") {
         Some(seed) => (seed..seed + 1, true),
-        None => (0..number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { 40 }), false),
+        None => (seeds(number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { 40 })), false),
     };
     let count = seeds.end - seeds.start;
     let (mut sum, mut slowest) = (RunReport::default(), 0);
@@ -97,7 +102,7 @@ fn damage_beyond_repair_is_refused() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 15 });
     let mut refused = 0;
-    for seed in 0..runs {
+    for seed in seeds(runs) {
         let plan = Plan { storage: Some(Storage::Exceeded), ..Plan::of_seed(seed) };
         let probes = run_plan(&plan, false).probes;
         let refusals = probes.iter().filter(|(name, _)| name.starts_with("refused disk"));

@@ -26,7 +26,8 @@ fn log_of_any_directory() {
     let long = raftwright_testkit::is_long();
     let runs = if long { 3000 } else { target.runs };
     let seeds: Vec<&[u8]> = inputs.iter().map(|input| &**input).collect();
-    let changed = (0..runs).map(|seed| mutate(&target, &seeds, &mut Random::new(seed)));
+    let changed =
+        raftwright_testkit::seeds(runs).map(|seed| mutate(&target, &seeds, &mut Random::new(seed)));
     let mut ended = std::collections::BTreeMap::new();
     for (number, input) in inputs.iter().cloned().chain(changed).enumerate() {
         let files = unpack(&input);

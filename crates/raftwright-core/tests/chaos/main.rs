@@ -154,9 +154,10 @@ fn run(seed: u64) -> [u64; 4] {
 fn the_cluster_works_after_random_faults() {
     let number = |name| std::env::var(name).ok().map(|v| v.parse::<u64>().expect("a number"));
     let long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let first = number("RAFT_TEST_SEED").unwrap_or(0);
     let seeds = match number("CHAOS_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("CHAOS_RUNS").unwrap_or(if long { 5000 } else { 60 }),
+        None => first..first + number("CHAOS_RUNS").unwrap_or(if long { 5000 } else { 60 }),
     };
     let (mut total, count) = ([0; 4], seeds.end - seeds.start);
     for seed in seeds {

@@ -120,7 +120,7 @@ fn every_disk_state_after_a_crash_can_be_opened() {
     explore(&workloads(), effort, &known, &mut total);
     assert!(known.disks() >= disks_min, "too few distinct disks");
     assert!(total.tally.ambiguous * 10 >= disks_min as u64, "too few disks with a torn end");
-    let mut seeds = DRAWN..;
+    let mut seeds = raftwright_testkit::seeds(DRAWN).end..;
     while is_long() && known.disks() < 5_000_000 {
         let more: Vec<Workload> = seeds.by_ref().take(20).map(drawn).collect();
         explore(&more, LONG, &known, &mut total);

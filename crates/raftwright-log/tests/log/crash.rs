@@ -80,7 +80,9 @@ impl Promise {
 fn a_long_life_of_crashes_and_failing_syncs() {
     let seeds = match std::env::var("RAFT_LOG_SEED") {
         Ok(seed) => vec![seed.parse().expect("RAFT_LOG_SEED is a number")],
-        Err(_) if raftwright_testkit::is_long() => (1..=1000).collect(),
+        Err(_) if raftwright_testkit::is_long() => {
+            raftwright_testkit::seeds(1000).map(|seed| seed + 1).collect()
+        }
         Err(_) => (1..=40).collect::<Vec<u64>>(),
     };
     for seed in seeds {

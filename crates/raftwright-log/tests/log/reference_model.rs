@@ -9,7 +9,9 @@ use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 fn seeds(count: u64) -> Vec<u64> {
     match std::env::var("RAFT_LOG_SEED") {
         Ok(seed) => vec![seed.parse().expect("RAFT_LOG_SEED is a number")],
-        Err(_) if raftwright_testkit::is_long() => (1..=20 * count).collect(),
+        Err(_) if raftwright_testkit::is_long() => {
+            raftwright_testkit::seeds(20 * count).map(|seed| seed + 1).collect()
+        }
         Err(_) => (1..=count).collect(),
     }
 }

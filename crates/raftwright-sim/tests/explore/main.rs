@@ -1,6 +1,6 @@
 //! Exhaustive searches of small clusters: each test visits every reachable state (see
 //! `model`). Those named `large_` take up to minutes and gigabytes of memory, so only
-//! `.ci/run --long` runs them. This command runs one search
+//! `.ci/search` runs them. This command runs one search
 //! and prints its number of states:
 //! `cargo test -p raftwright-sim --test explore reconnect -- --nocapture`.
 

@@ -14,7 +14,8 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let long = std::env::var_os("RAFT_TEST_LONG").is_some();
     let one: Option<u64> = number("RAFT_LINEAR_SEED");
-    one.map_or(0..if long { 20 * count } else { count }, |seed| seed..seed + 1)
+    let first = number("RAFT_TEST_SEED").unwrap_or(0);
+    one.map_or(first..first + if long { 20 * count } else { count }, |seed| seed..seed + 1)
 }
 
 fn replay(seed: u64, test: &str) -> String {

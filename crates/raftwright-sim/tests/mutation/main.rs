@@ -3,12 +3,12 @@
 //!
 //! ```console
 //! $ cargo test -p raftwright-sim --test mutation
-//! $ RAFT_MUTANT=no-pre-vote cargo test -p raftwright-sim --test mutation -- --nocapture
+//! $ RAFT_MUTANT=no-pre-vote,forwarded-as-root cargo test -p raftwright-sim --test mutation -- --nocapture
 //! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
 //! ```
 //!
-//! The first command takes about twenty minutes, so only `.ci/run --long` runs it; `.ci/run` skips the search, and
-//! checks that all mutants still apply. The second command searches for one fault only, and prints what other checkers report. The third
+//! The first command takes about twenty minutes, so only `.ci/search` runs it; `.ci/run` skips the search, and
+//! checks that all mutants still apply. The second command searches only for the faults in a list with commas, and prints what other checkers report. The third
 //! writes the table of `docs/internals/mutation-tests.md` again, with the times of this machine.
 
 #![allow(
@@ -49,13 +49,11 @@ fn is_set(variable: &str) -> bool {
 #[test]
 fn every_mutant_is_caught_by_its_checker() {
     let only = std::env::var(copy::VARIABLE).ok();
+    let chosen = only.as_deref().map_or_else(all, named);
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation");
     let source = copy::mutate_all(&all(), &target);
     let hunter = copy::build(&source, &target);
 
-    let wanted = |mutant: &Mutant| only.as_ref().is_none_or(|name| name == mutant.name);
-    let chosen: Vec<Mutant> = all().into_iter().filter(wanted).collect();
-    assert!(!chosen.is_empty(), "there is no fault named {only:?}");
     if only.is_none() {
         let clean = hunt(&hunter, "", "any", CLEAN_RUNS);
         assert!(clean.caught.is_none(), "a violation without a mutant: {:?}", clean.caught);
@@ -77,9 +75,21 @@ fn every_mutant_is_caught_by_its_checker() {
     }
 }
 
+/// Returns the mutants whose names are in a list with commas.
+fn named(list: &str) -> Vec<Mutant> {
+    let find = |name: &str| {
+        let found = all().into_iter().find(|mutant| mutant.name == name);
+        found.unwrap_or_else(|| panic!("there is no fault named {name:?}"))
+    };
+    list.split(',').map(str::trim).map(find).collect()
+}
+
 /// Searches for all faults, several at a time. The results are in the order of the mutants.
 fn hunt_all(hunter: &Path, mutants: &[Mutant]) -> Vec<Hunt> {
-    let next = Mutex::new(mutants.iter().enumerate());
+    // A search that has no time for all of them begins with another one each time.
+    let seed = std::env::var("RAFT_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    let order = mutants.iter().enumerate().cycle().skip(seed % mutants.len());
+    let next = Mutex::new(order.take(mutants.len()));
     let done = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..HUNTERS {
@@ -123,6 +133,13 @@ fn every_mutant_still_applies() {
     if !is_set(table::UPDATE) {
         table::compare(&all());
     }
+}
+
+#[test]
+#[should_panic(expected = "there is no fault named \"misspelt\"")]
+fn each_name_in_a_list_must_exist() {
+    assert_eq!(named("no-pre-vote,forwarded-as-root").len(), 2);
+    named("no-pre-vote,misspelt");
 }
 
 #[test]
