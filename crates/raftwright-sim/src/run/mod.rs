@@ -165,3 +165,50 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     cluster.inspect_disks();
     healed_after
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faults::{SEGMENT_BYTES_MIN, T};
+    use crate::network::Delays;
+
+    /// Returns the time in which a cluster with slow event loops recovers after a member has missed 500 entries.
+    fn catch_up(seed: u64, has_small_window: bool) -> u64 {
+        let settings = RunSettings {
+            t: T,
+            heartbeat: T / 10,
+            dial_timeout: T,
+            initial_members: 3,
+            starts_within: 1,
+            clients: 4,
+            think_every: T / 5,
+            fault_every: T,
+            delays: Delays::WITHOUT_FAULTS,
+            sync: 3,
+            segment_bytes_max: SEGMENT_BYTES_MIN,
+            input_delay_max: 50,
+            tight: has_small_window,
+            window: (300, 5000, 1),
+            ..RunSettings::default()
+        };
+        let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
+        while cluster.world.checkers.committed_count() < 10 && cluster.run_briefly() {}
+        cluster.dead.insert(0);
+        cluster.stop_server(0, false);
+        while cluster.world.checkers.committed_count() < 510 && cluster.run_briefly() {}
+        cluster.dead.clear();
+        let healed_after = run_cluster(&mut cluster);
+        assert_eq!(cluster.world.checkers.violation(), None, "seed {seed}");
+        healed_after
+    }
+
+    #[test]
+    fn only_a_small_window_makes_a_long_backlog_slow() {
+        for seed in 0..2 {
+            let usual = catch_up(seed, false);
+            assert!(usual < 5 * T, "seed {seed}: {usual} ms");
+            let small = catch_up(seed, true);
+            assert!(small > 10 * T, "seed {seed}: {small} ms");
+        }
+    }
+}

@@ -119,9 +119,25 @@ impl Cluster {
     }
 
     /// Returns the milliseconds within which the cluster must recover, which are more during a
-    /// membership change.
+    /// membership change, and for a member that is many windows behind.
     pub(crate) fn recovery_timeout(&self) -> u64 {
-        if self.is_changing() { self.change_time_max() } else { self.recovery_time_max() }
+        let usual =
+            if self.is_changing() { self.change_time_max() } else { self.recovery_time_max() };
+        usual + self.catch_up_delay()
+    }
+
+    /// Returns the milliseconds that slow event loops add until the shortest log has all committed entries.
+    ///
+    /// Small windows and slow event loops outlast the faults. A leader can send one window in each round trip, so
+    /// no fixed time is enough for every backlog. Each of the two servers adds half of the longest delay on average.
+    fn catch_up_delay(&self) -> u64 {
+        let settings = &self.world.settings;
+        let committed = self.world.checkers.committed_count() as u64;
+        let round_trips = self.hosts.iter().filter_map(|host| host.raft()).map(|raft| {
+            let backlog = committed.saturating_sub(raft.last_log_id().index.0);
+            backlog / settings.core_config(raft.id()).inflight_appends_max as u64
+        });
+        round_trips.max().unwrap_or(0) * settings.input_delay_max
     }
 
     /// Runs the cluster until its members agree, and reports a violation if this takes too long.
