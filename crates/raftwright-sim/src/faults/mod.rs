@@ -378,9 +378,8 @@ impl RunSettings {
         settings.byzantine = settings.byzantine.filter(|_| allowed);
         let has_users = random_stream(plan.seed, "users", 0).below(USERS_ONE_IN) == 0;
         settings.has_users = has_users && settings.clients > 1;
-        // Leases and compactions need version 1 of the commands. Until the upgrade, compactions are refused.
-        let has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
-        settings.has_leases = has_leases && !settings.mixed_versions;
+        // Leases and compactions need version 1 of the commands. Until the upgrade, they are refused.
+        settings.has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
         settings.has_compactions = compacts || settings.mixed_versions;
