@@ -86,6 +86,8 @@ pub(crate) struct Checkers {
     message_history: message_history::MessageHistory,
     /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
     waiting_requests: BTreeSet<(u64, u64)>,
+    /// Hosts that have had to guess the cost of a command since their start.
+    guessing_hosts: BTreeSet<usize>,
     values: values::KeyHistories,
     verification: verification::VerificationChecker,
     /// Sees the same events as the checkers, and records the trace of the run.
@@ -211,6 +213,7 @@ impl Checkers {
         self.snapshots.set_initial_members(initial_membership(me));
         self.check_snapshots_on_disk(host, sim_disk);
         self.leadership.member_started(host);
+        self.guessing_hosts.remove(&host);
         self.monotone.member_started(host, log.recovered.hard_state);
         self.commits.member_started(host);
         self.set_log_start(host, log.recovered.start);
@@ -275,7 +278,7 @@ impl Checkers {
         origin: &Origin,
         request: &Request,
     ) {
-        self.waiting_requests.remove(&(origin.connection, origin.request));
+        self.request_began(host, replica, origin, request);
         self.write_arrived(host, replica, origin, request);
     }
 

@@ -1,9 +1,15 @@
 //! Checks that a client with few requests under way never waits for others: each of its requests is
 //! handled in the step in which it arrives.
+//!
+//! While the state machine works, a server cannot know the cost of a transaction that scans a range, and assumes a high
+//! one. There, few requests can be much work.
 
+use raftwright_protocol::Request;
 use raftwright_protocol::wire::Frame;
-use raftwright_server::replica::Origin;
+use raftwright_server::StateMachine;
+use raftwright_server::replica::{Origin, Replica};
 use raftwright_server::server::binding::ConnectionId;
+use raftwright_store::Store;
 
 use super::Checkers;
 
@@ -22,9 +28,28 @@ impl Checkers {
         self.waiting_requests.insert((origin.connection, origin.request));
     }
 
+    /// Records a request whose turn has come.
+    pub(super) fn request_began(
+        &mut self,
+        host: usize,
+        replica: &Replica,
+        origin: &Origin,
+        request: &Request,
+    ) {
+        self.waiting_requests.remove(&(origin.connection, origin.request));
+        if let Request::Write { command, .. } = request
+            && replica.is_machine_busy()
+            && Store::may_be_costly(command)
+        {
+            self.guessing_hosts.insert(host);
+        }
+    }
+
     /// Checks at the end of a step that the server has handled every request that arrived.
     pub(super) fn check_none_waiting(&mut self, host: usize) {
-        if let Some((connection, request)) = std::mem::take(&mut self.waiting_requests).first() {
+        if let Some((connection, request)) = std::mem::take(&mut self.waiting_requests).first()
+            && !self.guessing_hosts.contains(&host)
+        {
             let what =
                 format!("host {host} keeps request {request} of connection {connection} waiting");
             self.fail("fairness", format!("{what}, whose client asks for little"));
