@@ -31,6 +31,12 @@ pub trait Monitor: Debug + Send + Sync {
     /// Passes a report about the last seconds to `done`, now or later, on any thread. An administrator has asked for
     /// it, and gets it as [`ServerReport::top`](crate::client::ServerReport::top). It may have 450 KiB as JSON.
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
+
+    /// Passes the result of the program's own checks to `done`, in the same way; `null` if it makes none. The
+    /// administrator gets it as [`ServerReport::inspection`](crate::client::ServerReport::inspection).
+    fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
+        done(Value::Null);
+    }
 }
 
 /// One request of a client. It holds no memory of the request.

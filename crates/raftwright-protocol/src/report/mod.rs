@@ -32,11 +32,14 @@ pub struct Sections {
     pub diagnosis: bool,
     /// The report of the server's monitor about this many of the last seconds; 0 for none.
     pub top_seconds: u32,
+    /// In the place of that report, the result of the checks that the program makes on request. They may take seconds.
+    pub inspection: bool,
 }
 
 impl Sections {
     /// Only the status.
-    pub const STATUS: Self = Self { events_after: None, tail: 0, diagnosis: false, top_seconds: 0 };
+    pub const STATUS: Self =
+        Self { events_after: None, tail: 0, diagnosis: false, top_seconds: 0, inspection: false };
     /// The status and the diagnosis.
     pub const DIAGNOSIS: Self = Self { diagnosis: true, ..Self::STATUS };
 }
@@ -71,14 +74,20 @@ pub struct ServerReport {
     /// Report of the monitor, in a form that the program chooses; `None` if it has no monitor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub top: Option<Value>,
+    /// The request asks for an inspection.
+    #[serde(skip)]
+    pub wants_inspection: bool,
+    /// Result of the inspection, in a form that the program chooses; `None` if it makes none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inspection: Option<Value>,
 }
 
 impl ServerReport {
     /// Creates the report of a server that has only its status so far.
     #[must_use]
     pub fn of(status: NodeStatus, sections: Sections) -> Self {
-        let Sections { events_after, top_seconds, .. } = sections;
-        Self { status, events_after, top_seconds, ..Self::default() }
+        let Sections { events_after, top_seconds, inspection, .. } = sections;
+        Self { status, events_after, top_seconds, wants_inspection: inspection, ..Self::default() }
     }
 }
 

@@ -292,7 +292,7 @@ impl Joining {
             (Request::Init, _) => return self.handle_init(origin),
             (Request::Report(sections), _) => {
                 // A removed server still has keys, but cannot tell who is an administrator.
-                let sections = fill!(Sections { top_seconds: 0, ..*sections });
+                let sections = fill!(Sections { top_seconds: 0, inspection: false, ..*sections });
                 let answer = Answer::Report(Box::new(ServerReport::of(self.status(), sections)));
                 let reply = Box::new(Reply { answer, forwarded_to: None });
                 return self.actions.push(Action::Report { origin, reply });

@@ -573,18 +573,24 @@ impl<'a> Reactor<'a> {
             Answer::Report(report) => report.top_seconds,
             _ => 0,
         };
-        let Some(monitor) = self.context.monitor.as_ref().filter(|_| seconds > 0) else {
+        let inspects = matches!(&reply.answer, Answer::Report(report) if report.wants_inspection);
+        let Some(monitor) = self.context.monitor.as_ref().filter(|_| seconds > 0 || inspects)
+        else {
             return self.execute(Action::reply(origin, reply));
         };
         let events = self.context.sender.clone();
-        let done = move |top| {
+        let done = move |part| {
             if let Answer::Report(report) = &mut reply.answer {
-                report.top = Some(top);
+                let place = if inspects { &mut report.inspection } else { &mut report.top };
+                *place = Some(part);
             }
             // The run may have ended.
             let _sent = events.send(ReactorEvent::Reported { origin, reply: Box::new(reply) });
         };
-        monitor.report(seconds, Box::new(done));
+        match inspects {
+            true => monitor.inspect(Box::new(done)),
+            false => monitor.report(seconds, Box::new(done)),
+        }
     }
 
     /// Adds the values that only the runtime knows to the server's status.
