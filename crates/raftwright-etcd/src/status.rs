@@ -140,7 +140,7 @@ impl Status {
     /// Creates the error of a server that cannot answer yet after its start. etcd would let the call time out.
     pub(crate) fn starting() -> Self {
         Self::new(Code::Unavailable, "request timed out").because(
-            "not applied: this server has not caught up with a leader since its start; run: raft why",
+            "not applied: this server has not caught up with a leader since its start, or with the source of its standby; run: raft why",
         )
     }
 

@@ -14,7 +14,7 @@ use http_body_util::{BodyStream, StreamBody};
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{LocalUsers, UserId};
 use raftwright_etcd::{Api, Client, Code, Etcd, Phase, Status};
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, MembershipState};
 
 use crate::host_check::other_site;
 use crate::page::is_page_path;
@@ -22,6 +22,9 @@ use crate::routes::SESSION_PATH;
 
 const LOGIN_NEEDED: &str = "the cluster requires logins; log in at the console, or send a token from \
                             /v3/auth/authenticate in the header authorization";
+
+/// An id that no user of the system has.
+const NO_USER: u32 = u32::MAX;
 
 /// Options of a server that decide who may use `--http`.
 #[derive(Clone, Debug, Default)]
@@ -103,6 +106,11 @@ impl Gate {
         )
     }
 
+    /// Returns `true` if only chosen users of this machine get in without a password.
+    pub(crate) fn is_private(&self) -> bool {
+        matches!(self, Self::LocalUsers(users) if users.check_user(NO_USER).is_err())
+    }
+
     /// Returns what a connection proves about its client, or refuses all its requests.
     pub(crate) async fn identify(
         &self,
@@ -173,6 +181,7 @@ fn not_ready() -> Status {
 /// Returns the user of a request for the console or for `/v1/`, if that user may make it.
 pub(crate) async fn find_page_user(
     own: Option<(&Etcd, &Api)>,
+    gate: &Gate,
     client: &Client,
     head: &Parts,
 ) -> Result<UserId, Status> {
@@ -189,23 +198,10 @@ pub(crate) async fn find_page_user(
         // The page of `raft dev` has no server of its own.
         (_, None) => return Ok(UserId::ROOT),
     };
-    let is_trusted = *client == Client::Trusted;
-    let needs_users = !is_trusted || !is_file;
-    // Without a leader, people need the page to find the reason. They do not need the keys and clients of all members.
-    let is_needed = is_trusted && head.uri.path() != "/v1/top";
-    if needs_users && !etcd.wait_for_users().await && (!is_needed || etcd.is_serving()) {
-        return Err(not_ready());
-    }
-    // A member that has diverged learns no changes of users, but could show the logs of the others.
-    // A flood of health checks can make the status fail, which must not open the page.
-    let may_have_diverged = async || match etcd.own_status().await {
-        Ok(status) => status.diverged_at.is_some(),
-        Err(_) => !etcd.is_serving(),
-    };
-    if needs_users && may_have_diverged().await {
-        let text = "this server has diverged from the other members or is not serving, so it does not know the users; \
-                    open the page of another one, or run: raft why";
-        return Err(Status::refusal(Code::Unavailable, text));
+    // The files have no data, and the page then says why it gets none.
+    if !is_file || *client != Client::Trusted {
+        let is_owner = matches!(gate, Gate::LocalUsers(_)) && *client == Client::Trusted;
+        check_users_known(etcd, head.uri.path(), is_owner).await?;
     }
     let user = api.find_login(head, client).await.map_err(|status| match status.code() {
         // This is etcd's code for a missing login.
@@ -218,7 +214,37 @@ pub(crate) async fn find_page_user(
     Ok(user)
 }
 
-/// Ends the events for the console when their login is not that of an administrator any more, or the server stops.
+/// Refuses a path if this server does not know who may see its cluster. It asks the other members with its own rights,
+/// so it could show much more than it has. `is_owner` is for the users of this machine who need no password.
+async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<(), Status> {
+    let knows_users = etcd.wait_for_users().await;
+    let status = etcd.own_status().await;
+    if !knows_users {
+        // This status says only what the server was started with.
+        let has_met_no_cluster = status
+            .is_ok_and(|it| it.membership_state == MembershipState::New && it.claims.is_empty());
+        return (is_owner && has_met_no_cluster && path == "/v1/status")
+            .then_some(())
+            .ok_or_else(not_ready);
+    }
+    let learns_changes = match status {
+        Ok(status) => {
+            status.membership_state == MembershipState::Member && status.diverged_at.is_none()
+        }
+        // A flood of health checks can make the status fail, which must not open the page.
+        Err(_) => etcd.is_serving(),
+    };
+    // Without a leader, people need the page to find the reason. They do not need the keys and clients of all members.
+    if !learns_changes || path == "/v1/top" && !etcd.has_latest_users().await {
+        let text = "this server was removed, has diverged or is not serving, so it does not know the users; \
+                    open the page of another one, or run: raft why";
+        return Err(Status::refusal(Code::Unavailable, text));
+    }
+    Ok(())
+}
+
+/// Ends the events for the console when their login is not that of an administrator any more, or the server stops or is
+/// removed.
 pub(crate) fn end_when_denied(
     response: Response,
     etcd: Arc<Etcd>,
@@ -228,7 +254,7 @@ pub(crate) fn end_when_denied(
     if response.body().size_hint().exact().is_some() {
         return response;
     }
-    let stop = etcd.reach_phase(|phase| phase == Phase::Stopping);
+    let stop = etcd.reach_phase(|phase| phase != Phase::Open);
     let is_allowed = move |_: &_| ready(etcd.is_administrator(&headers, &client));
     response.map(|body| {
         Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed).take_until(stop)))

@@ -123,7 +123,7 @@ async fn reach_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
 /// leader it waits only for a second: an operator needs the connection for repairs.
 async fn wait_for_catch_up(etcd: &Etcd) {
     for _ in 0..CATCH_UP_SECONDS {
-        if etcd.wait_for_users().await || !etcd.is_serving() {
+        if etcd.wait_until_current().await || !etcd.is_serving() {
             return;
         }
     }

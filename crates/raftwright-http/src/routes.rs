@@ -54,7 +54,7 @@ impl App {
     ) -> io::Result<Self> {
         Ok(Self {
             backups: source.backup_dir.clone().map(BackupDir::new),
-            watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?)),
+            watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
             etcd,
             budget,
             other_routes: source.routes.clone(),

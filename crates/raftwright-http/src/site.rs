@@ -127,7 +127,9 @@ impl Site {
             }
             _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
             (api, _) => {
-                let user = Box::pin(find_page_user(etcd.zip(api.as_ref()), &client, head)).await?;
+                let user =
+                    Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.gate, &client, head))
+                        .await?;
                 if etcd.is_some() && user != UserId::ANONYMOUS {
                     // If it is crowded, the page works as well as it can for a stranger.
                     let _authenticated = connection.place.authenticate();

@@ -114,6 +114,8 @@ pub struct Shared {
     pub(crate) used_tokens: Mutex<UsedTokens>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: AtomicBool,
+    /// It is also no standby that waits for the users of its source.
+    pub(crate) knows_users: AtomicBool,
     /// This member had a vote at the last look, so calls need not ask if it is a learner.
     has_vote: AtomicBool,
     /// Time at which a call last asked that, and the answer.
@@ -169,6 +171,7 @@ impl Etcd {
             passwords: PasswordHashes::default(),
             used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
+            knows_users: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
             was_learner: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
@@ -217,6 +220,8 @@ impl Etcd {
             sleep(RETRY).await;
         }
         self.is_current.store(true, Ordering::Relaxed);
+        // The state may be busy at the first call.
+        self.wait_for_users().await;
         let mut version = 0;
         loop {
             match self.read_changes(version).await {

@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use raftwright::Admin;
 use raftwright::client::answer_within;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::{Sections, fill};
+use raftwright_etcd::Etcd;
+use raftwright_protocol::{Sections, ServerReport, fill};
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
@@ -47,6 +48,8 @@ pub(crate) struct ClusterMonitor {
     own: Option<String>,
     /// That server, or else any member. It is asked for the members.
     asked: Admin,
+    /// The API of that server, whose users decide who sees the page.
+    etcd: Option<Arc<Etcd>>,
     known: Vec<String>,
     client_options: fn() -> ClientOptions,
     shared: Mutex<MonitorState>,
@@ -59,7 +62,7 @@ struct MonitorState {
 }
 
 impl ClusterMonitor {
-    pub(crate) fn new(source: &HttpSource<'_>, asked: Admin) -> Self {
+    pub(crate) fn new(source: &HttpSource<'_>, asked: Admin, etcd: Option<Arc<Etcd>>) -> Self {
         let own = source.own.map(|own| own.address.to_string());
         let known: Vec<String> = source.known.iter().map(ToString::to_string).collect();
         let client_options = source.client_options;
@@ -68,7 +71,7 @@ impl ClusterMonitor {
             changes: broadcast::channel(CHANGES_MAX).0,
             running: false,
         };
-        Self { own, asked, known, client_options, shared: Mutex::new(shared) }
+        Self { own, asked, etcd, known, client_options, shared: Mutex::new(shared) }
     }
 
     /// Returns the console's current state and a channel for updates. Starts the monitor if it
@@ -133,6 +136,20 @@ impl ClusterMonitor {
         Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
     }
 
+    /// Removes the names of keys and users from another member's report, unless this server has all changes of users that
+    /// came before it. The rest is what people need when there is no leader.
+    async fn hide_unless_current(&self, address: &str, report: &mut ServerReport) {
+        let Some(etcd) = self.etcd.as_ref().filter(|_| self.own.as_deref() != Some(address)) else {
+            return;
+        };
+        // Servers that have lost their data may have formed a new cluster, without users, beside the rest of the old one.
+        let is_ours = etcd.own_status().await.is_ok_and(|own| own.cluster == report.status.cluster);
+        if !is_ours || !etcd.is_serving() || !etcd.has_latest_users().await {
+            report.tail.iter_mut().for_each(|entry| entry.text.clear());
+            report.events.retain(|event| matches!(&*event.kind, "role" | "vote" | "link"));
+        }
+    }
+
     /// Requests a member's report repeatedly, one request at a time.
     async fn poll_report(self: Arc<Self>, address: String, updates: mpsc::Sender<TimedUpdate>) {
         let Some(member) = self.reach(&address) else { return };
@@ -143,13 +160,14 @@ impl ClusterMonitor {
             ticks.tick().await;
             let sections =
                 fill!(Sections { events_after: Some(after), tail: TAIL, diagnosis: false });
-            let answer = answer_within(TIMEOUT, || member.report(sections)).await;
-            if let Ok(report) = &answer {
+            let mut answer = answer_within(TIMEOUT, || member.report(sections)).await;
+            if let Ok(report) = &mut answer {
                 let now = report.status.stats.uptime_ms;
                 let last = report.events.last().map_or(after, |event| event.number);
                 // After a restart its events are numbered from 1 again.
                 after = if now < uptime { 0 } else { last };
                 uptime = now;
+                self.hide_unless_current(&address, report).await;
             }
             let answer = answer.map(Box::new).map_err(|error| error.what);
             let update = StateUpdate::Member { address: address.clone(), answer };

@@ -17,8 +17,9 @@ use axum::http::HeaderMap;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use raftwright::users::{Access, ROOT_ROLE, UsersView};
-use raftwright_protocol::UserId;
-use raftwright_store::Keys;
+use raftwright_protocol::{Consistency, UserId};
+use raftwright_store::standby::Phase;
+use raftwright_store::{Keys, Store};
 
 use crate::locked;
 use crate::services::Etcd;
@@ -185,10 +186,35 @@ impl Etcd {
     /// Waits until this node knows the users after its start, but not for long: there may be no leader. Returns
     /// `false` if it does not know them.
     pub async fn wait_for_users(&self) -> bool {
+        self.knows_users.load(Ordering::Relaxed) || Box::pin(self.learn_users()).await
+    }
+
+    async fn learn_users(&self) -> bool {
+        if !self.wait_until_current().await {
+            return false;
+        }
+        // The users of a standby are those of its source. Until it has them, anybody could add a member, for example.
+        let lacks_import = |store: &Store| {
+            store.is_standby() && store.standby().is_none_or(|it| it.phase == Phase::Importing)
+        };
+        let own = self.own.with_timeout(USERS_TIMEOUT);
+        let lacks_import = own.read_inline(Consistency::Local, lacks_import, |_, _| true).await;
+        let knows = self.requires_logins() || matches!(lacks_import, Ok(false));
+        self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
+    }
+
+    /// Returns `true` if this node has all changes of users up to now. What it shows of other members needs that: they
+    /// go on while this one is cut off, or removed without knowing it.
+    pub async fn has_latest_users(&self) -> bool {
+        self.own.with_timeout(USERS_TIMEOUT).ready().await.is_ok()
+    }
+
+    /// Waits for up to a second until this node has applied all that was committed before its start.
+    pub async fn wait_until_current(&self) -> bool {
         if self.is_current.load(Ordering::Relaxed) {
             return true;
         }
-        let is_current = Box::pin(self.own.with_timeout(USERS_TIMEOUT).ready()).await.is_ok();
+        let is_current = Box::pin(self.has_latest_users()).await;
         self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
