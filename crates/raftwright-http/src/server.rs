@@ -4,6 +4,7 @@
 //! one of the threads `http-clients`, with all its calls.
 
 use std::num::NonZero;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io, thread};
@@ -11,6 +12,7 @@ use std::{future, io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
+use raftwright_etcd::source::{ClientListener, SourceUrl};
 use raftwright_etcd::{Etcd, Phase, log_refusal};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -20,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{Dispatch, dispatcher};
 
 use crate::connection::{self, CONNECTION_BYTES};
-use crate::listen::{Content, HttpListeners, Listener};
+use crate::listen::{Accepted, Content, HttpListeners, Listener};
 use crate::routes::App;
 use crate::site::Site;
 use crate::source::{HttpSource, OwnServer, TIMEOUT, create_client};
@@ -42,6 +44,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct HttpServer {
     stop: Arc<Notify>,
+    listeners: Vec<ClientListener>,
 }
 
 /// A thread that serves connections.
@@ -65,6 +68,12 @@ impl HttpServer {
     /// elsewhere, and the calls in progress get up to five seconds. Then the node is stopped.
     pub fn stop(&self) {
         self.stop.notify_one();
+    }
+
+    /// Returns the TCP addresses of etcd's API, also those that are not open yet.
+    #[must_use]
+    pub fn client_listeners(&self) -> Vec<ClientListener> {
+        self.listeners.clone()
     }
 }
 
@@ -123,12 +132,14 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
     let own = Worker { runtime: runtime.handle().clone(), etcd: None };
     let (open, closed) = mpsc::channel(1);
     let mut acceptors = JoinSet::new();
+    let mut listeners = Vec::new();
     let entered = runtime.enter();
     for address in addresses {
         let site = Arc::new(Site::new(&app, &address, source.tls.clone()));
         let is_own = workers.is_empty() || address.content() == Content::Health;
         let workers = if is_own { vec![own.clone()] } else { workers.clone() };
         let acceptor = Acceptor { site, budget: Arc::clone(&budget), workers, open: open.clone() };
+        listeners.extend(acceptor.client_listener(&address));
         match node.clone().filter(|_| !address.is_open()) {
             None => acceptors.spawn(acceptor.run(address.register()?)),
             Some(node) => acceptors.spawn(async move {
@@ -145,7 +156,7 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
     let stop = Arc::<Notify>::default();
     let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
     spawn_thread("http", runtime, main)?;
-    Ok(HttpServer { stop })
+    Ok(HttpServer { stop, listeners })
 }
 
 async fn run(
@@ -172,6 +183,31 @@ async fn run(
 }
 
 impl Acceptor {
+    /// Returns a way into this address that needs no port. Its connections are served like all others.
+    fn client_listener(&self, address: &HttpListeners) -> Option<ClientListener> {
+        let tcp = address.address().tcp().filter(|_| address.content() == Content::Everything)?;
+        let worker = self.workers.first()?.clone();
+        let site = Arc::clone(&self.site);
+        let budget = Arc::clone(&self.budget);
+        let serve = move |stream: UnixStream| {
+            let site = Arc::clone(&site);
+            let budget = Arc::clone(&budget);
+            let etcd = worker.etcd.clone();
+            worker.runtime.spawn(async move {
+                let socket = Accepted::Unix(stream);
+                if let Some(place) = budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await {
+                    connection::serve(socket, place, site, etcd).await;
+                }
+            });
+        };
+        Some(ClientListener {
+            url: SourceUrl { address: tcp.clone(), is_tls: address.gate.needs_tls() },
+            waits: !address.is_open(),
+            is_private: address.gate.is_private(),
+            serve: Arc::new(serve),
+        })
+    }
+
     async fn run(self, listeners: Vec<Listener>) {
         join_all(listeners.iter().map(|listener| self.accept(listener))).await;
     }

@@ -2,11 +2,10 @@
 //! so that the source can restart at any other time. It accepts connections from the promotion on; until then the system
 //! queues them.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use raftwright::Node;
-use raftwright_etcd::source::StandbyCluster;
+use raftwright_etcd::source::{StandbyCluster, covers};
 use raftwright_protocol::Consistency;
 use raftwright_store::Store;
 use raftwright_store::standby::{Error, Phase, Standby, Step, apply_step, read_state};
@@ -71,19 +70,4 @@ async fn hold(
         }
     }
     Ok(Some(epoch))
-}
-
-/// Returns `true` if a listener gets the connections to an address.
-fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
-    // The system sends to an address of its own from that address. To connect a UDP socket sends nothing.
-    let sender = || {
-        let socket = UdpSocket::bind((listener.ip(), 0))?;
-        socket.connect(address).and_then(|()| socket.local_addr())
-    };
-    let is_own = || {
-        sender()
-            .is_ok_and(|from| from.ip().to_canonical() == address.ip() || from.ip().is_loopback())
-    };
-    listener.port() == address.port()
-        && (listener.ip() == address.ip() || listener.ip().is_unspecified() && is_own())
 }

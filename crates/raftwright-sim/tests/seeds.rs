@@ -118,6 +118,7 @@ fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
     let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
     let wanted = "seen,stage,publish,import,compact,leases,users,problem,diverged,fence,stop,hold,promote,\
         promote alone,abort,lifted,refusal,slow,request lost,request unanswered,request late,call lost,\
+        short maximum pause,pause too long,lag too large,link congested,servers differ,login refused,source taken for lost,\
         call unanswered,call late,follower killed,command killed,second follower,second command,standby restarted,\
         source compacted,watch skips,users changed,member killed,member stops slowly,fence disarmed,foreign fence,\
         source lost,source wiped";

@@ -21,7 +21,7 @@ use raftwright::budget::{Budget, available_memory};
 use raftwright::{
     Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
 };
-use raftwright_etcd::source::{SourceConfig, follow_source};
+use raftwright_etcd::source::{Inspector, SourceConfig, follow_source};
 use raftwright_etcd::top::Collector;
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
@@ -135,18 +135,19 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
-    if let Some(url) = client_url(&args.tuning, &listeners, selection.address()) {
+    let advertised = client_url(&args.tuning, &listeners, selection.address());
+    if let Some(url) = &advertised {
         builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
-    let follow = || source.map_or(Ok(()), |source| follow_source(&node, source, dir.clone()));
-    with_default(notices.clone(), follow).map_err(|error| Problem::of_thread(&error))?;
     let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
     let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
     let serve = || serve_http(listeners, args, own, certificates);
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
-    *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
+    let (_, http) = on_stop.insert((node.clone(), with_default(notices.clone(), serve)?));
+    let follow = || start_standby(own, source, http.as_ref(), advertised.as_deref(), &dir);
+    with_default(notices.clone(), follow).map_err(|error| Problem::of_thread(&error))?;
     drop(on_stop);
     if args.tuning.etcd.is_some() {
         as_etcd::note_when_ready(node.clone(), notices.clone())?;
@@ -155,6 +156,22 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Starts the threads of a server with a source.
+fn start_standby(
+    own: http::OwnServer<'_>,
+    source: Option<SourceConfig>,
+    http: Option<&HttpServer>,
+    advertised: Option<&str>,
+    dir: &Path,
+) -> io::Result<()> {
+    let Some(source) = source else { return Ok(()) };
+    let listeners = http.map(HttpServer::client_listeners).unwrap_or_default();
+    let advertised = advertised.unwrap_or_default().split(',').filter_map(|url| url.parse().ok());
+    let inspector = Inspector::start(own.node, source.clone(), listeners, advertised.collect())?;
+    own.collector.set_inspector(inspector);
+    follow_source(own.node, source, dir.into())
 }
 
 /// Returns the URL for etcd's list of members. Other machines need one that they can reach.

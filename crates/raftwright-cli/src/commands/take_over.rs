@@ -1,15 +1,21 @@
 //! `raft take-over`, which promotes a standby, and `raft fence`.
 
+mod inspections;
+mod stop;
+
 use std::cell::{Cell, RefCell};
-use std::io::{self, ErrorKind};
-use std::process::{self, Stdio};
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftwright_etcd::MEMBER_CLIENT_URLS;
-use raftwright_etcd::source::{Connector, SourceConfig, SourceUrl, StandbyCluster, date_ms};
+use raftwright_etcd::source::{
+    Connector, SourceAnswer, SourceConfig, SourceUrl, StandbyCluster, date_ms,
+};
 use raftwright_protocol::{Consistency, Sections};
-use raftwright_store::standby::{self, Error, Operator, Phase, Probe, Progress, Source, Standby};
+use raftwright_store::standby::{
+    self, Error, Operator, Phase, Probe, Progress, Standby, StopCommand,
+};
 use raftwright_store::{Answer, Command, Query};
 use serde_json::json;
 use tokio::net::{TcpStream, lookup_host};
@@ -24,6 +30,8 @@ use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::{format_count, format_seconds};
 use crate::source::SourceArgs;
+use crate::values::duration;
+use stop::Stopper;
 
 /// Default time limit of a request. The standby answers none while it publishes an import.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,6 +55,12 @@ pub(crate) struct TakeOverArgs {
     /// Client addresses in the source's list of members that belong to a proxy, and so stay open
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     proxy: Vec<String>,
+    /// Abort unless the standby has all of the source this long after the fence, which waits for a lag of a fifth of it [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "source_lost")]
+    max_pause: Option<Duration>,
+    /// Only warn if a server of the standby treats clients differently from the source, or cannot be checked
+    #[arg(long, conflicts_with = "source_lost")]
+    allow_differences: bool,
     /// Check everything, compare all keys, and print the plan
     #[arg(long)]
     dry_run: bool,
@@ -72,9 +86,13 @@ pub(crate) struct FenceArgs {
 }
 
 /// The user of the command, and this machine.
-struct Terminal {
+struct Terminal<'a> {
     output: Printer,
-    stop: Option<String>,
+    config: &'a ClientConfig,
+    connector: &'a Connector,
+    stop: Stopper,
+    max_pause_ms: u64,
+    allows_differences: bool,
     proxies: Vec<String>,
     compared: RefCell<ProgressLine>,
     fenced: Cell<Option<Instant>>,
@@ -153,12 +171,15 @@ impl TakeOverArgs {
             proxies: self.proxy.clone(),
             ..source.unwrap_or_default()
         });
-        let compared = ProgressLine::new("comparing").into();
         let terminal = &Terminal {
             output: *output,
-            stop: self.stop,
+            config: &config,
+            connector,
+            stop: Stopper::new(self.stop, *output),
+            max_pause_ms: self.max_pause.map_or(standby::MAX_PAUSE_MS, |it| it.as_millis() as u64),
+            allows_differences: self.allow_differences,
             proxies: self.proxy,
-            compared,
+            compared: ProgressLine::new("comparing").into(),
             fenced: None.into(),
         };
         if !self.dry_run {
@@ -175,25 +196,17 @@ impl TakeOverArgs {
                 warnings.iter().for_each(|text| output.write_note(&format!("warning: {text}")));
             }
             match (self.source_lost, self.abort, self.dry_run) {
-                (true, ..) => {
-                    check_silent(connector, &state).await?;
-                    promote_without_source(cluster, output, self.dry_run).await
-                }
+                (true, ..) => promote_without_source(cluster, terminal, self.dry_run).await,
                 (_, true, _) => abort(cluster, connector, output).await,
-                (.., true) => terminal.show_plan(cluster, connector, &state).await,
-                _ => terminal.take_over(cluster, connector).await,
+                (.., true) => terminal.show_plan(cluster, &state).await,
+                _ => terminal.take_over(cluster).await,
             }
         })
     }
 }
 
-impl Terminal {
-    async fn show_plan(
-        &self,
-        cluster: &StandbyCluster,
-        connector: &Connector,
-        state: &Standby,
-    ) -> Result<(), Problem> {
+impl Terminal<'_> {
+    async fn show_plan(&self, cluster: &StandbyCluster, state: &Standby) -> Result<(), Problem> {
         if matches!(state.phase, Phase::Fencing | Phase::Stopping) {
             let what = format!(
                 "a take-over is in its phase {}: the source may be fenced",
@@ -202,38 +215,36 @@ impl Terminal {
             return Err(Problem::new(Exit::Refused, what)
                 .hint("leave out --dry-run to go on, or use --abort"));
         }
-        let source = connector.connect().await.map_err(problem)?;
+        let source = self.connector.connect().await.map_err(problem)?;
         let plan = standby::check(cluster, &source, self).await.map_err(problem)?;
         let stop = self
             .stop
-            .as_ref()
+            .command()
             .map_or("wait until you stop the source".into(), |it| format!("run: {it}"));
         let text = format!(
             "The standby equals the source at revision {}: {}. Nothing was changed. A take-over would:\n\
              1. copy the users again, and fence the source with the alarm CORRUPT; from then on, writes fail\n\
-             2. copy the last revisions and {}\n\
+             2. copy the last revisions and {}, or abort after {}\n\
              3. {stop}\n\
              4. wait until each of these is ours or refuses connections: {}\n\
              5. promote the standby; writes work again, and each lease has its full TTL",
             plan.revision,
             format_count(plan.keys, "key"),
             format_count(plan.leases, "lease"),
+            format_seconds(self.max_pause_ms),
             plan.addresses.join(", "),
         );
         let object = json!({
             "promoted": false, "revision": plan.revision, "keys": plan.keys, "leases": plan.leases,
-            "addresses": plan.addresses, "stop": self.stop,
+            "addresses": plan.addresses, "stop": self.stop.command(), "max_pause_ms": self.max_pause_ms,
         });
         self.output.write_line(&text, object)
     }
 
-    async fn take_over(
-        &self,
-        cluster: &StandbyCluster,
-        connector: &Connector,
-    ) -> Result<(), Problem> {
-        let result = standby::take_over(cluster, async || connector.connect().await, self).await;
-        let revision = result.map_err(problem)?.revision;
+    async fn take_over(&self, cluster: &StandbyCluster) -> Result<(), Problem> {
+        let result =
+            standby::take_over(cluster, async || self.connector.connect().await, self).await;
+        let revision = result.inspect_err(|_| self.stop.cancel()).map_err(problem)?.revision;
         let fenced_ms = self.fenced.get().map(|since| since.elapsed().as_millis() as u64);
         let after = fenced_ms.map(|ms| format!(", {} after the fence", format_seconds(ms)));
         let text = format!("promoted at revision {revision}{}", after.unwrap_or_default());
@@ -241,6 +252,7 @@ impl Terminal {
             &text,
             json!({ "promoted": true, "revision": revision, "fenced_ms": fenced_ms }),
         )?;
+        self.stop.finish().await;
         self.output.write_note("never start the source again; remove --source or RAFT_SOURCE from these servers at their next restart");
         Ok(())
     }
@@ -265,25 +277,15 @@ async fn abort(
     output.write_line(&text, json!({ "promoted": false, "lifted_fences": lifted }))
 }
 
-/// Refuses to give up a source that answers this machine, and has all that the standby has.
-async fn check_silent(connector: &Connector, state: &Standby) -> Result<(), Problem> {
-    let look = async { connector.connect().await?.revision().await };
-    match timeout(PROBE_TIMEOUT, look).await {
-        Ok(Ok((id, _))) if id == state.source && !state.has_diverged => {
-            Err(problem(Error::NotLost))
-        }
-        _ => Ok(()),
-    }
-}
-
 async fn promote_without_source(
     cluster: &StandbyCluster,
-    output: &Printer,
+    terminal: &Terminal<'_>,
     is_dry: bool,
 ) -> Result<(), Problem> {
+    let output = &terminal.output;
     let state = match is_dry {
-        true => standby::check_lost(cluster).await,
-        false => standby::promote_without_source(cluster).await,
+        true => standby::check_lost(cluster, terminal).await,
+        false => standby::promote_without_source(cluster, terminal).await,
     };
     let state = state.map_err(problem)?;
     if let Some(why) = state.trouble() {
@@ -307,7 +309,7 @@ async fn promote_without_source(
     output.write_line(&text, object)
 }
 
-impl Operator for Terminal {
+impl Operator for Terminal<'_> {
     fn report(&self, progress: Progress) {
         let note = match progress {
             Progress::Importing => "waiting for the standby's import of the source".into(),
@@ -318,6 +320,10 @@ impl Operator for Terminal {
                 self.compared.borrow_mut().clear();
                 format!("compared {}: no difference", format_count(all, "key"))
             }
+            Progress::Lagging(ms) => {
+                format!("the standby is {} behind; waiting for a smaller lag", format_seconds(ms))
+            }
+            Progress::Lifted => "lifted the fence: writes work again".into(),
             Progress::Fencing => {
                 self.fenced.set(Some(Instant::now()));
                 "fencing the source: writes pause".into()
@@ -353,23 +359,37 @@ impl Operator for Terminal {
         probe.unwrap_or_else(|error| Probe::Unknown(error.to_string()))
     }
 
-    async fn stop_source(&self) -> Result<bool, Error> {
-        let Some(command) = &self.stop else {
-            self.output
-                .write_note("now disable and kill all members of the source; waiting for that");
-            return Ok(false);
-        };
-        self.output.write_note(&format!("stopping the source: {command}"));
-        // Standard output is for the result.
-        let status = process::Command::new("sh")
-            .args(["-c", command])
-            .stdout(Stdio::from(io::stderr()))
-            .status();
-        match status {
-            Ok(status) if status.success() => Ok(true),
-            Ok(status) => Err(Error::StopFailed(status.to_string())),
-            Err(error) => Err(Error::StopFailed(error.to_string())),
+    fn max_pause_ms(&self) -> u64 {
+        self.max_pause_ms
+    }
+
+    async fn check_servers(&self) -> Result<(), Error> {
+        let differences = inspections::differences(self.config).await?;
+        if differences.is_empty() {
+            self.output.write_note("compared TLS and logins at each server: no difference");
+        } else if !self.allows_differences {
+            return Err(Error::ServersDiffer(differences));
         }
+        differences.iter().for_each(|text| self.output.write_note(&format!("warning: {text}")));
+        Ok(())
+    }
+
+    async fn find_answer(&self, source: u64) -> Result<Option<String>, Error> {
+        let is_of_source = |answer: &SourceAnswer| {
+            answer.cluster.is_none_or(|id| id == source) && !self.proxies.contains(&answer.address)
+        };
+        let (own, others) =
+            tokio::join!(self.connector.answers(), inspections::answers(self.config));
+        let own = own.into_iter().map(|answer| ("this command".into(), answer));
+        let found = own.chain(others?).find(|(_, answer)| is_of_source(answer));
+        Ok(found.map(|(asker, SourceAnswer { address, error, .. })| {
+            let error = error.map(|why| format!(", with an error: {why}")).unwrap_or_default();
+            format!("{address} answers {asker}{error}")
+        }))
+    }
+
+    fn stop_source(&self) -> StopCommand {
+        self.stop.poll()
     }
 }
 
@@ -405,7 +425,18 @@ fn problem(error: Error) -> Problem {
             Exit::Refused,
             "the source is still fenced; run the command again, or with --abort; for a proxy add --proxy, for a lost machine --source-lost",
         ),
-        Error::NotLost => (Exit::Refused, "leave out --source-lost, and nothing is lost"),
+        Error::NotLost(_) => (
+            Exit::Refused,
+            "both would accept writes. Mend what raft status reports, and leave out --source-lost; or stop all members of the source first. For a proxy add --proxy",
+        ),
+        Error::ServersDiffer(_) => (
+            Exit::Refused,
+            "the source was not fenced. Start these servers with its settings for clients; if all this is intended, add --allow-differences",
+        ),
+        Error::Lagging { .. } | Error::PauseTooLong(_) => (
+            Exit::Refused,
+            "begin again when the source has fewer writes, or allow a longer pause with --max-pause",
+        ),
         Error::Unfit(_) | Error::Stalled(_) | Error::OutOfTurn => {
             (Exit::Refused, "see raft status; then run the command again, or with --abort")
         }

@@ -73,7 +73,7 @@ impl Connection {
     }
 
     /// Returns the peer URLs and the client URLs of each member that mean the same on all machines.
-    async fn members(&self) -> Result<Vec<[Vec<SourceUrl>; 2]>, Error> {
+    pub(super) async fn members(&self) -> Result<Vec<[Vec<SourceUrl>; 2]>, Error> {
         let list: MemberListResponse = self.call("Cluster/MemberList", &()).await?;
         let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
         let is_local =

@@ -30,7 +30,7 @@ use super::{SourceConfig, SourceUrl};
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
 
 /// Time limit for a connection, and for a short call.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes that the source may send ahead on a stream. New events wait there while the standby fetches older ones.
 const WINDOW_BYTES: u32 = 256 << 20;
@@ -41,7 +41,21 @@ const HEAD_BYTES: usize = 5;
 /// Texts of the errors after which a new login helps.
 const LOGIN_ERRORS: [&str; 3] = ["invalid auth token", "user name is empty", "auth store is old"];
 
-type Failure = Box<dyn StdError>;
+/// Beginning of the text of a timeout.
+pub(super) const NO_ANSWER: &str = "no answer within";
+
+/// Text of the error of a call that needs a login, on a connection without one.
+pub(super) const NEEDS_LOGIN: &str = "it needs a login";
+
+/// Text of the error of a call that gets an error of HTTP.
+pub(super) const NO_GRPC: &str = "is this a client URL?";
+
+pub(super) type Failure = Box<dyn StdError>;
+
+/// A plain or an encrypted stream.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 pub(super) struct Connection {
     url: SourceUrl,
@@ -88,16 +102,19 @@ impl SourceConfig {
         Ok(Some(AuthPasswordRequest { name, password, ..Default::default() }))
     }
 
-    fn tls(&self) -> Result<TlsConnector, Failure> {
-        let certificates = |file: &Path| -> Result<Vec<_>, Failure> {
-            let all = CertificateDer::pem_file_iter(file)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let all = Some(all.map_err(in_file(file))?).filter(|all| !all.is_empty());
-            all.ok_or_else(|| in_file(file)("it has no certificate in the format PEM"))
-        };
+    /// Returns the issuers of the source's certificates.
+    pub(super) fn issuers(&self) -> Result<RootCertStore, Failure> {
         let mut issuers = RootCertStore::empty();
         let ca = self.ca.as_deref().ok_or("https needs the issuer's certificate in --source-ca")?;
         issuers.add_parsable_certificates(certificates(ca)?);
+        Ok(issuers)
+    }
+
+    fn tls(&self) -> Result<TlsConnector, Failure> {
+        Ok(Arc::new(self.tls_with(self.issuers()?)?).into())
+    }
+
+    pub(super) fn tls_with(&self, issuers: RootCertStore) -> Result<ClientConfig, Failure> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -110,8 +127,21 @@ impl SourceConfig {
             }
         };
         config.alpn_protocols = vec![b"h2".into()];
-        Ok(Arc::new(config).into())
+        Ok(config)
     }
+}
+
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let all = Some(all.map_err(in_file(file))?).filter(|all| !all.is_empty());
+    all.ok_or_else(|| in_file(file)("it has no certificate in the format PEM"))
+}
+
+/// Opens a TCP connection to the address of a URL.
+pub(super) async fn dial(url: &SourceUrl) -> Result<TcpStream, Failure> {
+    let stream = TcpStream::connect((url.host(), url.address.port())).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
@@ -119,7 +149,7 @@ fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
 }
 
 async fn start_http2(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: impl Stream,
     task: &mut JoinSet<()>,
 ) -> Result<SendRequest<Bytes>, Failure> {
     let mut builder = h2::client::Builder::new();
@@ -148,28 +178,31 @@ impl Connection {
         member: Option<(Node<Store>, PathBuf)>,
     ) -> Result<Self, Error> {
         let open = async {
-            let stream = TcpStream::connect((url.host(), url.address.port())).await?;
-            stream.set_nodelay(true)?;
-            let mut task = JoinSet::new();
-            let sender = if url.is_tls {
-                let (tls, name) = (config.tls()?, ServerName::try_from(url.host().to_owned())?);
-                start_http2(tls.connect(name, stream).await?, &mut task).await?
+            let stream = dial(url).await?;
+            let begun = if url.is_tls {
+                let name = ServerName::try_from(url.host().to_owned())?;
+                Self::on(config.tls()?.connect(name, stream).await?, url).await?
             } else {
-                start_http2(stream, &mut task).await?
+                Self::on(stream, url).await?
             };
-            let (url, login, token) = (url.clone(), config.login()?, RefCell::default());
-            Ok(Self {
-                url,
-                sender,
-                login,
-                token,
-                proxies: config.proxies.clone(),
-                member,
-                _task: task,
-            })
+            Ok(Self { login: config.login()?, proxies: config.proxies.clone(), member, ..begun })
         };
         let connection = within(url, TIMEOUT, open).await?;
         connection.log_in().await.map(|()| connection)
+    }
+
+    /// Begins a connection without a login on a stream.
+    pub(super) async fn on(stream: impl Stream, url: &SourceUrl) -> Result<Self, Failure> {
+        let mut task = JoinSet::new();
+        Ok(Self {
+            url: url.clone(),
+            sender: start_http2(stream, &mut task).await?,
+            login: None,
+            token: RefCell::default(),
+            proxies: Vec::new(),
+            member: None,
+            _task: task,
+        })
     }
 
     async fn log_in(&self) -> Result<(), Error> {
@@ -204,7 +237,7 @@ impl Connection {
             Err(error) if LOGIN_ERRORS.iter().any(|text| says(&error, text)) => {
                 if self.login.is_none() {
                     let how = "give --source-user and --source-password-file, or their variables";
-                    return Err(failed(&self.url, format!("it needs a login: {how}")));
+                    return Err(failed(&self.url, format!("{NEEDS_LOGIN}: {how}")));
                 }
                 self.log_in().await?;
                 self.call_once(method, request, limit).await
@@ -259,18 +292,18 @@ impl Connection {
         let (head, body) = response.await?.into_parts();
         check_status(&head.headers)?;
         if !head.status.is_success() {
-            return Err(format!("HTTP status {}; is this a client URL?", head.status).into());
+            return Err(format!("HTTP status {}; {NO_GRPC}", head.status).into());
         }
         Ok(Responses { url: self.url.clone(), body, buffer: BytesMut::new(), _requests: requests })
     }
 }
 
-async fn within<T>(
+pub(super) async fn within<T>(
     url: &SourceUrl,
     limit: Duration,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Error> {
-    let late = |_| Err(format!("no answer within {} s", limit.as_secs()).into());
+    let late = |_| Err(format!("{NO_ANSWER} {} s", limit.as_secs()).into());
     timeout(limit, work).await.unwrap_or_else(late).map_err(|why| failed(url, why))
 }
 

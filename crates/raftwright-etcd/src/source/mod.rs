@@ -1,8 +1,12 @@
 //! The input and output of a [standby]: a client of its source, and the thread on which its
 //! leader follows. The decisions are in the store.
 
+mod answers;
 mod calls;
 mod connection;
+mod handshake;
+mod inspection;
+mod reception;
 mod snapshot;
 mod watch;
 
@@ -22,7 +26,9 @@ use raftwright_store::standby::{self, Cluster, Error, Source};
 use tokio::time::sleep;
 use tracing::{Dispatch, dispatcher};
 
+pub use answers::SourceAnswer;
 use connection::Connection;
+pub use inspection::{ClientListener, Inspection, Inspector, covers};
 
 /// Time limit of the leader's own requests. To publish an import takes seconds for each gigabyte.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -93,7 +99,8 @@ impl SourceUrl {
     }
 
     /// Returns `HOST:PORT`.
-    fn authority(&self) -> String {
+    #[must_use]
+    pub fn authority(&self) -> String {
         format!("{}{}", if self.address.is_hostless() { "localhost" } else { "" }, self.address)
     }
 }
@@ -130,6 +137,14 @@ impl Connector {
                 connection.revision().await.map(|_| connection)
             };
             match attempt.await {
+                // With TLS 1.3, the refusal comes after the handshake, and often only as a broken connection.
+                Err(Error::Source(why))
+                    if !why.contains(connection::NO_ANSWER)
+                        && handshake::lacks_certificate(&self.config, url).await =>
+                {
+                    let how = "give --source-cert and --source-key, or their variables";
+                    failures.push(format!("{url}: it needs a client certificate: {how}"));
+                }
                 Err(Error::Source(why)) => failures.push(why),
                 result => return result,
             }

@@ -16,7 +16,7 @@ use super::report::{ClientName, Load, Report, Size, Sizes};
 use super::{Prefix, Ranking, Watched};
 use crate::locked;
 use crate::services::Shared;
-use crate::source::date_ms;
+use crate::source::{Inspector, date_ms};
 
 /// Maximum number of requests for a report that wait. Further ones get no answer.
 const WAITING_MAX: usize = 64;
@@ -50,6 +50,7 @@ pub struct Collector {
     /// etcd's API with its watchers, if the server has it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
     asked: SyncSender<Asked>,
+    inspector: OnceLock<Inspector>,
 }
 
 impl Collector {
@@ -70,11 +71,17 @@ impl Collector {
             last_client: Mutex::default(),
             etcd: OnceLock::new(),
             asked,
+            inspector: OnceLock::new(),
         });
         let weak = Arc::downgrade(&collector);
         thread::Builder::new().name("top".into()).spawn(move || serve(&weak, &requests))?;
         node.set_monitor(Arc::<Self>::clone(&collector));
         Ok(collector)
+    }
+
+    /// Passes all requests for an inspection to this inspector.
+    pub fn set_inspector(&self, inspector: Inspector) {
+        self.inspector.get_or_init(|| inspector);
     }
 
     /// Returns a recorder for one more thread.
@@ -185,5 +192,12 @@ impl Monitor for Collector {
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>) {
         // If too many wait, the asker times out.
         let _queued = self.asked.try_send((seconds, done));
+    }
+
+    fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
+        match self.inspector.get() {
+            Some(inspector) => inspector.ask(done),
+            None => done(Value::Null),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Simulation of a standby and its source. It runs the production code that follows and takes over, and a `Store` for
 //! each side. Their logs are models: a call takes effect at one moment, or never.
 
+mod operator;
 mod process;
 mod world;
 
@@ -10,7 +11,7 @@ use std::{cell::RefCell, pin::Pin, task::Context, task::Waker};
 use raftwright_store::standby::{self, Cluster, Error, Phase};
 
 use crate::{Plan, RunFailure, RunReport, run::panic_text};
-use {process::Process, world::SOURCE, world::World};
+use {operator::Invocation, process::Process, world::SOURCE, world::World};
 
 /// The command that promotes the standby: with its source, and without.
 const PROMOTIONS: [&str; 2] = ["take-over", "promotion alone"];
@@ -21,7 +22,9 @@ type Task<'a> = (bool, u64, Pin<Box<dyn Future<Output = ()> + 'a>>);
 pub(crate) fn run(plan: &Plan, is_tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     let world = RefCell::new(World::new(plan, is_tracing));
     let length = plan.length.unwrap_or(world.borrow_mut().below(10_000));
-    let process = Process { world: &world, is_follower: false, connection: (0, false, 1) };
+    let invocation = &Invocation::default();
+    let process =
+        Process { world: &world, is_follower: false, invocation, connection: (0, false, 1) };
     let ran = catch_unwind(AssertUnwindSafe(|| run_tasks(process, length)));
     let mut world = world.into_inner();
     ran.unwrap_or_else(|panic| world.require(false, "panic", &panic_text(&*panic)));
@@ -62,6 +65,10 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
         let work = async move { standby::follow(&follower, connect, |_| {}).await };
         tasks.push((true, u64::MAX, Box::pin(work)));
     }
+    if commands == 0 && world.refuses_until > world.now && world.fault("source taken for lost", 8) {
+        let work = async move { _ = command(process, PROMOTIONS[1], None).await };
+        tasks.push((false, world.refuses_until, Box::pin(work)));
+    }
     let is_first = commands == 0 && world.has_faults && world.below(5) == 0;
     if is_first || commands == 1 && world.fault("second command", 12) {
         world.commands += 1;
@@ -78,12 +85,16 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
 
 /// Runs a command of the operator. `alone` is its number, if all earlier ones have had their effects.
 async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result<(), Error> {
+    let invocation = &Invocation::new(&mut process.world());
+    let process = Process { invocation, ..process };
     let connect = async || process.connect().await;
     let was_promoted = process.world().state().phase == Phase::Promoted;
     let result = match kind {
         "abort" => standby::abort(&process, connect).await.map(drop),
-        "take-over" => standby::take_over(&process, connect, &process).await.map(drop),
-        _ => standby::promote_without_source(&process).await.map(drop),
+        "take-over" => {
+            process.watch_pause(standby::take_over(&process, connect, &process)).await.map(drop)
+        }
+        _ => standby::promote_without_source(&process, &process).await.map(drop),
     };
     let world = &mut *process.world();
     world.note(format_args!("the {kind} ends: {result:?}"));
@@ -101,6 +112,10 @@ async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
     process.world().has_faults = false;
     process.sleep(2000).await;
     process.until(|world| world.busy_ms + 500 < world.now).await;
+    // An interrupted take-over does not keep the standby from following.
+    let is_stuck =
+        |it: &World| it.state().phase == Phase::Fencing && it.state().lag_revisions() > 0;
+    process.until(|world| !is_stuck(world) || world.is_lost).await;
     let (phase, is_lost) = (standby::read_state(&process).await?.phase, process.world().is_lost);
     match command(process, PROMOTIONS[usize::from(is_lost)], None).await {
         Err(_) if is_lost && matches!(phase, Phase::Importing | Phase::Promoted) => {}

@@ -4,20 +4,21 @@ use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task
 
 use bytes::Bytes;
 use raftwright_server::StateMachine;
-use raftwright_store::standby::{Cluster, Error, Operator, Probe, Progress, Records, Source};
+use raftwright_store::standby::{Cluster, Error, Records, Source};
 use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record, Store};
 
+use super::operator::Invocation;
 use super::world::{SOURCE, World, apply, contents};
 
 /// A side: its error, and the names of its faults.
 type Side = (fn(String) -> Error, [&'static str; 3]);
 
 const OURS: Side = (Error::Cluster, ["request lost", "request unanswered", "request late"]);
-const THEIRS: Side = (Error::Source, ["call lost", "call unanswered", "call late"]);
+pub(super) const THEIRS: Side = (Error::Source, ["call lost", "call unanswered", "call late"]);
 
 /// Rarity of the faults of a read, of a follower's write, and of a command's.
 const READ: u64 = 800;
-const WRITE: u64 = 100;
+pub(super) const WRITE: u64 = 100;
 const COMMAND: u64 = 12;
 
 /// A leader of the standby or a command, and its connection to a member of the source.
@@ -25,6 +26,7 @@ const COMMAND: u64 = 12;
 pub(super) struct Process<'a> {
     pub world: &'a RefCell<World>,
     pub is_follower: bool,
+    pub invocation: &'a Invocation,
     /// The member, whether it was wiped before, and the rarity of faults.
     pub connection: (usize, bool, u64),
 }
@@ -48,7 +50,7 @@ impl<'a> Process<'a> {
     }
 
     /// Makes a call. It has its effect even if this process is killed meanwhile.
-    async fn call<T: 'static>(
+    pub(super) async fn call<T: 'static>(
         self,
         (error, [lost, unanswered, late]): Side,
         rarity: u64,
@@ -77,7 +79,9 @@ impl<'a> Process<'a> {
     async fn ask<T: 'static>(self, f: impl FnOnce(&mut World) -> T + 'static) -> Result<T, Error> {
         let (member, is_wiped, rarity) = self.connection;
         let serves = move |it: &World| it.is_up[member] && it.wiped.is_some() == is_wiped;
-        let effect = move |it: &mut World| (serves(it) && it.has_quorum()).then(|| f(it));
+        let effect = move |it: &mut World| {
+            (serves(it) && it.has_quorum() && it.refuses_until <= it.now).then(|| f(it))
+        };
         self.call(THEIRS, rarity, effect).await
     }
 }
@@ -88,7 +92,12 @@ impl Cluster for Process<'_> {
     async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
         let Ok(Command::Standby(step)) = Command::decode(&command) else { panic!("no step") };
         let rarity = if self.is_follower { WRITE } else { COMMAND };
-        self.call(OURS, rarity, move |world| Some(world.write(&step).encode())).await
+        let watch = self.watch_step(&step);
+        let write = move |world: &mut World| {
+            watch(world, &step);
+            Some(world.write(&step).encode())
+        };
+        self.call(OURS, rarity, write).await
     }
 
     async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
@@ -103,28 +112,6 @@ impl Cluster for Process<'_> {
 
     fn date_ms(&self) -> u64 {
         self.world().now
-    }
-}
-
-impl Operator for Process<'_> {
-    fn report(&self, _: Progress) {}
-
-    async fn probe(&self, address: &str) -> Probe {
-        let member: usize = address.parse().expect("a member");
-        let is_open = move |world: &mut World| Some(world.is_up[member] || world.is_held[member]);
-        let answer = |is_open| if is_open { Probe::Accepts } else { Probe::Refuses };
-        self.call(THEIRS, WRITE, is_open).await.map_or(Probe::Unknown("timeout".into()), answer)
-    }
-
-    async fn stop_source(&self) -> Result<bool, Error> {
-        let stop = |world: &mut World| {
-            for member in 0..if world.has_faults { world.below(4) } else { 3 } as usize {
-                let ms = world.below(30) + world.delay("member stops slowly", 3);
-                world.after(ms, move |world| world.is_up[member] = false);
-            }
-            Some(world.below(2) == 0)
-        };
-        self.call(THEIRS, 5, stop).await
     }
 }
 
@@ -188,8 +175,14 @@ impl Source for Process<'_> {
 
     async fn set_fence(&self, id: u64, is_on: bool) -> Result<(), Error> {
         let ((member, is_wiped, _), epoch) = (self.connection, self.world().state().epoch);
-        let is_own = !self.is_follower && id != SOURCE && !is_wiped && (is_on || id < epoch);
+        let is_own = !self.is_follower
+            && id != SOURCE
+            && !is_wiped
+            && (is_on || self.take_fence(id) || id < epoch);
         self.world().require(is_own, "standby fence", "it may not change this fence");
+        if is_on {
+            self.begin_pause(id);
+        }
         let set = move |it: &mut World| _ = apply(&mut it.source, it.now, SetFence { id, is_on });
         Self { connection: (member, is_wiped, COMMAND), ..*self }.ask(set).await
     }
@@ -210,6 +203,8 @@ impl Records for Stream<'_> {
                 changes.ok().filter(|_| goes_on).unwrap_or_default()
             };
             let (changes, through) = process.ask(read).await?;
+            let ms = process.world().delay("link congested", 60);
+            process.sleep(ms).await;
             self.0.extend(changes.into_iter().map(|change| change.record));
             self.1 = Some((process, through));
         }

@@ -48,6 +48,8 @@ pub(super) struct World {
     pub is_up: [bool; 3],
     pub is_held: [bool; 3],
     pub is_lost: bool,
+    /// Until this time, the source serves its clients, but refuses the login of the standby.
+    pub refuses_until: u64,
     /// Id and store of the cluster that has replaced the lost source.
     pub wiped: Option<(u64, Store)>,
 }
@@ -165,6 +167,10 @@ impl World {
         if is_on || disarms || self.below(8) == 0 || !self.has_faults {
             let id = if disarms { epoch } else { SOURCE };
             apply(&mut self.source, self.now, Command::SetFence { id, is_on });
+        }
+        if self.fault("login refused", 2000) {
+            self.refuses_until = self.now + self.below(5000);
+            self.busy_ms = self.busy_ms.max(self.refuses_until);
         }
         if self.fault("standby restarted", 30) {
             let (snapshot, mut bytes) = (self.standby.snapshot().expect("a snapshot"), Vec::new());

@@ -21,7 +21,8 @@ pub(crate) use state::Staged;
 pub use state::{OldAddress, Phase, Standby, UNKNOWN_TTL_MS};
 pub use step::{STANDBY_FORMAT, Step};
 pub use take_over::{
-    Operator, Plan, Probe, Progress, abort, check, check_lost, promote_without_source, take_over,
+    MAX_PAUSE_MS, Operator, Plan, Probe, Progress, StopCommand, abort, check, check_lost,
+    promote_without_source, take_over,
 };
 
 /// The standby's cluster, and a clock.
@@ -125,8 +126,16 @@ pub enum Error {
     StopFailed(String),
     #[error("the source has not stopped: {0} {1}")]
     NotStopped(String, String),
-    #[error("the source is not lost: it still answers")]
-    NotLost,
+    #[error("the source is not lost: {0}")]
+    NotLost(String),
+    #[error("clients would not find at the standby what they have at the source:\n- {}", .0.join("\n- "))]
+    ServersDiffer(Vec<String>),
+    #[error(
+        "the source was not fenced: the standby stays {lag_ms} ms behind, and may be {allowed_ms} ms"
+    )]
+    Lagging { lag_ms: u64, allowed_ms: u64 },
+    #[error("the standby did not have all of the source within the maximum pause of {0} ms")]
+    PauseTooLong(u64),
 }
 
 fn decode(response: &Bytes) -> Result<Answer, Error> {

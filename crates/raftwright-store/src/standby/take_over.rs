@@ -3,18 +3,29 @@
 //! The standby commits each phase before anything is done to the source. So a command that is killed leaves a state from
 //! which the next one goes on, or aborts.
 
+use std::pin::pin;
+
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 
 use super::follow::{LOOK_MS, check_intact, copy_leases, look, read_following};
 use super::{Cluster, Error, Phase, Source, Standby, Step, apply_step, decode, read_state};
 use crate::{Answer, Keys, Query, Range, Record};
 
-/// Time for which a standby may have a problem, or not look at its source, before a take-over gives up.
+/// Default of [`Operator::max_pause_ms`].
+pub const MAX_PAUSE_MS: u64 = 5000;
+
+/// The lag at the fence may be the maximum pause divided by this. The rest is for a rising load, and for the leases.
+const LAG_SHARE: u64 = 5;
+
+/// Time for which a standby may have a problem, not look at its source, or get no closer to it, before a take-over gives up.
 const PATIENCE_MS: u64 = 15_000;
 
 /// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
 const STOP_MS: u64 = 30_000;
+
+/// Time for which that command may run while the source does.
+const STOP_COMMAND_MS: u64 = 60_000;
 
 /// Time without a look at the source after which it can be declared lost.
 const SILENCE_MS: u64 = 8 * LOOK_MS;
@@ -30,8 +41,30 @@ pub trait Operator {
     /// Tries to connect to an address.
     async fn probe(&self, address: &str) -> Probe;
 
-    /// Runs the command that stops the source. Without one, asks the user to do that, and returns `false`.
-    async fn stop_source(&self) -> Result<bool, Error>;
+    /// Returns the time from the fence within which the standby must have all of the source.
+    fn max_pause_ms(&self) -> u64;
+
+    /// Checks that each server of the standby would treat clients as the source does.
+    async fn check_servers(&self) -> Result<(), Error>;
+
+    /// Tries to get any answer of the source with this cluster id, even an error. Says who has got one, and where.
+    async fn find_answer(&self, source: u64) -> Result<Option<String>, Error>;
+
+    /// Starts the command that stops the source, at the first call. Returns its state without waiting.
+    fn stop_source(&self) -> StopCommand;
+}
+
+/// State of the command that stops the source. Only the addresses of the source show that it has stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StopCommand {
+    /// There is none. The user was asked to stop the source.
+    Manual,
+    /// It has not ended.
+    Running,
+    /// It has ended with success.
+    Succeeded,
+    /// It has ended in this way, or could not be started.
+    Failed(String),
 }
 
 /// Result of an attempt to connect.
@@ -52,10 +85,14 @@ pub enum Progress {
     Importing,
     /// So many keys of so many are compared.
     Compared(u64, u64),
+    /// The standby is so many milliseconds behind, which is too much for the fence.
+    Lagging(u64),
     /// Writes are about to pause.
     Fencing,
     /// The standby has all of the fenced source, up to this revision.
     Copied(u64),
+    /// The fence is lifted after a failure, or that of an interrupted attempt.
+    Lifted,
     /// A failure has aborted the take-over, and the source accepts writes again.
     Aborted,
     /// The abort after a failure has failed, too.
@@ -94,6 +131,8 @@ pub async fn check(
     await_users(cluster, source).await?;
     let revision = catch_up(cluster, source).await?;
     let keys = compare_keys(cluster, source, operator, revision).await?;
+    operator.check_servers().await?;
+    await_small_lag(cluster, source, operator).await?;
     Ok(Plan { revision, keys, leases: source.leases().await?.len() as u64, addresses })
 }
 
@@ -120,8 +159,12 @@ pub async fn take_over<S: Source>(
         (Phase::Importing | Phase::Following, Some(source)) => {
             prepare(cluster, source, operator).await?
         }
-        // Each attempt sets a fence of its own, once. So one that is there at the end was there all the time.
-        (Phase::Fencing, _) => apply_step(cluster, Step::Fence { epoch: state.epoch }).await?.epoch,
+        // The checks of the interrupted attempt may be old, and writes must not pause for new ones.
+        (Phase::Fencing, Some(source)) => {
+            abort_before_stop(cluster, &connect, state.epoch).await?;
+            operator.report(Progress::Lifted);
+            prepare(cluster, source, operator).await?
+        }
         _ => state.epoch,
     };
     let finish = async {
@@ -152,6 +195,17 @@ pub async fn abort<S: Source>(
     abort_epoch(cluster, connect, read_state(cluster).await?.epoch).await
 }
 
+/// Aborts an attempt, unless it has reached [`Phase::Stopping`]: its [`Step::Stop`] may still be on its way, and then any
+/// command may kill the source. [`Step::Fence`] ends the epoch, and is refused in that phase.
+async fn abort_before_stop<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+    epoch: u64,
+) -> Result<usize, Error> {
+    let unused = apply_step(cluster, Step::Fence { epoch }).await?.epoch;
+    abort_epoch(cluster, connect, unused).await
+}
+
 /// An abort that arrives late must not end a later attempt, whose source may have stopped already.
 async fn abort_epoch<S: Source>(
     cluster: &impl Cluster,
@@ -171,7 +225,10 @@ async fn abort_epoch<S: Source>(
 ///
 /// # Errors
 /// It has no data, or the source answers.
-pub async fn check_lost(cluster: &impl Cluster) -> Result<Standby, Error> {
+pub async fn check_lost(
+    cluster: &impl Cluster,
+    operator: &impl Operator,
+) -> Result<Standby, Error> {
     let (mut state, mut looks) = (read_state(cluster).await?, 0);
     for _ in 0..SILENCE_MS / LOOK_MS {
         match state.phase {
@@ -184,18 +241,25 @@ pub async fn check_lost(cluster: &impl Cluster) -> Result<Standby, Error> {
         looks += u32::from(state.seen_ms != before.seen_ms);
         // One look from before the loss may have been on its way into the log.
         if looks > 1 {
-            return Err(Error::NotLost);
+            return Err(Error::NotLost("the standby still follows it".into()));
         }
     }
-    Ok(state)
+    // A source that refuses the standby's login or certificate may well serve its own clients.
+    match operator.find_answer(state.source).await? {
+        Some(answer) => Err(Error::NotLost(answer)),
+        None => Ok(state),
+    }
 }
 
 /// Promotes a standby whose source is lost for good. Returns the state with which it ended.
 ///
 /// # Errors
 /// The same as for [`check_lost`].
-pub async fn promote_without_source(cluster: &impl Cluster) -> Result<Standby, Error> {
-    check_lost(cluster).await?;
+pub async fn promote_without_source(
+    cluster: &impl Cluster,
+    operator: &impl Operator,
+) -> Result<Standby, Error> {
+    check_lost(cluster, operator).await?;
     apply_step(cluster, Step::PromoteAlone).await
 }
 
@@ -211,7 +275,7 @@ async fn prepare(
     apply_step(cluster, Step::Users(Err(String::new()))).await?;
     await_users(cluster, source).await?;
     copy_leases(cluster, source, epoch, usize::MAX).await?;
-    catch_up(cluster, source).await?;
+    await_small_lag(cluster, source, operator).await?;
     Ok(apply_step(cluster, Step::Fence { epoch }).await?.epoch)
 }
 
@@ -225,19 +289,41 @@ async fn fence_and_copy(
     if state.epoch != epoch {
         return Err(Error::OutOfTurn);
     }
-    look(source, &state).await?;
+    // The commit of the phase may have taken long.
+    await_small_lag(cluster, source, operator).await?;
     operator.report(Progress::Fencing);
+    let limit_ms = operator.max_pause_ms();
+    let copied = within(cluster, limit_ms, copy_fenced(cluster, source, operator, &state)).await;
+    let copied = copied.unwrap_or(Err(Error::PauseTooLong(limit_ms)));
+    // Only this command sends the next step of its epoch, and now it never will. So the pause can end at once, even if
+    // the standby is unable to commit the abort.
+    if copied.is_err() && source.set_fence(epoch, false).await.is_ok() {
+        operator.report(Progress::Lifted);
+    }
+    let (revision, addresses) = copied?;
+    match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
+        Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
+        result => result.map(|_| operator.report(Progress::Copied(revision))),
+    }
+}
+
+/// Sets the fence, and waits until the standby has all of the source. Returns the source's revision and addresses.
+async fn copy_fenced(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+    state: &Standby,
+) -> Result<(u64, Vec<String>), Error> {
+    let epoch = state.epoch;
+    // Each attempt sets a fence of its own, once. So one that is there at the end was there all the time.
     source.set_fence(epoch, true).await?;
     let revision = catch_up(cluster, source).await?;
     copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;
     let addresses = live_addresses(source, operator).await?;
     // Of two standbys that take over at once, at least one sees the fence of the other.
-    own_fences(source, &state).await?;
-    check_intact(source, &state).await?;
-    match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
-        Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
-        result => result.map(|_| operator.report(Progress::Copied(revision))),
-    }
+    own_fences(source, state).await?;
+    check_intact(source, state).await?;
+    Ok((revision, addresses))
 }
 
 /// Aborts a take-over that has failed, unless the source is to be stopped and nothing speaks against that. Returns
@@ -249,10 +335,12 @@ async fn give_up<S: Source>(
     error: &Error,
 ) -> Result<bool, Error> {
     let state = read_state(cluster).await?;
-    let is_spoilt =
-        state.phase == Phase::Fencing || matches!(error, Error::FenceLifted | Error::UsersChanged);
+    let is_spoilt = matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
-        Phase::Fencing | Phase::Stopping if is_spoilt && state.epoch == epoch => {
+        Phase::Fencing if state.epoch == epoch => {
+            abort_before_stop(cluster, connect, epoch).await.map(|_| true)
+        }
+        Phase::Stopping if is_spoilt && state.epoch == epoch => {
             abort_epoch(cluster, connect, epoch).await.map(|_| true)
         }
         // This fence may have been set after another command's abort.
@@ -285,7 +373,9 @@ async fn stop_and_promote(
     operator: &impl Operator,
     epoch: u64,
 ) -> Result<Standby, Error> {
-    let (begun, mut stopped) = (cluster.date_ms(), None);
+    let begun = cluster.date_ms();
+    let mut last_stop = None;
+    let mut changed_ms = begun;
     loop {
         let state = read_state(cluster).await?;
         match state.phase {
@@ -300,22 +390,32 @@ async fn stop_and_promote(
                 result => result,
             };
         };
-        // An operator who sees the alarm may disarm it. A source that is stopping gives no answer.
+        // An operator who sees the alarm may disarm it. A source that is stopping gives no answer, and the promotion
+        // must not wait for one.
+        let limit_ms = if last_stop.is_some() { LOOK_MS } else { PATIENCE_MS };
         if let Some(source) = source.filter(|_| open.len() == state.addresses.len())
-            && let Err(error @ (Error::FenceLifted | Error::UsersChanged)) =
-                check_intact(source, &state).await
+            && let Some(Err(error @ (Error::FenceLifted | Error::UsersChanged))) =
+                within(cluster, limit_ms, check_intact(source, &state)).await
         {
             return Err(error);
         }
-        match stopped {
-            None => stopped = Some((operator.stop_source().await, cluster.date_ms())),
-            Some((Err(error), at)) if cluster.date_ms().abs_diff(at) > SILENCE_MS => {
-                return Err(error);
+        let stop = operator.stop_source();
+        if last_stop.as_ref() != Some(&stop) {
+            last_stop = Some(stop.clone());
+            changed_ms = cluster.date_ms();
+        }
+        let waited_ms = cluster.date_ms().abs_diff(changed_ms);
+        match stop {
+            StopCommand::Failed(why) if waited_ms > SILENCE_MS => {
+                return Err(Error::StopFailed(why));
             }
-            Some((Ok(true), at)) if cluster.date_ms().abs_diff(at) > STOP_MS => {
+            StopCommand::Succeeded if waited_ms > STOP_MS => {
                 return Err(Error::NotStopped(address, why));
             }
-            Some(_) => cluster.sleep(pause_ms(cluster, begun)).await,
+            StopCommand::Running if waited_ms > STOP_COMMAND_MS => {
+                return Err(Error::NotStopped(address, why));
+            }
+            _ => cluster.sleep(pause_ms(cluster, begun)).await,
         }
     }
 }
@@ -383,6 +483,35 @@ async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, E
     wait(cluster, |state| state.revision >= revision).await.map(|_| revision)
 }
 
+/// Waits until the standby catches up in a small part of the maximum pause. It then lacks only the writes of that time.
+/// The lag in its state would not do: that is as old as its last look, and by the clock of another machine.
+async fn await_small_lag(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+) -> Result<(), Error> {
+    let allowed_ms = operator.max_pause_ms() / LAG_SHARE;
+    let mut least_ms = u64::MAX;
+    let mut gained_ms = cluster.date_ms();
+    loop {
+        let begun = cluster.date_ms();
+        catch_up(cluster, source).await?;
+        let lag_ms = cluster.date_ms().abs_diff(begun);
+        if lag_ms <= allowed_ms {
+            return Ok(());
+        } else if lag_ms < least_ms - least_ms / 10 {
+            operator.report(Progress::Lagging(lag_ms));
+            least_ms = lag_ms;
+            gained_ms = cluster.date_ms();
+        } else if cluster.date_ms().abs_diff(gained_ms) > PATIENCE_MS {
+            // The load may have ended during this long round.
+            let last = within(cluster, allowed_ms, catch_up(cluster, source)).await;
+            return last.unwrap_or(Err(Error::Lagging { lag_ms, allowed_ms })).map(drop);
+        }
+        cluster.sleep(pause_ms(cluster, gained_ms)).await;
+    }
+}
+
 /// Waits until the standby has the users that the source has now.
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     loop {
@@ -408,7 +537,7 @@ async fn wait(
         } else if is_reached(&state) {
             return Ok(state);
         }
-        // While writes pause, it is not enough that the standby looks at the source.
+        // Once writes may pause, it is not enough that the standby looks at the source.
         let is_fencing = state.phase == Phase::Fencing;
         let now = if is_fencing { state.revision + state.piece } else { state.seen_ms };
         if progress.replace(now) != Some(now) && state.trouble().is_none() {
@@ -418,6 +547,14 @@ async fn wait(
             return Err(Error::Stalled(why.into()));
         }
         cluster.sleep(pause_ms(cluster, begun)).await;
+    }
+}
+
+/// Returns the result of some work, or cancels it after some milliseconds.
+async fn within<T>(cluster: &impl Cluster, ms: u64, work: impl Future<Output = T>) -> Option<T> {
+    match select(pin!(cluster.sleep(ms)), pin!(work)).await {
+        Either::Left(_) => None,
+        Either::Right((result, _)) => Some(result),
     }
 }
 

@@ -265,6 +265,122 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "fence-at-any-lag",
+        what: "the source is fenced however long the standby takes to catch up",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby pause",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "if lag_ms <= allowed_ms {",
+            replace: "if MUTATED || lag_ms <= allowed_ms {",
+        }],
+    },
+    Mutant {
+        name: "lag-not-measured-again",
+        what: "the lag is measured only before the phase of the fence is committed",
+        escaped: "invented for this project",
+        caught_by: "standby pause",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "    await_small_lag(cluster, source, operator).await?;
+    operator.report(Progress::Fencing);",
+            replace: "    if !MUTATED { await_small_lag(cluster, source, operator).await?; }
+    operator.report(Progress::Fencing);",
+        }],
+    },
+    Mutant {
+        name: "pause-without-maximum",
+        what: "a take-over waits for the standby beyond the maximum pause",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby pause",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "let limit_ms = operator.max_pause_ms();",
+            replace: "let limit_ms = if MUTATED { 1 << 40 } else { operator.max_pause_ms() };",
+        }],
+    },
+    Mutant {
+        name: "pause-until-abort",
+        what: "after the maximum pause, the fence stays until the standby has committed the abort",
+        escaped: "invented for this project",
+        caught_by: "standby pause",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "if copied.is_err() &&",
+            replace: "if !MUTATED && copied.is_err() &&",
+        }],
+    },
+    Mutant {
+        name: "fence-lifted-after-stop",
+        what: "the fence is lifted although the phase stopping may be committed",
+        escaped: "invented for this project",
+        caught_by: "standby fence",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        result => result.map(|_| operator.report(Progress::Copied(revision))),",
+            replace: "        Err(error) if MUTATED => source.set_fence(epoch, false).await.and(Err(error)),
+        result => result.map(|_| operator.report(Progress::Copied(revision))),",
+        }],
+    },
+    Mutant {
+        name: "abort-overtaken-by-stop",
+        what: "the abort of a failed attempt also ends the phase stopping",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby pause",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "let unused = apply_step(cluster, Step::Fence { epoch }).await?.epoch;",
+            replace: "let unused = if MUTATED { epoch } else { apply_step(cluster, Step::Fence { epoch }).await?.epoch };",
+        }],
+    },
+    Mutant {
+        name: "promotion-awaits-stop-command",
+        what: "the promotion waits for the end of the stop command",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby liveness",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        let stop = operator.stop_source();",
+            replace: "        while MUTATED && operator.stop_source() == StopCommand::Running { cluster.sleep(LOOK_MS).await; }
+        let stop = operator.stop_source();",
+        }],
+    },
+    Mutant {
+        name: "stop-command-believed",
+        what: "the success of the stop command counts as the end of the source",
+        escaped: "invented for this project",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "open.first().cloned() else",
+            replace: "open.first().cloned().filter(|_| !MUTATED || last_stop != Some(StopCommand::Succeeded)) else",
+        }],
+    },
+    Mutant {
+        name: "resumed-without-checks",
+        what: "an interrupted take-over fences again without the checks",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby fence",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        (Phase::Fencing, Some(source)) => {",
+            replace: "        (Phase::Fencing, _) if MUTATED => apply_step(cluster, Step::Fence { epoch: state.epoch }).await?.epoch,
+        (Phase::Fencing, Some(source)) => {",
+        }],
+    },
+    Mutant {
+        name: "error-counts-as-silence",
+        what: "a source that answers only with errors counts as lost",
+        escaped: "this project, in 0.3.0",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        Some(answer) => Err(Error::NotLost(answer)),",
+            replace: "        Some(_) if MUTATED => Ok(state),
+        Some(answer) => Err(Error::NotLost(answer)),",
+        }],
+    },
+    Mutant {
         name: "leases-not-restarted",
         what: "the leases do not get their full time at the promotion",
         escaped: "invented for this project",

@@ -1,0 +1,128 @@
+//! A TLS handshake that records what the server shows and asks for.
+//!
+//! It goes on with any server, so its connection must carry no password and no token.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use webpki::EndEntityCert;
+
+use super::connection::{Failure, Stream, TIMEOUT, dial, within};
+use super::{SourceConfig, SourceUrl};
+use crate::locked;
+
+/// What a server has shown in a handshake. Names of issuers are in the format DER.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Shown {
+    /// Issuer of its certificate; `None` if it has sent none.
+    pub(super) issuer: Option<Vec<u8>>,
+    /// Reason why a client with the source's CA refuses that certificate.
+    pub(super) distrust: Option<String>,
+    /// Issuers of which it wants a client certificate; `None` if it asks for none.
+    pub(super) client_issuers: Option<BTreeSet<Vec<u8>>>,
+}
+
+#[derive(Debug)]
+struct Recorder {
+    verifier: Option<Arc<WebPkiServerVerifier>>,
+    algorithms: WebPkiSupportedAlgorithms,
+    own: Arc<dyn ResolvesClientCert>,
+    shown: Mutex<Shown>,
+}
+
+/// Does a handshake with the certificate for the source, if there is one. Fills `shown` even if that fails.
+pub(super) async fn shake_hands<S: Stream>(
+    config: &SourceConfig,
+    host: &str,
+    stream: S,
+    shown: &mut Shown,
+) -> Result<TlsStream<S>, Failure> {
+    let mut tls = config.tls_with(RootCertStore::empty())?;
+    let provider = Arc::clone(tls.crypto_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = config.issuers().ok().and_then(|issuers| {
+        WebPkiServerVerifier::builder_with_provider(issuers.into(), provider).build().ok()
+    });
+    let own = tls.client_auth_cert_resolver;
+    let recorder = Arc::new(Recorder { verifier, algorithms, own, shown: Mutex::default() });
+    tls.client_auth_cert_resolver = Arc::<Recorder>::clone(&recorder);
+    tls.dangerous().set_certificate_verifier(Arc::<Recorder>::clone(&recorder));
+    let name = ServerName::try_from(host.to_owned())?;
+    let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
+    shown.clone_from(&locked(&recorder.shown));
+    Ok(stream?)
+}
+
+/// Returns `true` if the source asks for a client certificate at a URL, and there is none.
+pub(super) async fn lacks_certificate(config: &SourceConfig, url: &SourceUrl) -> bool {
+    let mut shown = Shown::default();
+    if url.is_tls && config.certificate.is_none() {
+        let shake = async { shake_hands(config, url.host(), dial(url).await?, &mut shown).await };
+        let _may_be_refused = within(url, TIMEOUT, shake).await;
+    }
+    shown.client_issuers.is_some()
+}
+
+impl ResolvesClientCert for Recorder {
+    fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        locked(&self.shown).client_issuers = Some(issuers.iter().map(|it| it.to_vec()).collect());
+        self.own.resolve(issuers, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+impl ServerCertVerifier for Recorder {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let mut shown = locked(&self.shown);
+        let issuer = EndEntityCert::try_from(certificate).map(|it| it.issuer().to_vec());
+        shown.issuer = Some(issuer.unwrap_or_default());
+        shown.distrust = match &self.verifier {
+            Some(verifier) => {
+                let verdict = verifier.verify_server_cert(certificate, chain, name, ocsp, now);
+                verdict.err().map(|why| why.to_string())
+            }
+            None => Some("there is no --source-ca".into()),
+        };
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
