@@ -174,7 +174,7 @@ async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
 fn not_ready() -> Status {
     Status::refusal(
         Code::Unavailable,
-        "this server does not know the users yet; try again, or run: raft why",
+        "not applied: this server does not know the users yet; try again, or run: raft why",
     )
 }
 
@@ -220,10 +220,10 @@ async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<()
     let knows_users = etcd.wait_for_users().await;
     let status = etcd.own_status().await;
     if !knows_users {
-        // This status says only what the server was started with.
+        // Such a server tells at these paths only what it was started with, and that it appends nothing.
         let has_met_no_cluster = status
             .is_ok_and(|it| it.membership_state == MembershipState::New && it.claims.is_empty());
-        return (is_owner && has_met_no_cluster && path == "/v1/status")
+        return (is_owner && has_met_no_cluster && ["/v1/status", "/v1/log"].contains(&path))
             .then_some(())
             .ok_or_else(not_ready);
     }
