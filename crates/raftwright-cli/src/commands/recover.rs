@@ -52,7 +52,7 @@ impl RecoverArgs {
         let holding = ItemCounts::of(|query| recovery.query(query));
         let mut facts = recovery.warnings.clone();
         facts.insert(1, format!("it holds {holding}; its last entry is {}", new.at));
-        facts.insert(facts.len() - 1, describe_revisions(&new, holding.revision));
+        facts.insert(facts.len() - 1, describe_revisions(&new, holding));
         facts.iter().for_each(|fact| output.write_note(fact));
         confirm_recovery(&self, output)?;
 

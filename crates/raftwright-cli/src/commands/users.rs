@@ -11,8 +11,11 @@ use raftwright::users::{
     Users, UsersView,
 };
 use raftwright_etcd::hash_password;
+use raftwright_protocol::Consistency;
+use raftwright_store::standby::Phase;
 use serde_json::json;
 
+use super::take_over::read_standby;
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
@@ -201,6 +204,11 @@ fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Res
     })?;
     output.write_line(&format!("done: {text}"), json!({ "done": text }))?;
     next.into_iter().for_each(|next| output.write_note(&next));
+    if let Ok(Some(standby)) = read_standby(config, output, Consistency::Local)
+        && standby.phase != Phase::Promoted
+    {
+        output.write_note("warning: this cluster is a standby, so the users of its source will replace this change");
+    }
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{Hosted, StateMachine};
+use raftwright_store::standby::Phase;
 use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
 
 use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
@@ -152,6 +153,8 @@ pub(crate) struct ItemCounts {
     pub(crate) messages: u64,
     pub(crate) keys: u64,
     pub(crate) revision: u64,
+    /// Phase of a standby that is not promoted.
+    pub(crate) standby: Option<Phase>,
 }
 
 impl ItemCounts {
@@ -168,7 +171,11 @@ impl ItemCounts {
             Ok(Answer::Range { revision, found }) => (found.count, revision),
             _ => (0, 0),
         };
-        Self { messages, keys, revision }
+        let standby = match ask(Query::Standby) {
+            Ok(Answer::Standby(Some(state))) if state.phase != Phase::Promoted => Some(state.phase),
+            _ => None,
+        };
+        Self { messages, keys, revision, standby }
     }
 }
 

@@ -4,10 +4,13 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use raftwright::backup::NewCluster;
+use raftwright_server::StateMachine;
 use raftwright_store::Store;
+use raftwright_store::standby::Phase;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::offline::open::ItemCounts;
 use crate::output::Printer;
 use crate::output::text::format_count;
 
@@ -25,6 +28,11 @@ pub(crate) struct RevisionArgs {
 impl RevisionArgs {
     /// Takes the keys back to `--to-revision`, if it is given, and says what that means.
     pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {
+        let is_standby = store.is_standby();
+        if is_standby && self.keep_revisions {
+            // A standby keeps its revisions anyway. This ends its take-over, whose fence may have been lifted since.
+            store.bump_revision(0);
+        }
         let Some(revision) = self.to_revision else { return Ok(()) };
         let possible = describe_range(&store.restorable_revisions());
         let left_out = store.rewind(revision).map_err(|_| {
@@ -37,6 +45,9 @@ impl RevisionArgs {
             "the keys go back to revision {revision}: all later changes of keys are undone. Users, leases and \
              messages stay as they are"
         ));
+        if is_standby {
+            output.write_note("this was a standby. The new cluster is none, and accepts writes; nothing fences its source");
+        }
         if left_out > 0 {
             let keys = format_count(left_out, "key");
             output.write_note(&format!("left out: {keys} whose lease has ended since then"));
@@ -49,9 +60,17 @@ pub(crate) fn describe_range(revisions: &RangeInclusive<u64>) -> String {
     format!("revisions {} to {}", revisions.start(), revisions.end())
 }
 
-/// Tells the user how a new cluster continues after this revision, and what that means for clients.
-pub(crate) fn describe_revisions(new: &NewCluster, revision: u64) -> String {
+/// Tells the user how a new cluster continues with this state, and what that means for clients.
+pub(crate) fn describe_revisions(new: &NewCluster, holding: ItemCounts) -> String {
+    let revision = holding.revision;
     match new.keeps_revisions {
+        _ if holding.standby == Some(Phase::Importing) => {
+            "it is a standby without data: its first import had not finished".into()
+        }
+        _ if holding.standby.is_some() => format!(
+            "it remains a standby at revision {revision}, and refuses writes. Start it with --source to follow \
+             again, or promote it: raft take-over --source-lost"
+        ),
         false => format!(
             "revision {revision} is raised by at least a billion, and all older ones are compacted: \
              watches end with an error, and clients read again"

@@ -55,7 +55,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
     let (parts, sessions) = (reader.parts().len(), machine.sessions().count());
-    let object = json!({
+    let mut object = json!({
         "path": path.display().to_string(),
         "state_machine": machine.name(),
         "cluster": cluster,
@@ -70,7 +70,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "bytes": info.bytes,
         "parts": parts,
     });
-    let facts = [
+    let mut facts = vec![
         ("snapshot", path.display().to_string()),
         ("data of", machine.name().into()),
         ("cluster", cluster),
@@ -83,6 +83,10 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("size", format!("{} bytes, {}", info.bytes, format_count(parts, "part"))),
         ("checksums", "ok for the whole file".into()),
     ];
+    if let Some(phase) = holding.standby {
+        object["standby"] = phase.name().into();
+        facts.push(("standby", phase.name().into()));
+    }
     write_facts(&facts, object, output)
 }
 

@@ -70,7 +70,7 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     });
     let text = format!("restored {} into {}: {holding}, {new}", new.at, new.dir.display());
     output.write_line(&text, object)?;
-    output.write_note(&describe_revisions(&new, holding.revision));
+    output.write_note(&describe_revisions(&new, holding));
     write_next_steps(&new, output);
     Ok(())
 }
