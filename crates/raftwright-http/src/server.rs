@@ -170,7 +170,7 @@ async fn run(
     tokio::select! {
         () = stop.notified() => {}
         () = etcd.reach_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
-            tracing::warn!(target: "raft", "stopping, because this server was removed from its cluster; to add it again, delete its data directory and use etcdctl member add");
+            tracing::warn!(target: "raft", "stopping, because this server was removed from its cluster; to add it again, move its data directory aside and use etcdctl member add");
         }
         _ = node.ended() => return,
     }

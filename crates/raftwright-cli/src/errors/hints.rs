@@ -94,7 +94,9 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
              TOKEN here; or give the file with the secret of the cluster: --secret-file FILE"
         }
-        Reason::HasData { .. } => "stop it, start it with an empty data directory, then ask again",
+        Reason::HasData { .. } => {
+            "stop it, keep its data, start it with an empty data directory, then ask again"
+        }
         Reason::Unreachable { .. } => "start the server there, or correct the address",
         Reason::HostlessCluster { .. } => {
             "create a cluster whose members have addresses with hosts"
