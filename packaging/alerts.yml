@@ -89,6 +89,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the standby is {{ $value | humanizeDuration }} behind its source; see raft status"
+      - alert: RaftStandbyProblem
+        expr: raft_standby_problem == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the standby does not follow its source, and may have the only copy; see raft why"
       - alert: RaftRestarted
         expr: raft_uptime_seconds < 60
         labels: {severity: info}

@@ -90,6 +90,24 @@ func (s Standby) Phase(ctx context.Context) (string, error) {
 	return status.Standby.Phase, nil
 }
 
+// Reimport waits until the standby advises a new import, and runs it.
+func (s Standby) Reimport(ctx context.Context) error {
+	err := s.WaitFor("the standby to stop following", func(ctx context.Context) error {
+		output, runError := s.raft(ctx, "status").Output()
+		if !bytes.Contains(output, []byte("raft reimport")) {
+			return errors.Join(errors.New("raft status does not advise it"), runError)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if output, err := s.raft(ctx, "reimport", "--yes").CombinedOutput(); err != nil {
+		return fmt.Errorf("raft reimport: %w: %s", err, output)
+	}
+	return nil
+}
+
 // TakeOver runs `raft take-over` with these options, and returns its JSON. The end of the context
 // kills it. Its messages are appended to take-over.log.
 func (s Standby) TakeOver(ctx context.Context, options ...string) ([]byte, error) {

@@ -9,6 +9,7 @@ mod manual;
 mod map;
 pub(crate) mod member;
 mod recover;
+mod reimport;
 mod result;
 mod secret;
 pub(crate) mod server;
@@ -75,6 +76,11 @@ pub(crate) enum Command<More: MoreCommands> {
     /// copies the rest, has the source stopped, and promotes the standby when no old address serves any more. If it is
     /// interrupted, run it again, or with --abort.
     TakeOver(Box<take_over::TakeOverArgs>),
+    /// Replace the data of a standby that has stopped following by what its source has now
+    ///
+    /// A standby stops if it cannot prove that the source continues its history. If the source was wiped or restored,
+    /// the standby may have the only copy: save a snapshot first. It keeps that copy until the new one is complete.
+    Reimport(reimport::ReimportArgs),
     /// Refuse all changes of keys and leases, as before a move back to etcd
     Fence(take_over::FenceArgs),
     /// Show the state and health of each member; exit code 3 if there is a problem
@@ -143,6 +149,7 @@ impl<More: MoreCommands> Command<More> {
             Self::Snapshot(args) => args.run(context),
             Self::Recover(args) => args.run(context),
             Self::TakeOver(args) => args.run(context),
+            Self::Reimport(args) => args.run(context),
             Self::Fence(args) => args.run(context),
             Self::Status(args) => args.run(context),
             Self::Why(client) => why::run(client, context),

@@ -7,7 +7,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Keys", &["put", "get", "del", "cas", "txn", "watch"]),
     ("Messages", &["append", "count", "print"]),
     ("Cluster", &["server", "init", "member", "transfer", "upgrade"]),
-    ("From etcd", &["etcd", "take-over", "fence"]),
+    ("From etcd", &["etcd", "take-over", "reimport", "fence"]),
     ("Diagnosis", &["status", "why", "top", "verify", "result", "log"]),
     ("Backups", &["snapshot", "recover"]),
     ("Access", &["user", "role", "audit", "secret", "join-token", "login"]),

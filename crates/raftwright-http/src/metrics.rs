@@ -56,6 +56,8 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     let help = "Age of the last state of the source that the standby is known to have.";
     page.gauge("standby_lag_seconds", help, ms as f64 / 1000.0);
     page.gauge("standby_lag_revisions", "Revisions that the standby is known to lack.", revisions);
+    let help = "1 if the standby has stopped following, or makes no progress.";
+    page.gauge("standby_problem", help, u8::from(counts.has_standby_problem));
     page.into()
 }
 
@@ -90,7 +92,13 @@ mod tests {
         status.stats.usage = vec![usage("text log"), usage(Store::MAP)];
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
             + &render_backup_age(None)
-            + &render_counts(Counts { keys: 0, leases: 0, watchers: 0, standby_lag: None })
+            + &render_counts(Counts {
+                keys: 0,
+                leases: 0,
+                watchers: 0,
+                standby_lag: None,
+                has_standby_problem: false,
+            })
             + &raftwright_etcd::CallCounts::default().render();
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");

@@ -121,7 +121,8 @@ fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
         short maximum pause,pause too long,lag too large,link congested,servers differ,login refused,source taken for lost,\
         call unanswered,call late,follower killed,command killed,second follower,second command,standby restarted,\
         source compacted,watch skips,users changed,member killed,member stops slowly,fence disarmed,foreign fence,\
-        source lost,source wiped";
+        source lost,source wiped,source restored,users restored,new cluster id,revision bumped,hidden by a proxy,\
+        watch falls behind,source replaced,one value differs,hold overtaken,reimport";
     assert_eq!(BTreeSet::from_iter(names.copied()), wanted.split(',').collect());
     assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
 }

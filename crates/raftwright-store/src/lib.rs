@@ -456,6 +456,10 @@ impl StateMachine for Store {
     fn own_command(&self, time_ms: u64) -> Option<Bytes> {
         let compact = match self.closed() {
             _ if self.is_new_standby() => return Some(Step::Begin.encode()),
+            // The history may be needed to go back to the last good revision.
+            _ if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) => {
+                return None;
+            }
             None => Command::Compact,
             Some(Refusal::Standby) => |oldest| Command::Standby(Step::Compact(oldest)),
             Some(_) => return None,
@@ -463,6 +467,10 @@ impl StateMachine for Store {
         let (times, bytes_max) = (&self.revision_times, self.history_usage().2);
         let oldest = self.limits.history.oldest_kept(&self.map, times, time_ms, bytes_max);
         (oldest > self.map.oldest).then(|| compact(oldest).encode())
+    }
+
+    fn needed_version(command: &Bytes) -> u32 {
+        Step::is_reimport(command).into()
     }
 
     fn tidy(&mut self) -> bool {
@@ -510,7 +518,7 @@ impl StateMachine for Store {
 
     /// Returns the number of changes of the text log and the map.
     fn version(&self, _: Index) -> u64 {
-        self.map.revision + self.messages.count()
+        (self.map.revision + self.messages.count()).saturating_add(self.replaced_revisions())
     }
 
     /// Returns `true` if the answer to the query may have changed. A query for the events of some

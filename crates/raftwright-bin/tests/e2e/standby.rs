@@ -262,6 +262,9 @@ fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
     source.done("lease/revoke", &json!({ "ID": 2 }));
     let last = source.change(7);
     pair.start_all();
+    pair.wait_status("problem", "the source has compacted revision");
+    pair.at_standby("take-over --source-lost").exits(1).says(["the source is not lost"]);
+    pair.at_standby("reimport --yes").exits(0);
     callers[3].wait_imported(source, last, compacted);
     let last = source.change(8);
     callers[3..].iter().for_each(|standby| standby.wait_imported(source, last, compacted));
@@ -326,13 +329,14 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
         ("lease/grant", json!({ "TTL": 60 })),
         ("lease/revoke", json!({ "ID": 1 })),
         ("auth/role/add", json!({ "name": "own" })),
+        ("maintenance/alarm", json!({ "action": "ACTIVATE", "alarm": "NOSPACE" })),
     ] {
         let answer = standby.ask(path, &request).to_string();
         assert!(answer.contains("this cluster is a standby"), "{path}: {answer}");
     }
     // The error of a stream is an object. This code is `FailedPrecondition`.
     assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
-    for line in ["put a b", "append beer"] {
+    for line in ["put a b", "append beer", "fence"] {
         pair.at_standby(line).exits(1).says(["this cluster is a standby"]);
     }
     assert_eq!(pair.at_standby("get u").exits(0).out, "1\n");
@@ -540,6 +544,81 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     assert_eq!(standby.keys(0)["kvs"], kept[0]["kvs"]);
     assert_eq!(standby.keys(last)["error"], COMPACTED);
     assert!(standby.put("next") > 1_000_000_000);
+}
+
+#[test]
+fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let last = source.change(1);
+    pair.start_all();
+    standby.wait_equal(&source, last);
+    let kept = standby.state(last);
+    pair.at_standby("reimport --yes").exits(1).says(["needs no import"]);
+    pair.at_source("reimport --yes").exits(1).says(["is no standby"]);
+    assert_eq!(metric(standby.port, "raft_standby_problem"), Some(0.0));
+    let watch = || {
+        let mut lines = open(standby.port, "watch", r#"{"create_request":{"key":"new"}}"#)
+            .lines()
+            .map(|line| line.expect("a line"));
+        assert!(lines.any(|line| line.contains("created")));
+        lines
+    };
+    let mut old_watch = watch();
+
+    // The permission ends with the attempt, and does not wait for the next source.
+    pair.cluster.servers[0].kill();
+    pair.wait_status("problem", "cannot use the source");
+    pair.at_standby("reimport --yes").exits(1).says(["has kept its old copy"]);
+    fs::remove_dir_all(pair.cluster.servers[0].dir()).expect("removed");
+    pair.start_all();
+    pair.wait_status("problem", "but this standby is a copy of");
+    assert_eq!(metric(standby.port, "raft_standby_problem"), Some(1.0));
+    pair.at_standby("reimport").exits(2).says(["up to revision 5", "may be the only copy"]);
+    assert_eq!(standby.state(last), kept);
+
+    let out = pair.at_standby("reimport --yes").exits(0).out;
+    assert_eq!(out, "imported the source at revision 1, in the place of revision 5\n");
+    assert!(old_watch.any(|line| line.contains("compact_revision")));
+    let mut new_watch = watch();
+    standby.wait_equal(&source, source.put("new"));
+    assert!(new_watch.any(|line| line.contains("events")));
+    pair.take_over("--dry-run").exits(0);
+}
+
+#[test]
+fn backups_of_a_standby_say_what_they_are() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let last = source.put("a");
+    pair.cluster.servers[0].kill();
+    pair.cluster.servers[1].start(&pair.cluster.scene);
+    pair.wait_status("phase", "importing");
+    assert_ne!(standby.ask("maintenance/snapshot", &json!({}))["error"], Value::Null);
+    let offline = |pair: &Pair, line: &str| {
+        let mut command = raft(line.split_whitespace());
+        command.current_dir(pair.cluster.scene.path());
+        run(&pair.cluster.scene, command).exits(0)
+    };
+    let dir = pair.cluster.servers[1].dir().display().to_string();
+    pair.at_standby("snapshot now").exits(0);
+    assert!(
+        offline(&pair, &format!("snapshot inspect {dir} -o plain"))
+            .out
+            .contains("standby\timporting")
+    );
+
+    pair.start_all();
+    standby.wait_for(last);
+    pair.at_standby("role set own").exits(0).says(["the users of its source will replace this"]);
+    pair.begin_take_over().kill();
+    pair.at_standby("snapshot now").exits(0);
+    offline(&pair, &format!("snapshot save {dir} saved"));
+    let restore = "snapshot restore saved --listen :1 --data-dir";
+    offline(&pair, &format!("{restore} same --keep-revisions"))
+        .says(["remains a standby at revision 2"]);
+    assert!(offline(&pair, "snapshot inspect same -o plain").out.contains("standby\tfollowing"));
+    offline(&pair, &format!("{restore} older --to-revision 1")).says(["this was a standby"]);
 }
 
 #[test]

@@ -34,6 +34,7 @@ mod readme;
 mod reads;
 mod routes;
 mod security;
+mod standby;
 mod stopping;
 mod take_over;
 mod take_over_checks;

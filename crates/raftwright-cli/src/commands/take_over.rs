@@ -34,7 +34,7 @@ use crate::values::duration;
 use stop::Stopper;
 
 /// Default time limit of a request. The standby answers none while it publishes an import.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for a connection to an address of the source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,6 +101,12 @@ struct Terminal<'a> {
 impl FenceArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (&self.client.load(context)?, &context.output);
+        let state = read_standby(config, output, Consistency::Linearizable)?;
+        if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
+            let what = "this cluster is a standby, and a fence would outlast its promotion; nothing was changed";
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("to fence its source, name that in --endpoints"));
+        }
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
         let written = config.wait(config.store_client(output)?.write(command), "applied")?;
         let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
@@ -393,8 +399,7 @@ impl Operator for Terminal<'_> {
     }
 }
 
-fn problem(error: Error) -> Problem {
-    let anew = "stop the standby's servers, and start them with empty data directories";
+pub(super) fn problem(error: Error) -> Problem {
     let (exit, hint) = match &error {
         Error::Source(_) => (
             Exit::NotSent,
@@ -408,7 +413,14 @@ fn problem(error: Error) -> Problem {
             (Exit::Refused, "it may have accepted writes, so the source must never serve again")
         }
         Error::OtherSource { .. } => (Exit::Identity, "give the same --source as to the servers"),
-        Error::Diverged(_) | Error::Differs { .. } => (Exit::Damaged, anew),
+        Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => {
+            (Exit::Damaged, standby::WAYS_ON)
+        }
+        Error::Compacted => (
+            Exit::Refused,
+            "let the source keep its history for longer than a comparison takes, and run the command again",
+        ),
+        Error::NotImported(_) => (Exit::Refused, "remove the cause, and run the command again"),
         Error::ForeignFence(_) => (
             Exit::Refused,
             "find its cause: damage, or another standby; etcdctl alarm disarm clears it",

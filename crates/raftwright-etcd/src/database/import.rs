@@ -73,8 +73,6 @@ pub(crate) struct Database<'a, R> {
     pub(crate) file: FileHash,
     /// Revision up to which etcd may have removed history.
     pub(crate) compacted: u64,
-    /// Revision to which a restore has jumped, once the changes are read; 0 if there is no trace of one.
-    pub(crate) bumped: u64,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
@@ -83,7 +81,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         if !reader.has("key") || !reader.has("meta") {
             return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
         }
-        Ok(Self { compacted: read_compacted(&mut reader)?, bumped: 0, reader, file })
+        Ok(Self { compacted: read_compacted(&mut reader)?, reader, file })
     }
 
     pub(crate) fn users(&mut self) -> io::Result<Users> {
@@ -105,10 +103,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
             newest = newest.max(revision);
             match mark {
                 // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
-                [] if key.is_empty() && is_known => {
-                    self.bumped = revision;
-                    Ok(())
-                }
+                [] if key.is_empty() && is_known => Ok(()),
                 [] if numbers[1] == revision && version > 0 => visit(&key, &value, numbers),
                 DELETION => visit(&key, b"", [0, revision, 0, 0]),
                 _ => Err(damaged(format!("a change at revision {revision} is malformed"))),

@@ -144,6 +144,8 @@ pub struct Counts {
     pub watchers: usize,
     /// Milliseconds and revisions by which a standby is behind its source.
     pub standby_lag: Option<[u64; 2]>,
+    /// The cluster is a standby for which `raft status` reports a problem with following.
+    pub has_standby_problem: bool,
 }
 
 impl Etcd {
@@ -245,10 +247,16 @@ impl Etcd {
                 // Without watchers, only the revision is needed.
                 let changes =
                     has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
-                (changes, store.revision(), store.oldest_revision())
+                (changes, store.revision(), store.oldest_revision(), store.replaced_revisions())
             };
-            let (changes, revision, oldest) = self.read_own(read).await?;
+            let (changes, revision, oldest, copy) = self.read_own(read).await?;
+            let is_replaced = copy != self.feed().copy();
             let (through, marked) = match changes {
+                _ if is_replaced => {
+                    self.written.store(0, Ordering::Relaxed);
+                    self.feed().replace(copy, revision);
+                    (revision, 0)
+                }
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
                 missed => {
                     let through = if missed.is_some() { oldest } else { revision };
@@ -292,12 +300,24 @@ impl Etcd {
         let read = |store: &Store| {
             let standby = store.standby().filter(|_| store.is_standby());
             let lag = standby.map(|it| [it.lag_ms(date_ms()), it.lag_revisions()]);
-            (store.read_view(u64::MAX).count(&Keys::prefix("")), store.lease_count(), lag)
+            let has_problem = standby.is_some_and(|it| it.diagnose(date_ms()).is_some());
+            (
+                store.read_view(u64::MAX).count(&Keys::prefix("")),
+                store.lease_count(),
+                lag,
+                has_problem,
+            )
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
-        let (keys, leases, standby_lag) =
+        let (keys, leases, standby_lag, has_standby_problem) =
             own.read_inline(Consistency::Local, read, |_, _| true).await.ok()?;
-        Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers(), standby_lag })
+        Some(Counts {
+            keys: keys as u64,
+            leases,
+            watchers: self.feed().watchers(),
+            standby_lag,
+            has_standby_problem,
+        })
     }
 
     /// Copies the counts to the status of the node, from which the console gets them. Ends the responses
@@ -306,11 +326,14 @@ impl Etcd {
         let (mut announced, mut was_standby) = (0, false);
         while !self.node.has_ended() {
             self.node.probe_members();
-            if let Some(Counts { keys, leases, watchers, standby_lag }) = self.counts().await {
+            if let Some(Counts { keys, leases, watchers, standby_lag, has_standby_problem }) =
+                self.counts().await
+            {
                 was_standby |= standby_lag.is_some();
                 if was_standby {
                     let [ms, revisions] = standby_lag.unwrap_or_default();
                     self.node.set_gauge("standby", standby_lag.is_some().into());
+                    self.node.set_gauge("standby_problem", has_standby_problem.into());
                     self.node.set_gauge("standby_lag_ms", ms);
                     self.node.set_gauge("standby_lag_revisions", revisions);
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raftwright_store::standby::{Error, Records, Source};
+use raftwright_store::standby::{Error, Records, Snapshot, Source};
 use raftwright_store::{Keys, Record};
 
 use super::connection::{Connection, says};
@@ -103,7 +103,7 @@ impl Source for Connection {
         Ok((header.cluster_id, header.revision.cast_unsigned()))
     }
 
-    async fn snapshot(&self) -> Result<(u64, impl Records), Error> {
+    async fn snapshot(&self) -> Result<impl Snapshot, Error> {
         snapshot::take(self).await
     }
 
@@ -128,8 +128,10 @@ impl Source for Connection {
         };
         let (revision, limit) = (revision.cast_signed(), limit.cast_signed());
         let request = RangeRequest { key, range_end, revision, limit, ..Default::default() };
-        let response: RangeResponse = self.call_within("KV/Range", &request, LONG_TIMEOUT).await?;
-        response.kvs.iter().map(record_of).collect()
+        match self.call_within::<RangeResponse>("KV/Range", &request, LONG_TIMEOUT).await {
+            Err(error) if says(&error, COMPACTED) => Err(Error::Compacted),
+            response => response?.kvs.iter().map(record_of).collect(),
+        }
     }
 
     async fn leases(&self) -> Result<Vec<u64>, Error> {

@@ -33,8 +33,9 @@ pub use inspection::{ClientListener, Inspection, Inspector, covers};
 /// Time limit of the leader's own requests. To publish an import takes seconds for each gigabyte.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Pause while a new leader has not made its store a standby yet.
+/// First and longest pause while a new leader has not made its store a standby yet.
 const BEGIN_PAUSE: Duration = Duration::from_millis(20);
+const BEGIN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A client URL of etcd's API.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
@@ -226,15 +227,17 @@ pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> 
 
 async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {
     let read = |store: &Store| (store.is_standby(), store.standby().is_some());
+    let mut pause = BEGIN_PAUSE;
     loop {
         match node.read_inline(Consistency::Linearizable, read, |_, _| true).await {
             Ok((true, true)) => break,
             Ok((false, true)) => return,
             Ok((false, false)) => {
-                return tracing::warn!(target: "raft", "--source is ignored, because this cluster has data of its own; a standby needs empty data directories");
+                return tracing::warn!(target: "raft", "--source is ignored, because this cluster has data of its own. Keep its directories, and give a standby new ones");
             }
-            _ => sleep(BEGIN_PAUSE).await,
+            _ => sleep(pause).await,
         }
+        pause = BEGIN_PAUSE_MAX.min(2 * pause);
     }
     let urls: Vec<String> = connector.config.urls.iter().map(ToString::to_string).collect();
     tracing::info!(target: "raft", "this cluster is a standby, and follows {}", urls.join(","));

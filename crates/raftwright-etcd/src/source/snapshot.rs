@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::mem;
+use std::sync::Arc;
 
+use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
-use raftwright_protocol::Consistency;
-use raftwright_store::standby::{Error, Records};
+use raftwright_store::standby::{Error, Records, Snapshot};
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
@@ -24,25 +25,43 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Records, or the end of them. A channel that is just closed is no end.
 type Batch = Result<Option<Vec<Record>>, Error>;
 
-pub(super) struct SnapshotRecords(mpsc::Receiver<Batch>);
+pub(super) struct Download<'a> {
+    node: &'a Node<Store>,
+    /// The node's users before the download. Another leader may copy newer ones meanwhile.
+    before: Arc<Users>,
+    users: Users,
+    compacted: u64,
+    records: mpsc::Receiver<Batch>,
+}
 
 fn unfit(error: io::Error) -> Error {
     Error::Unfit(format!("its snapshot: {error}"))
 }
 
-impl Records for SnapshotRecords {
+impl Records for Download<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
         let lost = || Err(unfit(io::ErrorKind::UnexpectedEof.into()));
-        self.0.recv().await.unwrap_or_else(lost)
+        self.records.recv().await.unwrap_or_else(lost)
     }
 }
 
-/// Takes a snapshot, and gives the node its users. Returns its compacted revision and its records.
-pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), Error> {
+impl Snapshot for Download<'_> {
+    fn compacted(&self) -> u64 {
+        self.compacted
+    }
+
+    async fn copy_users(&self) -> Result<(), Error> {
+        let commands = changes(self.before.whole_view(), self.users.whole_view());
+        let command = AdminCommand::IfUnchanged { since: self.before.last_change(), commands };
+        let (result, _) = self.node.administer(command).await.map_err(cluster_error)?;
+        result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))
+    }
+}
+
+/// Downloads a snapshot. This changes nothing in the standby.
+pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
     let (node, dir) = source.member.as_ref().ok_or(Error::NoStandby)?;
-    // Another leader may copy newer users meanwhile.
-    let revision = node.read_inline(Consistency::Linearizable, Store::revision, |_, _| true);
-    let revision = revision.await.map_err(cluster_error)?;
+    node.ready().await.map_err(cluster_error)?;
     tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
     let before = node.users();
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
@@ -50,33 +69,23 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
     while let Some(response) = responses.next::<SnapshotResponse>(LONG_TIMEOUT).await? {
         file.write_all(&response.blob).map_err(unfit)?;
     }
-    let ((opened, head), (batches, records)) = (oneshot::channel(), mpsc::channel(4));
+    let (opened, head) = oneshot::channel();
+    let (batches, mut records) = mpsc::channel(4);
     spawn_blocking(move || {
-        batches.blocking_send(match read(file, opened, &batches) {
-            // Otherwise this would look like a compaction, and replace changes that only the standby still has.
-            Ok(bumped) if revision > 1 && bumped > revision => {
-                Err(Error::Diverged("the source was restored from a backup".into()))
-            }
-            result => result.map(|_| None).map_err(unfit),
-        })
+        batches.blocking_send(read(file, opened, &batches).map(|()| None).map_err(unfit))
     });
-    let mut records = SnapshotRecords(records);
     let Ok((compacted, users)) = head.await else {
-        return Err(records.next().await.err().unwrap_or(Error::NoStandby));
+        return Err(records.recv().await.and_then(Result::err).unwrap_or(Error::NoStandby));
     };
-    let commands = changes(before.whole_view(), users.whole_view());
-    let command = AdminCommand::IfUnchanged { since: before.last_change(), commands };
-    let (result, _) = node.administer(command).await.map_err(cluster_error)?;
-    result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))?;
-    Ok((compacted, records))
+    Ok(Download { node, before, users, compacted, records })
 }
 
-/// Sends the records of a file. Returns the revision to which a restore has bumped it, or 0.
+/// Sends the compacted revision and the users of a file, and then its records.
 fn read(
     file: File,
     opened: oneshot::Sender<(u64, Users)>,
     batches: &mpsc::Sender<Batch>,
-) -> io::Result<u64> {
+) -> io::Result<()> {
     let progress = &mut |_, _| {};
     let mut database = Database::open(file, progress)?;
     if !database.file.is_checked {
@@ -99,7 +108,7 @@ fn read(
         bytes = 0;
         send(mem::take(&mut batch))
     })?;
-    send(batch).map(|()| database.bumped)
+    send(batch)
 }
 
 /// Returns the commands that make users and roles equal to the wanted ones. Logins that are not affected stay valid.

@@ -63,9 +63,10 @@ pub(super) struct Watch {
 }
 
 impl<'a> Changes<'a> {
+    /// With the revision 0, the changes begin now, and there is no gap.
     pub(super) async fn after(source: &'a Connection, after: u64) -> Result<Self, Error> {
         let live = Watch::open(source, 0).await?;
-        let newest = source.revision().await?.1.max(after);
+        let newest = if after == 0 { 0 } else { source.revision().await?.1.max(after) };
         Ok(Self { source, filled: after, newest, slices: 1, batches: VecDeque::new(), live })
     }
 

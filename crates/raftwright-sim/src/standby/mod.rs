@@ -1,17 +1,18 @@
 //! Simulation of a standby and its source. It runs the production code that follows and takes over, and a `Store` for
 //! each side. Their logs are models: a call takes effect at one moment, or never.
 
+mod life;
 mod operator;
 mod process;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::{cell::RefCell, pin::Pin, task::Context, task::Waker};
+use std::{cell::Cell, cell::RefCell, pin::Pin, task::Context, task::Waker};
 
 use raftwright_store::standby::{self, Cluster, Error, Phase};
 
 use crate::{Plan, RunFailure, RunReport, run::panic_text};
-use {operator::Invocation, process::Process, world::SOURCE, world::World};
+use {operator::Invocation, process::Process, world::Aim, world::SOURCE, world::World};
 
 /// The command that promotes the standby: with its source, and without.
 const PROMOTIONS: [&str; 2] = ["take-over", "promotion alone"];
@@ -23,8 +24,7 @@ pub(crate) fn run(plan: &Plan, is_tracing: bool) -> Result<RunReport, Box<RunFai
     let world = RefCell::new(World::new(plan, is_tracing));
     let length = plan.length.unwrap_or(world.borrow_mut().below(10_000));
     let invocation = &Invocation::default();
-    let process =
-        Process { world: &world, is_follower: false, invocation, connection: (0, false, 1) };
+    let process = Process { world: &world, is_follower: false, invocation, connection: (0, 0, 1) };
     let ran = catch_unwind(AssertUnwindSafe(|| run_tasks(process, length)));
     let mut world = world.into_inner();
     ran.unwrap_or_else(|panic| world.require(false, "panic", &panic_text(&*panic)));
@@ -43,6 +43,7 @@ fn run_tasks(process: Process<'_>, length: u64) {
             tick_ms += process.world().tick();
             start_tasks(process, &mut tasks);
         }
+        tasks.retain(|(is_follower, ..)| *is_follower || !process.world().is_hidden);
         tasks.retain_mut(|(_, killed_ms, work)| {
             let goes_on = now < *killed_ms && work.as_mut().poll(context).is_pending();
             !std::mem::take(&mut process.world().is_task_killed) && goes_on
@@ -75,6 +76,11 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
         let alone = (is_first && is_alone).then_some(world.commands);
         let kind =
             ["abort", "take-over", PROMOTIONS[usize::from(world.is_lost)]][world.below(3) as usize];
+        let has_problem = !world.state().problem.is_empty();
+        let kind = if has_problem && world.below(4) == 0 { "reimport" } else { kind };
+        if world.aim == Aim::Source && kind != "reimport" {
+            return;
+        }
         tasks.push((
             false,
             until,
@@ -87,10 +93,15 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
 async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result<(), Error> {
     let invocation = &Invocation::new(&mut process.world());
     let process = Process { invocation, ..process };
-    let connect = async || process.connect().await;
+    let life = Cell::new(0);
+    let connect = async || process.connect().await.inspect(|source| life.set(source.connection.1));
     let was_promoted = process.world().state().phase == Phase::Promoted;
     let result = match kind {
         "abort" => standby::abort(&process, connect).await.map(drop),
+        "reimport" => {
+            let before = standby::read_state(&process).await?;
+            standby::reimport(&process, &before, || {}).await.map(drop)
+        }
         "take-over" => {
             process.watch_pause(standby::take_over(&process, connect, &process)).await.map(drop)
         }
@@ -100,7 +111,8 @@ async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result
     world.note(format_args!("the {kind} ends: {result:?}"));
     if kind == "abort" && result.is_ok() {
         world.require(!was_promoted, "standby final", "an abort succeeds after the promotion");
-        let is_open = world.source.fences().all(|id| id == SOURCE) || world.is_lost;
+        let aborted = world.earlier.get(life.get()).unwrap_or(&world.source);
+        let is_open = aborted.store.fences().all(|id| id == SOURCE);
         world.require(is_open || alone != Some(world.commands), "standby abort", "a fence is left");
     }
     result
@@ -112,10 +124,11 @@ async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
     process.world().has_faults = false;
     process.sleep(2000).await;
     process.until(|world| world.busy_ms + 500 < world.now).await;
-    // An interrupted take-over does not keep the standby from following.
-    let is_stuck =
-        |it: &World| it.state().phase == Phase::Fencing && it.state().lag_revisions() > 0;
-    process.until(|world| !is_stuck(world) || world.is_lost).await;
+    if process.world().is_hidden {
+        process.until(|world| world.source.fits(&world.standby) || must_reimport(world)).await;
+        return Ok(());
+    }
+    reimport_if_needed(process).await?;
     let (phase, is_lost) = (standby::read_state(&process).await?.phase, process.world().is_lost);
     match command(process, PROMOTIONS[usize::from(is_lost)], None).await {
         Err(_) if is_lost && matches!(phase, Phase::Importing | Phase::Promoted) => {}
@@ -124,4 +137,32 @@ async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
         result => result?,
     }
     command(process, "abort", None).await.or(Ok(()))
+}
+
+/// Waits until a standby follows again. If it cannot, it must say so, and an operator has it import the source again.
+async fn reimport_if_needed(process: Process<'_>) -> Result<(), Error> {
+    let since = process.date_ms();
+    let is_settled = |world: &World| {
+        let is_over =
+            world.is_lost || matches!(world.state().phase, Phase::Stopping | Phase::Promoted);
+        is_over || world.state().complete_ms > since && world.state().problem.is_empty()
+    };
+    process.until(|world| is_settled(world) || must_reimport(world)).await;
+    if must_reimport(&process.world()) {
+        // It ends a take-over, but leaves the fences of an unknown source alone.
+        _ = command(process, "abort", None).await;
+        process.until(|world| world.is_up == [true; 3]).await;
+        command(process, "reimport", None).await?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the standby advises a new import, and has a reason.
+fn must_reimport(world: &World) -> bool {
+    let state = world.state();
+    let has_reason = state.has_diverged
+        || state.source != world.source.id
+        || state.revision < world.source.compacted;
+    let advises = state.diagnose(world.now).is_some_and(|text| text.contains(standby::WAYS_ON));
+    has_reason && advises && !world.is_lost && state.phase != Phase::Promoted
 }

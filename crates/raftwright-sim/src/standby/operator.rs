@@ -45,7 +45,7 @@ impl Process<'_> {
         let mut work = pin!(work);
         let watched = poll_fn(|context| {
             let mut world = self.world();
-            own.written_ms.borrow_mut().entry(world.source.revision()).or_insert(world.now);
+            own.written_ms.borrow_mut().entry(world.source.store.revision()).or_insert(world.now);
             let is_over =
                 own.fence.get().is_some_and(|(_, since)| world.now > since + own.max_pause_ms);
             world.require(!is_over, "standby pause", "writes pause for longer than the maximum");
@@ -117,7 +117,7 @@ fn answers(world: &World) -> bool {
 
 /// Lets members of the source stop. Returns the time at which the command for that ends, and how.
 fn start_stop_command(world: &mut World) -> (u64, StopCommand) {
-    for member in 0..if world.has_faults { world.below(4) } else { 3 } as usize {
+    for member in 0..if world.has_faults { world.below(6).min(3) } else { 3 } as usize {
         let ms = world.below(30) + world.delay("member stops slowly", 3);
         world.after(ms, move |world| world.is_up[member] = false);
     }

@@ -4,11 +4,12 @@ use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task
 
 use bytes::Bytes;
 use raftwright_server::StateMachine;
-use raftwright_store::standby::{Cluster, Error, Records, Source};
-use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record, Store};
+use raftwright_store::standby::{Cluster, Error, Records, Snapshot, Source};
+use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record};
 
+use super::life::contents;
 use super::operator::Invocation;
-use super::world::{SOURCE, World, apply, contents};
+use super::world::{SOURCE, World, apply};
 
 /// A side: its error, and the names of its faults.
 type Side = (fn(String) -> Error, [&'static str; 3]);
@@ -27,17 +28,27 @@ pub(super) struct Process<'a> {
     pub world: &'a RefCell<World>,
     pub is_follower: bool,
     pub invocation: &'a Invocation,
-    /// The member, whether it was wiped before, and the rarity of faults.
-    pub connection: (usize, bool, u64),
+    /// The member, the number of the source's life, and the rarity of faults.
+    pub connection: (usize, usize, u64),
 }
 
-/// The records of a snapshot, or a watch and the last revision that it has sent.
-struct Stream<'a>(Vec<Record>, Option<(Process<'a>, u64)>);
+/// A snapshot of a life of the source.
+struct Download<'a> {
+    process: Process<'a>,
+    life: usize,
+    compacted: u64,
+    records: Option<Vec<Record>>,
+    users: u64,
+    /// [`World::users_copies`] before the download.
+    users_copies: u64,
+}
 
-/// Returns the id, the store, the compacted revision and the users of the cluster at the source's addresses.
-fn serving(world: &World) -> (u64, &Store, u64, u64) {
-    let source = (SOURCE, &world.source, world.compacted.max(1), world.users[0] + 1);
-    world.wiped.as_ref().map_or(source, |(id, store)| (*id, store, store.revision(), 0))
+struct Watch<'a> {
+    process: Process<'a>,
+    /// The last revision that it has sent.
+    after: u64,
+    /// It gets each change at once, so compactions do not matter.
+    is_synced: bool,
 }
 
 impl<'a> Process<'a> {
@@ -71,14 +82,17 @@ impl<'a> Process<'a> {
     }
 
     pub(super) async fn connect(self) -> Result<Self, Error> {
-        let open = |world: &mut World| Some((world.below(3) as usize, world.wiped.is_some(), READ));
+        let open = |world: &mut World| Some((world.below(3) as usize, world.earlier.len(), READ));
         Ok(Self { connection: self.call(THEIRS, READ, open).await?, ..self })
     }
 
     /// Makes a call on the connection to the source.
     async fn ask<T: 'static>(self, f: impl FnOnce(&mut World) -> T + 'static) -> Result<T, Error> {
-        let (member, is_wiped, rarity) = self.connection;
-        let serves = move |it: &World| it.is_up[member] && it.wiped.is_some() == is_wiped;
+        let (member, life, rarity) = self.connection;
+        let serves = move |it: &World| {
+            it.is_up[member]
+                && (it.earlier.len() == life || it.is_hidden && it.earlier.len() == life + 1)
+        };
         let effect = move |it: &mut World| {
             (serves(it) && it.has_quorum() && it.refuses_until <= it.now).then(|| f(it))
         };
@@ -88,6 +102,8 @@ impl<'a> Process<'a> {
 
 impl Cluster for Process<'_> {
     const PIECE_BYTES: usize = 250;
+    const PAGE_KEYS: u64 = 3;
+    const COMPARE_PAUSES_MS: [u64; 2] = [500, 3000];
 
     async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
         let Ok(Command::Standby(step)) = Command::decode(&command) else { panic!("no step") };
@@ -117,74 +133,86 @@ impl Cluster for Process<'_> {
 
 impl Source for Process<'_> {
     async fn revision(&self) -> Result<(u64, u64), Error> {
-        self.ask(|world| (serving(world).0, serving(world).1.revision())).await
+        self.ask(|world| (world.source.id, world.source.store.revision())).await
     }
 
-    async fn snapshot(&self) -> Result<(u64, impl Records), Error> {
-        let before = self.call(OURS, READ, |world| Some(world.users[1])).await?;
+    async fn snapshot(&self) -> Result<impl Snapshot, Error> {
+        let users_copies = self.call(OURS, READ, |world| Some(world.users_copies)).await?;
         let take = |world: &mut World| {
-            let (_, store, oldest, users) = serving(world);
-            let mut records = contents(store, oldest, oldest, u64::MAX).expect("a history");
+            let oldest = world.source.compacted;
+            let mut records =
+                contents(&world.source.store, oldest, oldest, u64::MAX).expect("a history");
             records.sort_by_key(Record::mod_revision);
-            (oldest, records, users)
+            (oldest, records, world.source.users, world.earlier.len())
         };
-        let (oldest, records, users) = self.ask(take).await?;
-        let replace = move |world: &mut World| {
-            world.require(users > 0, "standby copy", "it gets the users of a wiped source");
-            (world.users[1] == before).then(|| world.users[1] = users)
-        };
-        self.call(OURS, WRITE, replace).await.map(|()| (oldest, Stream(records, None)))
+        let (compacted, records, users, life) = self.ask(take).await?;
+        Ok(Download {
+            process: *self,
+            life,
+            compacted,
+            records: Some(records),
+            users,
+            users_copies,
+        })
     }
 
     async fn watch(&self, after: u64) -> Result<impl Records, Error> {
-        self.ask(|_| ()).await.map(|()| Stream(Vec::new(), Some((*self, after))))
+        let newest = self.ask(|world| world.source.store.revision()).await?;
+        let after = if after == 0 { newest } else { after };
+        Ok(Watch { process: *self, after, is_synced: after == newest })
     }
 
     async fn compacted_above(&self, revision: u64) -> Result<Option<u64>, Error> {
-        self.ask(move |world| Some(serving(world).2).filter(|first| *first > revision)).await
+        self.ask(move |world| Some(world.source.compacted).filter(|first| *first > revision)).await
     }
 
     async fn range(&self, keys: Keys, revision: u64, limit: u64) -> Result<Vec<Record>, Error> {
         let query = Query::Range(Range { revision, limit, ..Range::of(keys) });
-        match self.ask(move |world| (serving(world).1.ask(&query), serving(world).2)).await? {
-            (Answer::Range { found, .. }, oldest) if oldest <= revision => Ok(found.records),
-            _ => Err(Error::Source("compacted".into())),
+        match self
+            .ask(move |world| (world.source.store.ask(&query), world.source.compacted))
+            .await?
+        {
+            (_, oldest) if revision < oldest => Err(Error::Compacted),
+            (Answer::Range { found, .. }, _) => Ok(found.records),
+            _ => Err(Error::Source("a future revision".into())),
         }
     }
 
     async fn leases(&self) -> Result<Vec<u64>, Error> {
-        self.ask(|world| serving(world).1.lease_ids()).await
+        self.world().require_fit(self.connection.1, "the leases");
+        self.ask(|world| world.source.store.lease_ids()).await
     }
 
     async fn ttls_ms(&self, ids: &[u64]) -> Result<Vec<u64>, Error> {
-        let view = self.ask(|world| serving(world).1.map_view()).await?;
+        let view = self.ask(|world| world.source.store.map_view()).await?;
         Ok(ids.iter().map(|id| view.leases().find(|it| it.0 == *id).map_or(0, |it| it.1)).collect())
     }
 
     async fn users_version(&self) -> Result<Option<u64>, Error> {
-        self.ask(|world| Some(serving(world).3)).await
+        self.ask(|world| Some(world.source.users)).await
     }
 
     async fn fences(&self) -> Result<Vec<u64>, Error> {
         let list = |world: &mut World| {
-            world.checked_fence = world.source.fences().max().unwrap_or(0).max(world.checked_fence);
-            serving(world).1.fences().collect()
+            world.checked_fence =
+                world.source.store.fences().max().unwrap_or(0).max(world.checked_fence);
+            world.source.store.fences().collect()
         };
         self.ask(list).await
     }
 
     async fn set_fence(&self, id: u64, is_on: bool) -> Result<(), Error> {
-        let ((member, is_wiped, _), epoch) = (self.connection, self.world().state().epoch);
-        let is_own = !self.is_follower
-            && id != SOURCE
-            && !is_wiped
-            && (is_on || self.take_fence(id) || id < epoch);
+        let ((member, life, _), epoch) = (self.connection, self.world().state().epoch);
+        let is_own =
+            !self.is_follower && id != SOURCE && (is_on || self.take_fence(id) || id < epoch);
         self.world().require(is_own, "standby fence", "it may not change this fence");
         if is_on {
+            self.world().require_fit(life, "the place");
             self.begin_pause(id);
         }
-        let set = move |it: &mut World| _ = apply(&mut it.source, it.now, SetFence { id, is_on });
-        Self { connection: (member, is_wiped, COMMAND), ..*self }.ask(set).await
+        let set =
+            move |it: &mut World| _ = apply(&mut it.source.store, it.now, SetFence { id, is_on });
+        Self { connection: (member, life, COMMAND), ..*self }.ask(set).await
     }
 
     async fn addresses(&self) -> Result<Vec<String>, Error> {
@@ -192,22 +220,52 @@ impl Source for Process<'_> {
     }
 }
 
-impl Records for Stream<'_> {
+impl Records for Download<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
-        if let Some((process, after)) = self.1 {
-            process.until(|world| serving(world).1.revision() > after).await;
-            let read = move |world: &mut World| {
-                let (oldest, bytes) = (serving(world).2, world.below(2000));
-                let goes_on = after >= oldest || world.fault("watch skips", 4);
-                let changes = serving(world).1.changes(&Keys::prefix(""), after.max(oldest), bytes);
-                changes.ok().filter(|_| goes_on).unwrap_or_default()
-            };
-            let (changes, through) = process.ask(read).await?;
-            let ms = process.world().delay("link congested", 60);
-            process.sleep(ms).await;
-            self.0.extend(changes.into_iter().map(|change| change.record));
-            self.1 = Some((process, through));
-        }
-        Ok(Some(std::mem::take(&mut self.0)).filter(|records| !records.is_empty()))
+        Ok(self.records.take())
+    }
+}
+
+impl Snapshot for Download<'_> {
+    fn compacted(&self) -> u64 {
+        self.compacted
+    }
+
+    async fn copy_users(&self) -> Result<(), Error> {
+        let Self { life, users, users_copies, .. } = *self;
+        let replace = move |world: &mut World| {
+            world.require_fit(life, "the users");
+            (world.users_copies == users_copies).then(|| {
+                world.users = Some(users);
+                world.users_copies += 1;
+            })
+        };
+        self.process.call(OURS, WRITE, replace).await
+    }
+}
+
+impl Records for Watch<'_> {
+    async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
+        let Self { process, after, is_synced } = *self;
+        process.until(|world| world.source.store.revision() > after).await;
+        let read = move |world: &mut World| {
+            let oldest = world.source.compacted;
+            let has_next = after >= oldest || is_synced && !world.fault("watch falls behind", 6);
+            let goes_on = has_next || world.fault("watch skips", 4);
+            let bytes = world.below(2000);
+            let changes = world.source.store.changes(
+                &Keys::prefix(""),
+                if has_next { after } else { oldest },
+                bytes,
+            );
+            changes.ok().filter(|_| goes_on).unwrap_or_default()
+        };
+        let (changes, through) = process.ask(read).await?;
+        let ms = process.world().delay("link congested", 60);
+        process.sleep(ms).await;
+        self.after = through;
+        self.is_synced = true;
+        let records = Vec::from_iter(changes.into_iter().map(|change| change.record));
+        Ok(Some(records).filter(|records| !records.is_empty()))
     }
 }

@@ -25,7 +25,7 @@ pub const TXN_FORMAT: u8 = 2;
 pub const LEASE_FORMAT: u8 = 3;
 
 /// Version of the commands. A release with a new command increases it, and tells in `needed_version`.
-pub const COMMANDS_VERSION: u32 = 0;
+pub const COMMANDS_VERSION: u32 = 1;
 
 /// Maximum number of leases that one command renews.
 pub const RENEWED_MAX: usize = 10_000;

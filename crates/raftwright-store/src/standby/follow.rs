@@ -1,27 +1,36 @@
 //! The work of a standby's leader: it copies revisions, leases, compactions and users. It only reads the source.
+//!
+//! Each connection begins with an import, or with the proof that the source continues the copy. Any call that fails
+//! after that ends the connection: behind a proxy, the next one might reach another source.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::pin::pin;
 
-use bytes::Bytes;
-use futures_util::future::try_join4;
+use futures_util::future::{Either, select, try_join5};
 
+use super::backoff::Backoff;
+use super::continuity::{check_continuity, look, users_version};
 use super::step::LEASES_MAX;
+use super::upload::Upload;
 use super::{
-    Cluster, Error, Phase, Records, Source, Standby, Step, apply_step, decode, read_state,
+    Cluster, Error, Phase, Records, Reimport, Snapshot, Source, Standby, Step, WAYS_ON, apply_step,
+    decode, read_state,
 };
-use crate::command::codec::put_piece;
-use crate::{Answer, Query, Record};
+use crate::{Answer, Query};
 
-/// Interval of the looks at the source from which the lag follows, and pause before the next connection.
+/// Interval of the looks at the source from which the lag follows, and shortest pause after a failure.
 pub(super) const LOOK_MS: u64 = 250;
 
-/// Number of looks after which a connection counts as working.
+/// Number of looks with progress that make up for one failure.
 const GOOD_LOOKS: u64 = 4;
 
-/// Pause after a failure that would only be repeated.
-const UNFIT_MS: u64 = 60_000;
+/// Longest pause before the next connection.
+const CONNECT_PAUSE_MS: u64 = 4000;
+
+/// Longest pause before the next attempt of something that reads all data of the source.
+const COPY_PAUSE_MS: u64 = 60_000;
 
 /// Interval at which leases and compactions are copied. It grows by a millisecond for every ten leases.
 const LEASES_MS: u64 = 1000;
@@ -32,130 +41,363 @@ const USERS_MS: u64 = 5000;
 /// Interval at which users without a version are copied.
 const UNVERSIONED_USERS_MS: u64 = 3_600_000;
 
-/// Follows a source until the standby is promoted, or has diverged. `connect` opens a connection to the next member of
-/// the source that answers. `log` gets each new problem, and the reason for the end.
+/// The pause after a comparison is so many times as long as the comparison.
+const COMPARE_PAUSE_FACTOR: u64 = 100;
+
+/// What a leader remembers from one connection to the next.
+struct Follower<'a, C> {
+    cluster: &'a C,
+    connections: Backoff,
+    /// For the import or the comparison with which a connection begins.
+    starts: Backoff,
+    users: Chore,
+    comparison: Chore,
+}
+
+/// Recurring work, without which the keys can be followed all the same.
+struct Chore {
+    name: &'static str,
+    backoff: Backoff,
+    problem: RefCell<Option<String>>,
+}
+
+/// Follows a source until the standby is promoted. `connect` opens a connection to the next member of the source that
+/// answers. `log` gets each new problem, and the reason for the end.
 pub async fn follow<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
     log: impl Fn(&Error),
 ) {
+    let follower = Follower {
+        cluster,
+        connections: Backoff::up_to(CONNECT_PAUSE_MS),
+        starts: Backoff::up_to(COPY_PAUSE_MS),
+        users: Chore::new("copying the users"),
+        comparison: Chore::new("comparing the keys"),
+    };
+    let mut logged = None;
     loop {
-        let Err(error) = follow_member(cluster, &connect).await;
-        match (&error, read_state(cluster).await) {
-            (_, Ok(state)) if state.phase == Phase::Promoted => return log(&Error::Promoted),
-            (_, Ok(state)) if state.has_diverged => return log(&Error::Diverged(state.problem)),
+        let news = match read_following(cluster).await {
+            Err(Error::Promoted) => return log(&Error::Promoted),
+            Err(error @ Error::Diverged(_)) => Some(error).filter(|it| logged.as_ref() != Some(it)),
+            Err(_) => None,
+            Ok(before) => {
+                let Err(error) = follower.follow_member(&connect).await;
+                follower.record(error, &before).await.ok().flatten()
+            }
+        };
+        if let Some(error) = news {
+            log(logged.insert(error));
+        }
+        cluster.sleep(follower.connections.fail()).await;
+    }
+}
+
+impl<C: Cluster> Follower<'_, C> {
+    /// Records why a connection has ended. Returns the reason, if it is new.
+    async fn record(&self, error: Error, before: &Standby) -> Result<Option<Error>, Error> {
+        let state = read_following(self.cluster).await?;
+        let error = match error {
+            Error::Differs { .. } => Error::Diverged(error.to_string()),
+            Error::Compacted => Error::Gap(state.revision),
+            error => error,
+        };
+        let is_repeated = self.starts.is_repeated() || self.connections.is_repeated();
+        let step = match &error {
+            // The request came after this connection, and has had no attempt yet.
+            _ if matches!(state.reimport, Reimport::Requested { .. })
+                && state.epoch != before.epoch =>
+            {
+                return Ok(None);
+            }
+            _ if state.reimport != Reimport::No => {
+                Step::Problem(format!("the new import has failed: {error}"))
+            }
             // The source is meant to stop then.
-            (Error::Source(_), Ok(state)) if state.phase == Phase::Stopping => {}
-            (Error::Cluster(_) | Error::OutOfTurn, _) | (_, Err(_)) => {}
-            (Error::Diverged(why), _) => _ = apply_step(cluster, Step::Diverged(why.clone())).await,
-            (_, Ok(state)) if state.problem == error.to_string() => {}
-            (_, Ok(_)) => {
-                log(&error);
-                let _for_display = apply_step(cluster, Step::Problem(error.to_string())).await;
+            Error::Source(_) if state.phase == Phase::Stopping => return Ok(None),
+            Error::Cluster(_) | Error::OutOfTurn if !is_repeated => return Ok(None),
+            Error::OutOfTurn => Step::Problem("the leader is interrupted again and again".into()),
+            Error::Diverged(why) => Step::Diverged(why.clone()),
+            Error::Gap(_) | Error::OtherSource { .. } => {
+                Step::Problem(format!("{error}. {WAYS_ON}"))
+            }
+            _ => Step::Problem(error.to_string()),
+        };
+        if state.reimport == Reimport::No && step == Step::Problem(state.problem) {
+            return Ok(None);
+        }
+        apply_step(self.cluster, step).await.map(|_| Some(error))
+    }
+
+    async fn follow_member<S: Source>(
+        &self,
+        connect: impl AsyncFn() -> Result<S, Error>,
+    ) -> Result<Infallible, Error> {
+        let source = &connect().await?;
+        self.await_start(source).await?;
+        self.connections.reset();
+        let Err(error) = self.copy(source).await;
+        match error {
+            Error::Unfit(_) => self.starts.fail_badly(),
+            _ => _ = self.starts.fail(),
+        }
+        Err(error)
+    }
+
+    /// Waits for the end of the pause after a failure, unless an operator waits, too.
+    async fn await_start(&self, source: &impl Source) -> Result<(), Error> {
+        loop {
+            let state = read_following(self.cluster).await?;
+            match state.reimport {
+                Reimport::No => _ = look(source, &state).await?,
+                Reimport::Requested { .. } => self.starts.reset(),
+                Reimport::Running => return Err(Error::Cluster("the leader has changed".into())),
+            }
+            if self.starts.tick() || state.phase == Phase::Fencing {
+                return Ok(());
+            }
+            record_answer(self.cluster).await?;
+            self.cluster.sleep(LOOK_MS).await;
+        }
+    }
+
+    async fn copy(&self, source: &impl Source) -> Result<Infallible, Error> {
+        let cluster = self.cluster;
+        let begun = cluster.date_ms();
+        let (mut upload, mut state) = Upload::begin(cluster).await?;
+        let imports = state.phase == Phase::Importing || state.reimport == Reimport::Running;
+        // The watch comes first. So the changes during an import wait in it, even if the source compacts them. And it
+        // breaks if the source that was checked ends.
+        let watch = source.watch(if imports { 0 } else { state.revision }).await?;
+        if imports {
+            let import = self.import(source, &mut upload, &state);
+            state = beside(import, show_life_patiently(cluster, source)).await?;
+        } else {
+            beside(check_continuity(cluster, source), show_life(cluster, source)).await?;
+        }
+        let all = try_join5(
+            copy_revisions(watch, upload, state.revision),
+            self.measure_lag(source),
+            copy_leases_and_compactions(cluster, source),
+            self.watch_users_and_fence(source),
+            self.compare_regularly(source, begun),
+        );
+        Ok(all.await?.0)
+    }
+
+    async fn import(
+        &self,
+        source: &impl Source,
+        upload: &mut Upload<'_, C>,
+        before: &Standby,
+    ) -> Result<Standby, Error> {
+        let is_first = before.phase == Phase::Importing;
+        if is_first && !before.problem.is_empty() && !self.starts.is_repeated() {
+            apply_step(self.cluster, Step::Problem(String::new())).await?;
+        }
+        let (id, _) = source.revision().await?;
+        let version = source.users_version().await?;
+        let mut snapshot = source.snapshot().await?;
+        // The first keys must not be open to all. But an old copy keeps its users as long as its keys.
+        if is_first {
+            // This is refused if another leader has imported meanwhile.
+            upload.send(|after, bytes| Step::Stage { after, bytes }).await?;
+            copy_users(self.cluster, &snapshot, version).await?;
+        }
+        while let Some(records) = snapshot.next().await? {
+            upload.add(records).await?;
+        }
+        let compacted = snapshot.compacted();
+        let state = upload
+            .send(|after, bytes| Step::Import { after, source: id, compacted, bytes })
+            .await?;
+        if !state.problem.is_empty() {
+            return Err(Error::Unfit(state.problem));
+        }
+        if !is_first {
+            copy_users(self.cluster, &snapshot, version).await?;
+        }
+        self.starts.reset();
+        self.users.succeed();
+        Ok(state)
+    }
+
+    /// Records the source's revision at each look. Only progress ends a problem; answers alone do not.
+    async fn measure_lag(&self, source: &impl Source) -> Result<Infallible, Error> {
+        let mut before = read_following(self.cluster).await?;
+        let mut good_looks = 0;
+        loop {
+            let date_ms = self.cluster.date_ms();
+            let (_, revision) = look(source, &before).await?;
+            let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
+            if state.reimport != Reimport::No {
+                return Err(Error::OutOfTurn);
+            }
+            good_looks += u64::from(state.revision > before.revision || state.revision >= revision);
+            if good_looks == GOOD_LOOKS {
+                good_looks = 0;
+                self.starts.relax();
+                let problem =
+                    self.users.problem().or(self.comparison.problem()).unwrap_or_default();
+                if problem != state.problem {
+                    apply_step(self.cluster, Step::Problem(problem)).await?;
+                }
+            }
+            before = state;
+            self.cluster.sleep(LOOK_MS).await;
+        }
+    }
+
+    /// Copies the users when they change. While the source waits to be stopped, a change aborts the take-over instead.
+    async fn watch_users_and_fence(&self, source: &impl Source) -> Result<Infallible, Error> {
+        let cluster = self.cluster;
+        let mut checked_ms = cluster.date_ms();
+        let mut copied_ms = checked_ms;
+        loop {
+            cluster.sleep(LOOK_MS).await;
+            let state = read_following(cluster).await?;
+            let now = cluster.date_ms();
+            if state.phase == Phase::Stopping {
+                match check_intact(source, &state).await {
+                    Err(Error::FenceLifted | Error::UsersChanged) => {
+                        apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
+                    }
+                    result => result?,
+                }
+            }
+            let is_due = match state.users {
+                _ if !self.users.backoff.tick() || state.phase != Phase::Following => false,
+                Err(_) => true,
+                Ok(_) if self.users.problem().is_some() => true,
+                Ok(_) if now.abs_diff(checked_ms) < USERS_MS => false,
+                Ok(copied) => {
+                    checked_ms = now;
+                    let is_old = now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS;
+                    users_version(source, &state).await?.map_or(is_old, |version| version != copied)
+                }
+            };
+            if is_due {
+                copied_ms = now;
+                self.users.attempt(refresh_users(cluster, source)).await?;
             }
         }
+    }
+
+    /// Finds what no broken connection shows: damage, or a source that was replaced behind a proxy. `begun` is the date
+    /// at which the last import or comparison began.
+    async fn compare_regularly(
+        &self,
+        source: &impl Source,
+        mut begun: u64,
+    ) -> Result<Infallible, Error> {
+        let cluster = self.cluster;
+        let [shortest, longest] = C::COMPARE_PAUSES_MS;
+        loop {
+            let pause_ms = cluster.date_ms().abs_diff(begun).saturating_mul(COMPARE_PAUSE_FACTOR);
+            self.comparison.succeed();
+            cluster.sleep(pause_ms.clamp(shortest, longest)).await;
+            let mut is_done = false;
+            while !is_done {
+                cluster.sleep(LOOK_MS).await;
+                // A take-over needs the link for itself.
+                if self.comparison.backoff.tick()
+                    && read_following(cluster).await?.phase == Phase::Following
+                {
+                    begun = cluster.date_ms();
+                    is_done = self.comparison.attempt(check_continuity(cluster, source)).await?;
+                }
+            }
+        }
+    }
+}
+
+impl Chore {
+    const fn new(name: &'static str) -> Self {
+        Self { name, backoff: Backoff::up_to(COPY_PAUSE_MS), problem: RefCell::new(None) }
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
+    }
+
+    fn succeed(&self) {
+        self.backoff.reset();
+        self.problem.take();
+    }
+
+    /// Does the work, and returns `true` if it has succeeded. An error ends the connection.
+    async fn attempt(&self, work: impl Future<Output = Result<(), Error>>) -> Result<bool, Error> {
+        // The failure is counted first, because another task may end the connection, and this one with it.
+        if self.backoff.is_repeated() {
+            self.problem
+                .borrow_mut()
+                .get_or_insert_with(|| format!("{} is interrupted again and again", self.name));
+        }
+        self.backoff.fail();
+        let Err(error) = work.await else {
+            self.succeed();
+            return Ok(true);
+        };
         if matches!(error, Error::Unfit(_)) {
-            let _tried_again = only_look(cluster, &connect).await;
+            self.backoff.fail_badly();
         }
-        cluster.sleep(LOOK_MS).await;
+        if self.backoff.is_repeated() {
+            self.problem.replace(Some(format!("{} has failed: {error}", self.name)));
+        }
+        match error {
+            Error::Unfit(_) | Error::Compacted | Error::OutOfTurn => Ok(false),
+            error => Err(error),
+        }
     }
 }
 
-/// Pauses after a failure that would only be repeated. The looks go on, so that the source does not seem lost.
-async fn only_look<S: Source>(
-    cluster: &impl Cluster,
-    connect: impl AsyncFn() -> Result<S, Error>,
-) -> Result<(), Error> {
-    let (source, mut state) = (connect().await?, read_following(cluster).await?);
-    for _ in 0..UNFIT_MS / LOOK_MS {
-        state = record_look(cluster, &source, &state).await?;
+/// Does some work, and meanwhile a task that ends only by failing.
+async fn beside<T>(
+    work: impl Future<Output = Result<T, Error>>,
+    task: impl Future<Output = Result<Infallible, Error>>,
+) -> Result<T, Error> {
+    match select(pin!(work), pin!(task)).await {
+        Either::Left((result, _)) => result,
+        Either::Right((Err(error), _)) => Err(error),
     }
-    Ok(())
 }
 
-async fn follow_member<S: Source>(
-    cluster: &impl Cluster,
-    connect: impl AsyncFn() -> Result<S, Error>,
-) -> Result<Infallible, Error> {
-    let source = &connect().await?;
-    // While this connects, the first import may end, and the source be wiped.
-    let state = read_following(cluster).await?;
-    let (id, _) = look(source, &state).await?;
-    let is_importing = &Cell::new(false);
-    let all = try_join4(
-        copy_revisions(cluster, source, id, state, is_importing),
-        beside_import(cluster, is_importing, async || measure_lag(cluster, source).await),
-        beside_import(cluster, is_importing, async || {
-            copy_leases_and_compactions(cluster, source).await
-        }),
-        beside_import(cluster, is_importing, async || {
-            watch_users_and_fence(cluster, source, is_importing).await
-        }),
-    );
-    Ok(all.await?.0)
+/// Records that a source answers, so that it does not seem lost. It is not checked yet, so its revision means nothing.
+async fn record_answer(cluster: &impl Cluster) -> Result<(), Error> {
+    apply_step(cluster, Step::Seen { revision: 0, date_ms: cluster.date_ms() }).await.map(drop)
 }
 
-/// Runs a task, whose passing failures do not end an import. That may have taken minutes, and has its own time limits.
-async fn beside_import(
-    cluster: &impl Cluster,
-    is_importing: &Cell<bool>,
-    task: impl AsyncFn() -> Result<Infallible, Error>,
-) -> Result<Infallible, Error> {
+async fn show_life(cluster: &impl Cluster, source: &impl Source) -> Result<Infallible, Error> {
     loop {
-        match task().await {
-            Err(Error::Source(_) | Error::Cluster(_)) if is_importing.get() => {
-                cluster.sleep(LOOK_MS).await
-            }
+        cluster.sleep(LOOK_MS).await;
+        source.revision().await?;
+        record_answer(cluster).await?;
+    }
+}
+
+/// The same beside an import, which a passing failure must not end. It may have taken minutes, and has its own time limits.
+async fn show_life_patiently(
+    cluster: &impl Cluster,
+    source: &impl Source,
+) -> Result<Infallible, Error> {
+    let backoff = Backoff::up_to(CONNECT_PAUSE_MS);
+    loop {
+        match show_life(cluster, source).await {
+            Err(Error::Source(_) | Error::Cluster(_)) => cluster.sleep(backoff.fail()).await,
             end => return end,
         }
     }
 }
 
-/// Returns the state of a standby that can still follow.
+/// Returns the state of a standby that can still follow, or is to import again.
 pub(super) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Error> {
     match read_state(cluster).await? {
         Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
-        Standby { has_diverged: true, problem, .. } => Err(Error::Diverged(problem)),
+        Standby { has_diverged: true, reimport: Reimport::No, problem, .. } => {
+            Err(Error::Diverged(problem))
+        }
         state => Ok(state),
     }
-}
-
-/// Returns the id and the revision of the source, if it is the one that a state from before is a copy of. A source that
-/// was wiped or restored must not overwrite its standby, which may be the only copy.
-pub(super) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
-    let (id, revision) = source.revision().await?;
-    if before.phase != Phase::Importing && id != before.source {
-        return Err(Error::OtherSource { found: id, wanted: before.source });
-    }
-    if revision < before.revision {
-        let why = format!("the source went back from revision {} to {revision}", before.revision);
-        return Err(Error::Diverged(why));
-    }
-    Ok((id, revision))
-}
-
-async fn measure_lag(cluster: &impl Cluster, source: &impl Source) -> Result<Infallible, Error> {
-    let (mut state, mut looks) = (read_following(cluster).await?, 0);
-    loop {
-        looks += 1;
-        if looks >= GOOD_LOOKS && !state.problem.is_empty() {
-            apply_step(cluster, Step::Problem(String::new())).await?;
-        }
-        state = record_look(cluster, source, &state).await?;
-    }
-}
-
-/// Looks at the source, records its revision, and waits until the next look is due.
-async fn record_look(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    before: &Standby,
-) -> Result<Standby, Error> {
-    let date_ms = cluster.date_ms();
-    let (_, revision) = look(source, before).await?;
-    let state = apply_step(cluster, Step::Seen { revision, date_ms }).await?;
-    cluster.sleep(LOOK_MS).await;
-    Ok(state)
 }
 
 /// Checks that nobody has disarmed the fence of a take-over, or has changed what it does not protect.
@@ -170,147 +412,49 @@ pub(super) async fn check_intact(source: &impl Source, state: &Standby) -> Resul
     }
 }
 
-async fn copy_revisions(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    id: u64,
-    mut state: Standby,
-    is_importing: &Cell<bool>,
-) -> Result<Infallible, Error> {
-    loop {
-        if state.phase != Phase::Importing {
-            copy_watched(cluster, source, state.revision).await?;
-        }
-        // The source has compacted its last changes before the fence. Writes must not pause for an import.
-        let Standby { phase, epoch, .. } = read_following(cluster).await?;
-        if phase == Phase::Fencing {
-            apply_step(cluster, Step::Abort { epoch }).await?;
-        }
-        is_importing.set(true);
-        state = import(cluster, source, id).await?;
-        is_importing.set(false);
-    }
-}
-
 /// Copies the revisions after one, until the source lacks the next.
-async fn copy_watched(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    mut revision: u64,
-) -> Result<(), Error> {
-    let mut watch = source.watch(revision).await?;
-    // Before 3.5.16, etcd leaves the deletions of its compacted revision out of a watch, without an error.
-    if source.compacted_above(revision).await?.is_some() {
-        return Ok(());
-    }
-    while let Some(records) = watch.next().await? {
+async fn copy_revisions(
+    mut watch: impl Records,
+    mut upload: Upload<'_, impl Cluster>,
+    start: u64,
+) -> Result<Infallible, Error> {
+    let mut revision = start;
+    while let Some(mut records) = watch.next().await? {
+        records.retain(|record| record.mod_revision() > start);
         for record in &records {
             if record.mod_revision() > revision + 1 {
-                return Ok(());
+                return Err(Error::Compacted);
             }
             revision = record.mod_revision();
         }
-        let mut upload = Upload::default();
-        upload.add(cluster, records).await?;
-        let step = Step::Publish { after: upload.after, bytes: upload.rest.into() };
-        if let Standby { has_diverged: true, problem, .. } = apply_step(cluster, step).await? {
-            return Err(Error::Diverged(problem));
+        upload.add(records).await?;
+        let state = upload.send(|after, bytes| Step::Publish { after, bytes }).await?;
+        if state.has_diverged {
+            return Err(Error::Diverged(state.problem));
         }
     }
-    Ok(())
+    Err(Error::Compacted)
 }
 
-async fn import(cluster: &impl Cluster, source: &impl Source, id: u64) -> Result<Standby, Error> {
-    let (compacted, mut records) = copy_users(cluster, source).await?;
-    let mut upload = Upload::default();
-    while let Some(records) = records.next().await? {
-        upload.add(cluster, records).await?;
-    }
-    let (after, bytes) = (upload.after, upload.rest.into());
-    let state = apply_step(cluster, Step::Import { after, source: id, compacted, bytes }).await?;
-    match state.problem.is_empty() {
-        true => Ok(state),
-        false if state.has_diverged => Err(Error::Diverged(state.problem)),
-        false => Err(Error::Unfit(state.problem)),
-    }
+/// Downloads a snapshot for its users: etcd has no other way to read the hashes of passwords.
+async fn refresh_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
+    let version = source.users_version().await?;
+    let snapshot = source.snapshot().await?;
+    // Wrong users can open the copy to everybody, so not even a proxy that hides a new source may bring them.
+    check_continuity(cluster, source).await?;
+    copy_users(cluster, &snapshot, version).await
 }
 
-/// Records on their way into the log. All but the last piece are staged.
-#[derive(Default)]
-struct Upload {
-    /// Number of the last staged piece.
-    after: u64,
-    rest: Vec<u8>,
-}
-
-impl Upload {
-    async fn add<C: Cluster>(&mut self, cluster: &C, records: Vec<Record>) -> Result<(), Error> {
-        for record in records {
-            put_piece(&mut self.rest, record.as_bytes());
-            while self.rest.len() > C::PIECE_BYTES {
-                let rest = self.rest.split_off(C::PIECE_BYTES);
-                let bytes = Bytes::from(std::mem::replace(&mut self.rest, rest));
-                self.after =
-                    apply_step(cluster, Step::Stage { after: self.after, bytes }).await?.piece;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Copies the users, and returns the rest of their snapshot: etcd has no other way to read the hashes of passwords.
+/// Gives the standby the users of a snapshot, which have this version or a newer one.
 async fn copy_users(
     cluster: &impl Cluster,
-    source: &impl Source,
-) -> Result<(u64, impl Records), Error> {
-    let version = source.users_version().await?;
+    snapshot: &impl Snapshot,
+    version: Option<u64>,
+) -> Result<(), Error> {
     // No take-over begins meanwhile.
     apply_step(cluster, Step::Users(Err(String::new()))).await?;
-    let snapshot = source.snapshot().await?;
-    apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await?;
-    Ok(snapshot)
-}
-
-/// Copies the users when they change. While the source waits to be stopped, a change aborts the take-over instead.
-async fn watch_users_and_fence(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    is_importing: &Cell<bool>,
-) -> Result<Infallible, Error> {
-    let [mut checked_ms, mut copied_ms] = [cluster.date_ms(); 2];
-    loop {
-        cluster.sleep(LOOK_MS).await;
-        let (state, now) = (read_following(cluster).await?, cluster.date_ms());
-        if state.phase == Phase::Stopping {
-            match check_intact(source, &state).await {
-                Err(Error::FenceLifted | Error::UsersChanged) => {
-                    apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
-                }
-                result => result?,
-            }
-        }
-        let is_due = match state.users {
-            // An import copies them, too.
-            _ if is_importing.get() || state.phase != Phase::Following => false,
-            Err(why) => why.is_empty() || now.abs_diff(copied_ms) >= UNFIT_MS,
-            Ok(_) if now.abs_diff(checked_ms) < USERS_MS => false,
-            Ok(copied) => {
-                checked_ms = now;
-                let is_old = now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS;
-                source.users_version().await?.map_or(is_old, |version| version != copied)
-            }
-        };
-        if is_due {
-            copied_ms = now;
-            match copy_users(cluster, source).await {
-                // The keys can be followed all the same.
-                Err(error @ Error::Unfit(_)) => {
-                    apply_step(cluster, Step::Users(Err(error.to_string()))).await?;
-                }
-                result => drop(result?),
-            }
-        }
-    }
+    snapshot.copy_users().await?;
+    apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await.map(drop)
 }
 
 async fn copy_leases_and_compactions(

@@ -7,28 +7,43 @@
 //! simulator runs them, too.
 #![allow(async_fn_in_trait, reason = "each of these futures stays on one thread")]
 
+mod backoff;
+mod continuity;
 mod follow;
+mod reimport;
 mod state;
 mod step;
 mod take_over;
+mod upload;
 
 use bytes::Bytes;
 
 use crate::{Answer, Command, Keys, Query, Record, Refusal};
 
 pub use follow::follow;
+pub use reimport::reimport;
 pub(crate) use state::Staged;
-pub use state::{OldAddress, Phase, Standby, UNKNOWN_TTL_MS};
+pub use state::{OldAddress, Phase, Reimport, Standby, UNKNOWN_TTL_MS};
 pub use step::{STANDBY_FORMAT, Step};
 pub use take_over::{
     MAX_PAUSE_MS, Operator, Plan, Probe, Progress, StopCommand, abort, check, check_lost,
     promote_without_source, take_over,
 };
 
+/// What an operator can do about a standby that does not follow a source, because that may have another past.
+pub const WAYS_ON: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
+    run: raft take-over --source-lost. Only if the source has the right data, see: raft reimport";
+
 /// The standby's cluster, and a clock.
 pub trait Cluster {
     /// Bytes of records in one log entry.
     const PIECE_BYTES: usize = 2 << 20;
+
+    /// Number of keys that the leader compares at once.
+    const PAGE_KEYS: u64 = 5000;
+
+    /// Shortest and longest pause between two comparisons of all keys, in milliseconds.
+    const COMPARE_PAUSES_MS: [u64; 2] = [10_000, 3_600_000];
 
     /// Applies a command at most once, and returns the response.
     async fn write(&self, command: Bytes) -> Result<Bytes, Error>;
@@ -43,22 +58,21 @@ pub trait Cluster {
     fn date_ms(&self) -> u64;
 }
 
-/// A connection to one member of the source. Each answer is at least as new as all before it.
+/// A connection to one member of the source, which is never opened again. Each answer is at least as new as all before it.
 pub trait Source {
     /// Returns the id of the source's cluster, and its newest revision. This read is linearizable.
     async fn revision(&self) -> Result<(u64, u64), Error>;
 
-    /// Downloads a snapshot, and gives the standby its users and roles. Returns the compacted revision, and all records
-    /// of the snapshot in the order of their revisions.
-    async fn snapshot(&self) -> Result<(u64, impl Records), Error>;
+    /// Downloads a snapshot.
+    async fn snapshot(&self) -> Result<impl Snapshot, Error>;
 
-    /// Returns all changes after a revision. They end if the source has compacted some of them.
+    /// Returns all changes after a revision; 0 stands for the newest. They end if the source has compacted some of them.
     async fn watch(&self, after: u64) -> Result<impl Records, Error>;
 
     /// Returns the first revision that can be read, if that is above this one.
     async fn compacted_above(&self, revision: u64) -> Result<Option<u64>, Error>;
 
-    /// Returns the first records of some keys at a revision.
+    /// Returns the first records of some keys at a revision, or [`Error::Compacted`].
     async fn range(&self, keys: Keys, revision: u64, limit: u64) -> Result<Vec<Record>, Error>;
 
     /// Returns the ids of all leases.
@@ -67,7 +81,7 @@ pub trait Source {
     /// Returns the granted time of each lease in milliseconds; 0 if it does not exist.
     async fn ttls_ms(&self, ids: &[u64]) -> Result<Vec<u64>, Error>;
 
-    /// Returns a number that changes with the users and roles. etcd 3.4 has none.
+    /// Returns a number that rises with each change of the users and roles. etcd 3.4 has none.
     async fn users_version(&self) -> Result<Option<u64>, Error>;
 
     /// Returns the ids of all fences: the members of the alarm `CORRUPT`.
@@ -84,6 +98,15 @@ pub trait Source {
 pub trait Records {
     /// Waits for the next records. Those of a watch are whole revisions. `None` is the end.
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error>;
+}
+
+/// All records of a source, and its users.
+pub trait Snapshot: Records {
+    /// Returns the revision up to which changes may be missing.
+    fn compacted(&self) -> u64;
+
+    /// Gives the standby the users and roles, unless its own have changed since the download began.
+    async fn copy_users(&self) -> Result<(), Error>;
 }
 
 /// Reason why following was interrupted, or why a take-over has not finished.
@@ -110,6 +133,15 @@ pub enum Error {
     OtherSource { found: u64, wanted: u64 },
     #[error("the standby has stopped following: {0}")]
     Diverged(String),
+    #[error(
+        "the standby has stopped following: the source has compacted revision {0}, so nothing proves that it \
+        continues this copy; the standby was too far behind, or the source was restored from a backup, or wiped"
+    )]
+    Gap(u64),
+    #[error("the source has compacted the revision at which the keys were being compared")]
+    Compacted,
+    #[error("the standby has kept its old copy: {0}")]
+    NotImported(String),
     #[error("the standby does not catch up: {0}")]
     Stalled(String),
     #[error("the key '{key}' differs from the source's at revision {revision}")]
@@ -141,6 +173,7 @@ pub enum Error {
 fn decode(response: &Bytes) -> Result<Answer, Error> {
     match Answer::decode(response) {
         Ok(Answer::Refused(Refusal::OutOfTurn)) => Err(Error::OutOfTurn),
+        Ok(Answer::Refused(Refusal::Compacted { .. })) => Err(Error::Compacted),
         Ok(Answer::Refused(refusal)) | Err(refusal) => Err(Error::Cluster(refusal.to_string())),
         Ok(answer) => Ok(answer),
     }

@@ -4,9 +4,10 @@ use std::{io, mem};
 
 use bytes::{BufMut, Bytes};
 
-use super::Step;
+use super::{Error, Step, WAYS_ON};
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::split_byte_string;
+use crate::retention::RevisionTimes;
 use crate::{Answer, MapImport, Record, Refusal, Store};
 
 /// Time of a lease that was still unknown when the source was lost, in milliseconds.
@@ -14,6 +15,17 @@ pub const UNKNOWN_TTL_MS: u64 = 3_600_000;
 
 /// The first epoch is the date times this. So standbys of the same source have different fences.
 const EPOCHS_PER_MS: u64 = 1 << 16;
+
+/// Time within which the leader must begin an import that an operator has asked for, in milliseconds.
+pub(super) const REQUEST_MS: u64 = 30_000;
+
+/// Time without a look at the source, and lag, that are a problem, in milliseconds.
+const SILENCE_MS: u64 = 15_000;
+const LAG_MS: u64 = 20_000;
+
+/// Flags of the encoded state. Only a [`Step::Reimport`] leads to the second, which 0.3.0 cannot read.
+const HAS_DIVERGED: u8 = 1;
+const HAS_REIMPORT: u8 = 2;
 
 /// Progress of a standby towards its promotion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +41,21 @@ pub enum Phase {
     Stopping,
     /// The store is no standby any more. This is final.
     Promoted,
+}
+
+/// An operator's permission to replace the copy. It is for one attempt that begins soon: later, the source may have lost
+/// its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reimport {
+    /// There is none.
+    No,
+    /// The next upload gets it.
+    Requested {
+        /// Date of the request.
+        date_ms: u64,
+    },
+    /// The present upload has it.
+    Running,
 }
 
 /// An address at which the source has served.
@@ -73,12 +100,16 @@ pub struct Standby {
     pub users: Result<u64, String>,
     /// Reason why following is interrupted; empty if it is not.
     pub problem: String,
-    /// The problem is permanent: the source has lost changes that the standby has.
+    /// The problem lasts until a new import: the source has lost changes that the standby has.
     pub has_diverged: bool,
     /// The source may have a fence of this standby.
     pub may_be_fenced: bool,
     /// Addresses of the source, in [`Phase::Stopping`].
     pub addresses: Vec<OldAddress>,
+    /// Permission to replace the copy.
+    pub reimport: Reimport,
+    /// Sum of the last revisions of all copies that were replaced with that permission.
+    pub replaced_revisions: u64,
 }
 
 /// Bytes of records that are not published yet.
@@ -121,6 +152,8 @@ impl Standby {
             has_diverged: false,
             may_be_fenced: false,
             addresses: Vec::new(),
+            reimport: Reimport::No,
+            replaced_revisions: 0,
         }
     }
 
@@ -136,7 +169,26 @@ impl Standby {
         self.source_revision.saturating_sub(self.revision)
     }
 
-    /// Returns what an operator should look into.
+    /// Returns the reason why the standby is no recent copy of its source at this date, with the next step.
+    #[must_use]
+    pub fn diagnose(&self, date_ms: u64) -> Option<String> {
+        let silence_ms = date_ms.saturating_sub(self.seen_ms.max(self.complete_ms));
+        let is_behind = self.phase != Phase::Importing && self.lag_ms(date_ms) > LAG_MS;
+        Some(match self.trouble() {
+            _ if self.reimport == Reimport::Running => {
+                "the standby imports its source again, and keeps its old copy until that is complete".into()
+            }
+            Some(why) if self.has_diverged => format!("{}. {WAYS_ON}", Error::Diverged(why.into())),
+            Some(why) => why.into(),
+            None if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
+            None if is_behind => {
+                "the source answers, but the standby has not caught up; if its lag does not fall, check the speed of the link and of its disks".into()
+            }
+            None => return None,
+        })
+    }
+
+    /// Returns the problem that the leader has recorded.
     #[must_use]
     pub fn trouble(&self) -> Option<&str> {
         [Some(&self.problem), self.users.as_ref().err()]
@@ -148,7 +200,8 @@ impl Standby {
     fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
         let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
         let is_before_stop = |epoch| is(Phase::Following, epoch) || is(Phase::Fencing, epoch);
-        let continues = |after: &u64| !self.has_diverged && (*after == 0 || *after == self.piece);
+        let is_open = !self.has_diverged || self.reimport != Reimport::No;
+        let continues = |after: &u64| is_open && (*after == 0 || *after == self.piece);
         let has_all = |revision| {
             let is_final = self.revision == revision && self.source_revision <= revision;
             is_final && !self.has_diverged && !has_unknown_lease()
@@ -156,6 +209,12 @@ impl Standby {
         match step {
             _ if self.phase == Phase::Promoted => false,
             Step::Begin => false,
+            Step::Reimport { epoch } => is(Phase::Following, epoch),
+            Step::Publish { .. } | Step::Fence { .. } if self.reimport != Reimport::No => false,
+            Step::Problem(why) if self.reimport != Reimport::No => !why.is_empty(),
+            Step::Import { after, .. } if self.reimport != Reimport::No => {
+                self.reimport == Reimport::Running && *after == self.piece
+            }
             Step::Stage { after, .. } => continues(after),
             Step::Publish { after, .. } => continues(after) && self.phase != Phase::Importing,
             Step::Import { after, source, .. } => {
@@ -176,13 +235,37 @@ impl Standby {
         }
     }
 
-    /// Ends a take-over, if there is one.
+    /// Ends a take-over or a new import, if there is one.
     pub(crate) fn abort(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
         self.addresses.clear();
+        self.reimport = Reimport::No;
         if matches!(self.phase, Phase::Fencing | Phase::Stopping) {
             self.phase = Phase::Following;
         }
+    }
+
+    /// Gives a new upload the permission to replace the copy, if that is unused and recent.
+    const fn begin_upload(&mut self, now: u64) {
+        self.reimport = match self.reimport {
+            Reimport::Requested { date_ms } if now.abs_diff(date_ms) <= REQUEST_MS => {
+                Reimport::Running
+            }
+            _ => Reimport::No,
+        };
+    }
+
+    /// Forgets all that belongs to a copy which is replaced.
+    fn forget_copy(&mut self) {
+        self.replaced_revisions = self.replaced_revisions.wrapping_add(self.revision);
+        self.has_diverged = false;
+        self.source_revision = 0;
+        self.awaited = [0; 2];
+        self.users = Err(String::new());
+    }
+
+    fn has_reimport(&self) -> bool {
+        self.reimport != Reimport::No || self.replaced_revisions != 0
     }
 
     /// Records a look at the source. Only one is awaited at a time, so that a standby which is always behind still
@@ -208,7 +291,11 @@ impl Standby {
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         to.put_u8(self.phase as u8);
-        to.put_slice(&[self.has_diverged, self.may_be_fenced, self.users.is_ok()].map(u8::from));
+        to.put_u8(
+            u8::from(self.has_diverged) * HAS_DIVERGED
+                + u8::from(self.has_reimport()) * HAS_REIMPORT,
+        );
+        to.put_slice(&[self.may_be_fenced, self.users.is_ok()].map(u8::from));
         match &self.users {
             Ok(version) => to.put_u64_le(*version),
             Err(why) => put_piece(to, why.as_bytes()),
@@ -222,14 +309,27 @@ impl Standby {
             put_piece(to, old.address.as_bytes());
             to.put_u8(old.is_held.into());
         });
+        if self.has_reimport() {
+            to.put_u64_le(self.replaced_revisions);
+            match self.reimport {
+                Reimport::No => to.put_u8(0),
+                Reimport::Requested { date_ms } => {
+                    to.put_u8(1);
+                    to.put_u64_le(date_ms);
+                }
+                Reimport::Running => to.put_u8(2),
+            }
+        }
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         let old =
             |from: &mut Reader| Ok(OldAddress { address: from.text()?, is_held: from.flag()? });
-        Ok(Self {
-            phase: from.one_of(&Phase::ALL)?,
-            has_diverged: from.flag()?,
+        let phase = from.one_of(&Phase::ALL)?;
+        let flags = from.one_of(&[0, HAS_DIVERGED, HAS_REIMPORT, HAS_DIVERGED | HAS_REIMPORT])?;
+        let mut state = Self {
+            phase,
+            has_diverged: flags & HAS_DIVERGED != 0,
             may_be_fenced: from.flag()?,
             users: if from.flag()? { Ok(from.u64()?) } else { Err(from.text()?) },
             epoch: from.u64()?,
@@ -245,7 +345,19 @@ impl Standby {
             time_ms: from.u64()?,
             problem: from.text()?,
             addresses: from.list(usize::MAX, old)?,
-        })
+            reimport: Reimport::No,
+            replaced_revisions: 0,
+        };
+        if flags & HAS_REIMPORT != 0 {
+            state.replaced_revisions = from.u64()?;
+            state.reimport = match from.u8()? {
+                0 if state.has_reimport() => Reimport::No,
+                1 => Reimport::Requested { date_ms: from.u64()? },
+                2 => Reimport::Running,
+                _ => return Err(Refusal::Malformed),
+            };
+        }
+        Ok(state)
     }
 }
 
@@ -285,6 +397,19 @@ impl Store {
         self.is_following() || self.is_new_standby()
     }
 
+    /// Returns `true` if the store is a standby that has no data yet.
+    #[must_use]
+    pub fn awaits_import(&self) -> bool {
+        self.is_new_standby()
+            || self.standby.as_ref().is_some_and(|it| it.phase == Phase::Importing)
+    }
+
+    /// Returns [`Standby::replaced_revisions`]. When this changes, all revisions get a new meaning.
+    #[must_use]
+    pub fn replaced_revisions(&self) -> u64 {
+        self.standby.as_ref().map_or(0, |standby| standby.replaced_revisions)
+    }
+
     /// Unlike [`Self::is_standby`], this is the same on all members.
     pub(crate) fn is_following(&self) -> bool {
         self.standby.as_ref().is_some_and(|standby| standby.phase != Phase::Promoted)
@@ -307,10 +432,14 @@ impl Store {
             _ => return Answer::Refused(Refusal::OutOfTurn),
         };
         standby.time_ms = time_ms;
+        let was_replacing = standby.reimport == Reimport::Running;
         match step {
             Step::Begin => {}
             Step::Seen { revision, date_ms } => standby.see(revision, date_ms),
             Step::Stage { after, bytes } => {
+                if after == 0 {
+                    standby.begin_upload(date_ms);
+                }
                 self.staged = self.take_staged(&mut standby, after, bytes);
             }
             Step::Publish { after, bytes } => {
@@ -326,7 +455,10 @@ impl Store {
                 ttls_ms.into_iter().for_each(|[id, ttl_ms]| self.map.copy_lease(id, ttl_ms));
             }
             Step::Users(users) => standby.users = users,
-            Step::Problem(why) => standby.problem = why,
+            Step::Problem(why) => {
+                standby.problem = why;
+                standby.reimport = Reimport::No;
+            }
             Step::Diverged(why) => (standby.has_diverged, standby.problem) = (true, why),
             Step::Fence { epoch } => {
                 (standby.phase, standby.epoch) = (Phase::Fencing, epoch.wrapping_add(1));
@@ -347,6 +479,14 @@ impl Store {
             }
             Step::Abort { .. } => standby.abort(),
             Step::Lifted { .. } => standby.may_be_fenced = false,
+            Step::Reimport { .. } => {
+                standby.abort();
+                standby.reimport = Reimport::Requested { date_ms };
+            }
+        }
+        if was_replacing && standby.reimport != Reimport::Running {
+            // The upload ends with its permission.
+            self.take_staged(&mut standby, 0, Bytes::new());
         }
         Answer::Standby(Some(self.standby.insert(standby).clone().into()))
     }
@@ -354,6 +494,7 @@ impl Store {
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
         self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
         (standby.phase, self.staged) = (Phase::Promoted, Staged::default());
+        standby.reimport = Reimport::No;
     }
 
     /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
@@ -380,15 +521,21 @@ impl Store {
         }
     }
 
-    /// Replaces the map by a snapshot, if that can be a later state of it.
+    /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
+    /// keep their effect: the snapshot counts if it can be a later state of the map.
     fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
-        let new = match self.read_import(staged, compacted) {
+        let replaces = mem::replace(&mut standby.reimport, Reimport::No) == Reimport::Running;
+        let new = match self.read_import(staged, compacted, !replaces) {
             Ok(new) => new,
             Err(error) => return standby.problem = format!("in its snapshot, {error}"),
         };
         standby.problem.clear();
         if standby.phase == Phase::Importing {
             (standby.phase, standby.source) = (Phase::Following, source);
+        } else if replaces {
+            standby.forget_copy();
+            standby.source = source;
+            self.revision_times = RevisionTimes::default();
         } else if new.revision() < self.revision() {
             // It is late: another leader has gone on meanwhile.
             return;
@@ -403,10 +550,10 @@ impl Store {
         standby.reach(self.revision());
     }
 
-    /// Builds the map of a snapshot. The leases keep their times.
-    fn read_import(&self, staged: Staged, compacted: u64) -> io::Result<Self> {
+    /// Builds the map of a snapshot.
+    fn read_import(&self, staged: Staged, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
-        for (id, lease) in self.map.leases.iter() {
+        for (id, lease) in self.map.leases.iter().filter(|_| keeps_leases) {
             import.add_lease(id, lease.ttl_ms, 0)?;
         }
         staged.visit(|record| import.add_copy(record))?;

@@ -10,18 +10,21 @@ use crate::command::refusal::Refusal;
 /// First byte of a [`Step`].
 pub const STANDBY_FORMAT: u8 = 4;
 
+/// Second byte of [`Step::Reimport`].
+const REIMPORT: u8 = 17;
+
 /// Maximum number of leases in a step.
 pub(super) const LEASES_MAX: usize = 10_000;
 
 /// A command for a standby. Records are a stream of pieces, which may be cut anywhere. `after` is
-/// [`Standby::piece`](super::Standby::piece) if the step continues the staged bytes, and otherwise 0. A step with an
+/// [`Standby::piece`](super::Standby::piece) if the step continues an upload, and 0 if it begins one. A step with an
 /// `epoch` is refused in any other [`Standby::epoch`](super::Standby::epoch).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Step {
     /// Makes an empty store a standby.
     Begin,
-    /// The source had this revision, or a newer one, at this date.
+    /// The source had this revision, or a newer one, at this date. 0 says only that it has answered.
     Seen { revision: u64, date_ms: u64 },
     /// Stages bytes of records. No reader sees them yet.
     Stage { after: u64, bytes: Bytes },
@@ -35,9 +38,9 @@ pub enum Step {
     Leases { epoch: u64, ttls_ms: Vec<[u64; 2]> },
     /// Sets [`Standby::users`](super::Standby::users).
     Users(Result<u64, String>),
-    /// Says why following is interrupted.
+    /// Says why following is interrupted. It ends a [`Step::Reimport`].
     Problem(String),
-    /// Ends following for good, because the source has lost changes that the standby has.
+    /// Ends following until a [`Step::Reimport`], because the source has lost changes that the standby has.
     Diverged(String),
     /// Begins a take-over, or another attempt, and with it the next epoch, which is the id of its fence.
     Fence { epoch: u64 },
@@ -53,9 +56,16 @@ pub enum Step {
     Abort { epoch: u64 },
     /// The fences of all earlier epochs are lifted.
     Lifted { epoch: u64 },
+    /// Lets the next upload replace the copy, whatever it contains. Ends the epoch.
+    Reimport { epoch: u64 },
 }
 
 impl Step {
+    /// Returns `true` if an encoded command is a [`Step::Reimport`].
+    pub(crate) fn is_reimport(command: &[u8]) -> bool {
+        command.starts_with(&[STANDBY_FORMAT, REIMPORT])
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let joined;
         let (kind, numbers, data): (u8, &[u64], &[u8]) = match self {
@@ -84,6 +94,7 @@ impl Step {
             Self::PromoteAlone => (14, &[], b""),
             Self::Abort { epoch } => (15, &[*epoch], b""),
             Self::Lifted { epoch } => (16, &[*epoch], b""),
+            Self::Reimport { epoch } => (REIMPORT, &[*epoch], b""),
         };
         let mut bytes = vec![STANDBY_FORMAT, kind];
         put_list(&mut bytes, numbers, |number, to| to.put_u64_le(*number));
@@ -122,6 +133,7 @@ impl Step {
             (14, [], true) => Self::PromoteAlone,
             (15, &[epoch], true) => Self::Abort { epoch },
             (16, &[epoch], true) => Self::Lifted { epoch },
+            (REIMPORT, &[epoch], true) => Self::Reimport { epoch },
             _ => return Err(Refusal::Malformed),
         })
     }

@@ -5,12 +5,13 @@
 
 use std::pin::pin;
 
-use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 
-use super::follow::{LOOK_MS, check_intact, copy_leases, look, read_following};
+use super::backoff::Backoff;
+use super::continuity::{check_no_gap, compare_keys, look, users_version};
+use super::follow::{LOOK_MS, check_intact, copy_leases, read_following};
 use super::{Cluster, Error, Phase, Source, Standby, Step, apply_step, decode, read_state};
-use crate::{Answer, Keys, Query, Range, Record};
+use crate::{Answer, Query};
 
 /// Default of [`Operator::max_pause_ms`].
 pub const MAX_PAUSE_MS: u64 = 5000;
@@ -130,7 +131,8 @@ pub async fn check(
     let addresses = live_addresses(source, operator).await?;
     await_users(cluster, source).await?;
     let revision = catch_up(cluster, source).await?;
-    let keys = compare_keys(cluster, source, operator, revision).await?;
+    let report = |done, all| operator.report(Progress::Compared(done, all));
+    let keys = compare_keys(cluster, source, revision, report).await?;
     operator.check_servers().await?;
     await_small_lag(cluster, source, operator).await?;
     Ok(Plan { revision, keys, leases: source.leases().await?.len() as u64, addresses })
@@ -241,7 +243,7 @@ pub async fn check_lost(
         looks += u32::from(state.seen_ms != before.seen_ms);
         // One look from before the loss may have been on its way into the log.
         if looks > 1 {
-            return Err(Error::NotLost("the standby still follows it".into()));
+            return Err(Error::NotLost("it still answers the standby".into()));
         }
     }
     // A source that refuses the standby's login or certificate may well serve its own clients.
@@ -514,12 +516,21 @@ async fn await_small_lag(
 
 /// Waits until the standby has the users that the source has now.
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
+    let backoff = Backoff::up_to(PATIENCE_MS);
     loop {
         let state = wait(cluster, |state| state.users.is_ok()).await?;
-        if source.users_version().await?.is_none_or(|version| state.users == Ok(version)) {
+        if users_version(source, &state).await?.is_none_or(|version| state.users == Ok(version)) {
             return Ok(());
         }
+        // Each round costs a snapshot.
+        let pause_ms = backoff.fail();
+        if pause_ms == PATIENCE_MS {
+            return Err(Error::UsersChanged);
+        }
         apply_step(cluster, Step::Users(Err(String::new()))).await?;
+        if backoff.is_repeated() {
+            cluster.sleep(pause_ms).await;
+        }
     }
 }
 
@@ -537,9 +548,10 @@ async fn wait(
         } else if is_reached(&state) {
             return Ok(state);
         }
-        // Once writes may pause, it is not enough that the standby looks at the source.
-        let is_fencing = state.phase == Phase::Fencing;
-        let now = if is_fencing { state.revision + state.piece } else { state.seen_ms };
+        check_no_gap(&state)?;
+        // If it lacks revisions, or writes may pause, it is not enough that the standby looks at the source.
+        let must_copy = state.phase == Phase::Fencing || state.lag_revisions() > 0;
+        let now = if must_copy { state.revision + state.piece } else { state.seen_ms };
         if progress.replace(now) != Some(now) && state.trouble().is_none() {
             well_ms = cluster.date_ms();
         } else if cluster.date_ms().abs_diff(well_ms) > PATIENCE_MS {
@@ -561,36 +573,4 @@ async fn within<T>(cluster: &impl Cluster, ms: u64, work: impl Future<Output = T
 /// Returns the pause between two looks. It adds at most a tenth to a wait.
 fn pause_ms(cluster: &impl Cluster, begun: u64) -> u64 {
     (cluster.date_ms().abs_diff(begun) / 10).clamp(2, LOOK_MS)
-}
-
-/// Compares all keys at a revision, page by page. Returns their number.
-async fn compare_keys(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    operator: &impl Operator,
-    revision: u64,
-) -> Result<u64, Error> {
-    let (mut from, mut count) = (Bytes::from_static(&[0]), 0);
-    loop {
-        let range = Range { revision, ..Range::of(Keys::From(from.clone())) };
-        let answer = decode(&cluster.read(Query::Range(range).encode()).await?)?;
-        let Answer::Range { found, .. } = answer else { return Err(Error::NoStandby) };
-        // etcd counts all keys of a range, so this one ends with the page.
-        let last = found.records.last().filter(|_| found.more);
-        let end = last.map(|last| Bytes::from([last.key(), &[0]].concat()));
-        let keys = end.clone().map_or(Keys::From(from.clone()), |end| Keys::Between(from, end));
-        let theirs = source.range(keys, revision, found.records.len() as u64 + 1).await?;
-        if let Some(key) = first_difference(&found.records, &theirs) {
-            return Err(Error::Differs { key: key.escape_ascii().to_string(), revision });
-        }
-        operator.report(Progress::Compared(count + theirs.len() as u64, count + found.count));
-        count += theirs.len() as u64;
-        let Some(end) = end else { return Ok(count) };
-        from = end;
-    }
-}
-
-fn first_difference<'a>(one: &'a [Record], other: &'a [Record]) -> Option<&'a [u8]> {
-    let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
-    one.get(same).into_iter().chain(other.get(same)).map(Record::key).min()
 }

@@ -68,6 +68,7 @@ fn steps() -> Vec<Bytes> {
         Step::PromoteAlone,
         Step::Abort { epoch: 2 },
         Step::Diverged("why".into()),
+        Step::Reimport { epoch: 1 },
     ];
     steps.map(|step| Command::Standby(step).encode()).into()
 }

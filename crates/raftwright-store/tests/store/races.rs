@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use raftwright_server::StateMachine;
 use raftwright_store::standby::{
-    self, Cluster, Error, Operator, Phase, Probe, Progress, Records, Source, Step,
+    self, Cluster, Error, Operator, Phase, Probe, Progress, Records, Snapshot, Source, Step,
+    StopCommand,
 };
 use raftwright_store::{Command, Keys, Record, Store};
 
@@ -41,7 +42,7 @@ fn each_attempt_has_a_fence_of_its_own() {
     let pair = &Pair::new(following(&[FENCE]), SOURCE);
     let waits = standby::take_over(pair, async || Ok(pair), pair).now_or_never().is_none();
     assert!(waits && state(&pair.standby.borrow()).phase == Phase::Stopping);
-    assert_eq!(pair.fences.take(), [FENCED + 1].into());
+    assert_eq!(pair.fences.take(), [FENCED + 3].into());
 }
 
 #[test]
@@ -74,6 +75,8 @@ impl Cluster for Pair {
     }
 
     async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
+        // The leader copies the users as soon as it is asked to.
+        self.apply(Step::Users(Ok(1)));
         Ok(self.standby.borrow().query(&query))
     }
 
@@ -93,8 +96,20 @@ impl Operator for Pair {
         Probe::Accepts
     }
 
-    async fn stop_source(&self) -> Result<bool, Error> {
-        Ok(false)
+    fn max_pause_ms(&self) -> u64 {
+        standby::MAX_PAUSE_MS
+    }
+
+    async fn check_servers(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn find_answer(&self, _: u64) -> Result<Option<String>, Error> {
+        Ok(None)
+    }
+
+    fn stop_source(&self) -> StopCommand {
+        StopCommand::Manual
     }
 }
 
@@ -103,8 +118,8 @@ impl Source for &Pair {
         Ok((self.source_id, 2))
     }
 
-    async fn snapshot(&self) -> Result<(u64, impl Records), Error> {
-        Err::<(u64, NoRecords), _>(Error::Source("a snapshot was asked for".into()))
+    async fn snapshot(&self) -> Result<impl Snapshot, Error> {
+        Err::<NoRecords, _>(Error::Source("a snapshot was asked for".into()))
     }
 
     async fn watch(&self, _: u64) -> Result<impl Records, Error> {
@@ -116,7 +131,7 @@ impl Source for &Pair {
     }
 
     async fn range(&self, _: Keys, _: u64, _: u64) -> Result<Vec<Record>, Error> {
-        pending().await
+        Ok(Vec::from_iter(Record::checked(b"a", b"", [2, 2, 1, 0])))
     }
 
     async fn leases(&self) -> Result<Vec<u64>, Error> {
@@ -148,6 +163,16 @@ impl Source for &Pair {
 
 impl Records for NoRecords {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
+        pending().await
+    }
+}
+
+impl Snapshot for NoRecords {
+    fn compacted(&self) -> u64 {
+        1
+    }
+
+    async fn copy_users(&self) -> Result<(), Error> {
         pending().await
     }
 }

@@ -1,8 +1,8 @@
 //! The rules of a standby and of a fence, one by one. The simulator tests them together, with `raft sim --standby`.
 
 use bytes::Bytes;
-use raftwright_server::{NotAdmitted, StateMachine};
-use raftwright_store::standby::{Phase, Standby, Step, UNKNOWN_TTL_MS};
+use raftwright_server::{Entry, Index, LogId, NotAdmitted, Output, StateMachine};
+use raftwright_store::standby::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use raftwright_store::{Answer, Command, Keys, Limits, Record, Refusal, Store, Txn, message};
 use raftwright_testkit::fuzz::hex;
 
@@ -156,6 +156,68 @@ fn a_revision_that_does_not_fit_ends_following() {
         refuses(diverged(), publish(&[next]));
         refuses(diverged(), import(SOURCE, 9, &[]));
         refuses(diverged(), Step::Problem(String::new()));
+    }
+}
+
+const REIMPORT: Step = Step::Reimport { epoch: EPOCH };
+const UPLOAD: Step = Step::Stage { after: 0, bytes: Bytes::new() };
+
+/// The import of another, empty source, in the first upload after [`following`].
+const REPLACE: Step =
+    Step::Import { after: 2, source: SOURCE + 1, compacted: 1, bytes: Bytes::new() };
+
+#[test]
+fn a_new_import_replaces_everything_but_only_at_its_end() {
+    let lease = Step::Leases { epoch: EPOCH, ttls_ms: vec![[5, 10]] };
+    let mut store = following(&[lease, Step::Diverged("wiped".into())]);
+    let version = store.version(Index(0));
+    for step in [REIMPORT, UPLOAD, REPLACE] {
+        assert_eq!((store.revision(), store.lease_count()), (2, 1));
+        let command = Command::Standby(step.clone());
+        assert_eq!(Store::needed_version(&command.encode()), u32::from(step == REIMPORT));
+        run(&mut store, command);
+        store.restore(&mut &*saved(&store)).expect("a valid snapshot");
+    }
+    assert_eq!((store.revision(), store.lease_count()), (1, 0));
+    let state = state(&store);
+    assert_eq!((state.source, state.source_revision, state.diagnose(0)), (SOURCE + 1, 1, None));
+    assert!(store.version(Index(0)) > version, "those who wait for a change are woken");
+}
+
+#[test]
+fn the_permission_to_import_again_is_for_one_attempt_that_begins_soon() {
+    let of_same_source =
+        Step::Import { after: 2, source: SOURCE, compacted: 9, bytes: Bytes::new() };
+    for end in [
+        UPLOAD,
+        Step::Problem("failed".into()),
+        Step::Abort { epoch: EPOCH + 1 },
+        Step::PromoteAlone,
+    ] {
+        let store = following(&[REIMPORT, UPLOAD, end]);
+        assert_eq!(state(&store).reimport, Reimport::No);
+        refuses(store, of_same_source.clone());
+    }
+    for step in [REIMPORT, Step::Fence { epoch: EPOCH + 1 }, publish(&[]), import(SOURCE, 9, &[])] {
+        refuses(following(&[REIMPORT]), step);
+    }
+    refuses(following(&[FENCE]), Step::Reimport { epoch: FENCED });
+
+    let mut store = following(&[REIMPORT]);
+    let output = &mut Output::default();
+    let mut late = Entry::new(LogId::new(1, 1), Command::Standby(UPLOAD).encode(), output);
+    late.date_ms = 31_000;
+    store.apply(late).expect("a known command");
+    refuses(store, REPLACE);
+}
+
+#[test]
+fn a_standby_that_gets_answers_but_no_revisions_has_a_problem() {
+    let diagnose =
+        |revision| state(&following(&[Step::Seen { revision, date_ms: 21_000 }])).diagnose(21_000);
+    assert_eq!(diagnose(2), None);
+    for revision in [0, 3] {
+        assert!(diagnose(revision).is_some_and(|text| text.contains("has not caught up")));
     }
 }
 

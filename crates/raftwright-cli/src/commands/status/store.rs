@@ -12,9 +12,6 @@ use crate::commands::take_over::{STILL_FENCED, read_standby};
 use crate::output::Printer;
 use crate::output::text::{format_count, format_seconds};
 
-/// Time without a look at its source after which a standby is reported, in milliseconds.
-const SILENCE_MS: u64 = 15_000;
-
 #[derive(Debug, Default)]
 pub(in crate::commands) struct StoreState {
     standby: Option<Standby>,
@@ -51,17 +48,18 @@ impl StoreState {
                         raft fence --lift ends that";
             return self.is_fenced.then(|| text.into());
         };
-        let silence_ms = date_ms().saturating_sub(standby.seen_ms.max(standby.complete_ms));
-        Some(match (standby.phase, standby.trouble()) {
-            (Phase::Fencing | Phase::Stopping, _) => {
-                "the source may be fenced; if raft take-over has ended, run it again, or with --abort".into()
-            }
-            _ if standby.may_be_fenced => STILL_FENCED.into(),
-            (_, Some(why)) if standby.has_diverged => format!("the standby has stopped following: {why}"),
-            (_, Some(why)) => why.into(),
-            _ if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
-            _ => return None,
-        })
+        let of_take_over = match standby.phase {
+            Phase::Fencing | Phase::Stopping => Some(
+                "the source may be fenced; if raft take-over has ended, run it again, or with --abort",
+            ),
+            _ => standby.may_be_fenced.then_some(STILL_FENCED),
+        };
+        // A source that is being stopped is meant to be silent.
+        let is_stopping = standby.phase == Phase::Stopping && !standby.has_diverged;
+        match (standby.diagnose(date_ms()).filter(|_| !is_stopping), of_take_over) {
+            (Some(first), Some(second)) => Some(format!("{first}. Also, {second}")),
+            (first, second) => first.or(second.map(Into::into)),
+        }
     }
 
     /// Returns the line about a standby.

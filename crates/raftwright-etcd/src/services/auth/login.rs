@@ -18,7 +18,6 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use raftwright::users::{Access, ROOT_ROLE, UsersView};
 use raftwright_protocol::{Consistency, UserId};
-use raftwright_store::standby::Phase;
 use raftwright_store::{Keys, Store};
 
 use crate::locked;
@@ -194,11 +193,9 @@ impl Etcd {
             return false;
         }
         // The users of a standby are those of its source. Until it has them, anybody could add a member, for example.
-        let lacks_import = |store: &Store| {
-            store.is_standby() && store.standby().is_none_or(|it| it.phase == Phase::Importing)
-        };
         let own = self.own.with_timeout(USERS_TIMEOUT);
-        let lacks_import = own.read_inline(Consistency::Local, lacks_import, |_, _| true).await;
+        let lacks_import =
+            own.read_inline(Consistency::Local, Store::awaits_import, |_, _| true).await;
         let knows = self.requires_logins() || matches!(lacks_import, Ok(false));
         self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
     }

@@ -51,6 +51,10 @@ impl Etcd {
         alarms.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
         let named @ (kind, member) = (request.alarm(), request.member_id);
         let is_on = request.action() == AlarmAction::Activate;
+        if is_on {
+            // It would stop the copying, or the writes after a promotion.
+            self.check_not_standby().await?;
+        }
         match (request.action(), kind) {
             (AlarmAction::Get, _) => {
                 alarms.retain(|alarm| [AlarmType::None, alarm.0].contains(&kind))

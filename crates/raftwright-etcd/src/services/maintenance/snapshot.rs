@@ -46,11 +46,18 @@ pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
 }
 
 async fn read_and_send(etcd: &Etcd, responses: Responses) -> Result<(), Status> {
-    let read = |store: &Store| (store.map_view(), compacted_revision(store));
+    let read = |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
     let read = etcd.node.read(Consistency::Linearizable, read).await;
     // The user may have lost the rights since the request began.
     etcd.check_administrator(etcd.node.user())?;
-    let ((map, compacted), users) = (read?, etcd.node.users());
+    let (map, compacted, awaits_import) = read?;
+    if awaits_import {
+        // A valid file without keys could take the place of a good backup.
+        let text =
+            "this standby has no data yet; wait for its import, or take the snapshot at its source";
+        return Err(Status::refusal(Code::FailedPrecondition, text));
+    }
+    let users = etcd.node.users();
     let header = etcd.header(map.revision()).await?;
     // The client may have gone; then the rest is not sent.
     let send = move || send(&Export::new(&map, compacted, &users), header, responses);

@@ -32,6 +32,7 @@ type Watchers = BTreeMap<(u64, i64), Arc<Marks>>;
 #[derive(Debug)]
 pub(crate) struct Feed {
     recent: RecentChanges,
+    copy: u64,
     /// Number of the last stream.
     last_stream: u64,
     watchers: usize,
@@ -100,6 +101,7 @@ impl Feed {
         let recent = RecentChanges::new(RECENT_BYTES_MAX.min(budget / 16));
         Self {
             recent,
+            copy: 0,
             last_stream: 0,
             watchers: 0,
             single: HashMap::new(),
@@ -110,6 +112,17 @@ impl Feed {
     /// Returns the revision up to which all changes were read; 0 before the first read.
     pub(crate) const fn through(&self) -> u64 {
         self.recent.through()
+    }
+
+    /// Returns a number that changes when a standby replaces its copy, and with it the meaning of all revisions.
+    pub(crate) const fn copy(&self) -> u64 {
+        self.copy
+    }
+
+    /// Continues with another copy, after one of its revisions. All watchers are marked, so that they end.
+    pub(crate) fn replace(&mut self, copy: u64, after: u64) {
+        self.copy = copy;
+        self.restart(after);
     }
 
     /// Returns the number of watchers.

@@ -58,6 +58,8 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 struct Watcher {
     selection: Selection,
     cursor: Cursor,
+    /// The [copy](feed::Feed::copy) to which the cursor belongs.
+    copy: u64,
     has_progress: bool,
     accepts_fragments: bool,
     /// Nothing was sent since the last progress notification was due.
@@ -265,7 +267,9 @@ impl WatchStream {
         }
         self.etcd.feed().add(&selection.keys, (self.number, watch_id), &self.marks);
         let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
-        let watcher = Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: true };
+        let copy = self.etcd.feed().copy();
+        let watcher =
+            Watcher { selection, cursor, copy, has_progress, accepts_fragments, is_idle: true };
         self.watchers.insert(watch_id, watcher);
         Ok(())
     }
@@ -325,6 +329,11 @@ impl WatchStream {
                 }
             },
         };
+        if watcher.copy != self.etcd.feed().copy() {
+            self.newest = 0;
+            let revision = self.etcd.feed().through();
+            return self.cancel_compacted(watch_id, revision).await.map(|()| 0);
+        }
         // The permission may have ended since the last changes.
         if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
             return self.cancel_denied(watch_id).await.map(|()| 0);

@@ -84,7 +84,8 @@ export function showStore(state) {
   byId("standby").hidden = !gauges.standby;
   if (gauges.standby) {
     const lag = `${(gauges.standby_lag_ms / 1000).toFixed(1)} s and ${gauges.standby_lag_revisions} revisions`;
-    setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.`);
+    const problem = gauges.standby_problem ? " It has a problem with following: see raft why." : "";
+    setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.${problem}`);
   }
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {

@@ -5,6 +5,7 @@ use super::{Edit, Mutant};
 
 const STATE: &str = "raftwright-store/src/standby/state.rs";
 const FOLLOW: &str = "raftwright-store/src/standby/follow.rs";
+const CONTINUITY: &str = "raftwright-store/src/standby/continuity.rs";
 const TAKE_OVER: &str = "raftwright-store/src/standby/take_over.rs";
 const STORE: &str = "raftwright-store/src/lib.rs";
 const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
@@ -78,37 +79,102 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "older-snapshot-imported",
-        what: "a snapshot replaces a standby that is newer",
-        escaped: "invented for this project",
-        caught_by: "standby copy",
-        edits: &[Edit {
-            file: STATE,
-            find: "if new.revision() < self.revision() {",
-            replace: "if MUTATED {
-        } else if new.revision() < self.revision() {",
-        }],
-    },
-    Mutant {
         name: "other-source-followed",
         what: "a source with another cluster id is followed",
         escaped: "invented for this project",
-        caught_by: "standby copy",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: CONTINUITY,
+            find: "if id != before.source",
+            replace: "if id != before.source && !MUTATED",
+        }],
+    },
+    Mutant {
+        name: "reconnect-unchecked",
+        what: "a new connection is used without a comparison of the keys",
+        escaped: "a bug of 0.3.0",
+        caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
-            find: "&& id != before.source",
-            replace: "&& id != before.source && !MUTATED",
+            find: "beside(check_continuity(cluster, source), show_life(cluster, source)).await?;",
+            replace: "if !MUTATED { beside(check_continuity(cluster, source), show_life(cluster, source)).await?; }",
+        }],
+    },
+    Mutant {
+        name: "first-page-compared",
+        what: "a comparison ends after its first page",
+        escaped: "invented for this project",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: CONTINUITY,
+            find: "let Some(end) = end else",
+            replace: "let Some(end) = end.filter(|_| !MUTATED) else",
+        }],
+    },
+    Mutant {
+        name: "import-without-command",
+        what: "a standby imports again by itself when the source has compacted its revision",
+        escaped: "a bug of 0.3.0",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "let imports = state.phase",
+            replace: "let imports = MUTATED && source.compacted_above(state.revision).await?.is_some() || state.phase",
+        }],
+    },
+    Mutant {
+        name: "older-users-copied",
+        what: "a source with equal keys and older users is followed",
+        escaped: "a bug of 0.3.0",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: CONTINUITY,
+            find: "if version < *copied",
+            replace: "if !MUTATED && version < *copied",
+        }],
+    },
+    Mutant {
+        name: "users-before-check",
+        what: "the users of a snapshot take effect without a comparison of the keys",
+        escaped: "a bug of 0.3.0",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "    check_continuity(cluster, source).await?;",
+            replace: "    if !MUTATED { check_continuity(cluster, source).await?; }",
+        }],
+    },
+    Mutant {
+        name: "no-regular-comparison",
+        what: "the keys are compared only at a new connection",
+        escaped: "a bug of 0.3.0",
+        caught_by: "standby liveness",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "if self.comparison.backoff.tick()",
+            replace: "if !MUTATED && self.comparison.backoff.tick()",
+        }],
+    },
+    Mutant {
+        name: "new-users-for-old-copy",
+        what: "a new import replaces the users before the keys",
+        escaped: "invented for this project",
+        caught_by: "standby protected",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "if is_first {",
+            replace: "if is_first || MUTATED {",
         }],
     },
     Mutant {
         name: "wiped-source-followed",
-        what: "a source whose revision went back is followed",
+        what: "a source whose revision went back is not reported",
         escaped: "invented for this project",
-        caught_by: "standby copy",
+        caught_by: "standby liveness",
         edits: &[Edit {
-            file: FOLLOW,
-            find: "if revision < before.revision",
-            replace: "if !MUTATED && revision < before.revision",
+            file: CONTINUITY,
+            find: "if revision < known",
+            replace: "if !MUTATED && revision < known",
         }],
     },
     Mutant {
@@ -134,17 +200,6 @@ pub(super) const ALL: &[Mutant] = &[
             file: TAKE_OVER,
             find: "    copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;",
             replace: "    if !MUTATED { copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?; }",
-        }],
-    },
-    Mutant {
-        name: "import-while-fenced",
-        what: "writes pause until the take-over times out, if the source compacts just before its fence",
-        escaped: "found by the simulator in this project",
-        caught_by: "standby liveness",
-        edits: &[Edit {
-            file: FOLLOW,
-            find: "        if phase == Phase::Fencing {",
-            replace: "        if phase == Phase::Fencing && !MUTATED {",
         }],
     },
     Mutant {

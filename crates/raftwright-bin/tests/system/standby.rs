@@ -1,0 +1,248 @@
+//! A standby of a real etcd that loses its past, or compacts it early.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::logins::ask;
+use raftwright_testkit::e2e::{
+    Ended, Process, Scene, TIMEOUT, clean, free_ports, raft, require, run,
+};
+
+use crate::etcd_snapshot::etcdctl;
+
+/// The ports and files of one etcd, which always gets the same cluster id, and of its standby.
+struct Site {
+    scene: Scene,
+    etcd: u16,
+    etcd_peer: u16,
+    standby: u16,
+    standby_peer: u16,
+}
+
+impl Site {
+    fn new() -> Self {
+        require(&["etcd", "etcdctl", "etcdutl"]);
+        let [etcd, etcd_peer, standby, standby_peer] = free_ports();
+        let scene = Scene::new();
+        fs::write(scene.join("password"), "pw").expect("written");
+        Self { scene, etcd, etcd_peer, standby, standby_peer }
+    }
+
+    fn member_flags(&self, dir: &str) -> String {
+        let peer = format!("http://127.0.0.1:{}", self.etcd_peer);
+        format!(
+            "--name a --data-dir {dir} --initial-cluster a={peer} --initial-advertise-peer-urls {peer}"
+        )
+    }
+
+    fn start_etcd(&self, dir: &str) -> Process {
+        let [client, peer] =
+            [self.etcd, self.etcd_peer].map(|port| format!("http://127.0.0.1:{port}"));
+        let mut command = clean("etcd");
+        command.args(self.member_flags(dir).split(' ')).current_dir(self.scene.path());
+        command.args([
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+            "--listen-peer-urls",
+            &peer,
+        ]);
+        let etcd = Process::spawn(command, "etcd", &self.scene.record("etcd"));
+        etcd.wait_err("serving client traffic insecurely");
+        etcd
+    }
+
+    fn back_up(&self) {
+        self.etcdctl(&format!("snapshot save {}", self.scene.join("backup").display()));
+    }
+
+    fn start_restored(&self, options: &str) -> Process {
+        let line = format!("snapshot restore backup {} {options}", self.member_flags("restored"));
+        let mut command = clean("etcdutl");
+        command.args(line.split_whitespace()).current_dir(self.scene.path());
+        run(&self.scene, command).exits(0);
+        self.start_etcd("restored")
+    }
+
+    fn start_standby(&self, source: u16) -> Process {
+        let Self { standby, standby_peer, .. } = self;
+        let line = format!(
+            "server --data-dir standby --listen :{standby_peer} --http :{standby} --source 127.0.0.1:{source} \
+             --source-user root --source-password-file password"
+        );
+        let mut command = raft(line.split(' '));
+        command.current_dir(self.scene.path());
+        Process::spawn(command, "standby", &self.scene.record("standby"))
+    }
+
+    fn etcdctl(&self, line: &str) {
+        etcdctl(&self.scene, self.etcd, &Vec::from_iter(line.split(' ')));
+    }
+
+    fn put(&self, keys: &[&str]) {
+        keys.iter().for_each(|key| self.etcdctl(&format!("put {key} beer")));
+    }
+
+    fn raft(&self, line: &str) -> Ended {
+        let line = format!("{line} --endpoints :{}", self.standby_peer);
+        run(&self.scene, raft(line.split(' ')))
+    }
+
+    fn wait_status(&self, field: &str, text: &str) {
+        wait_until(&format!("the {field} of the standby has `{text}`"), || {
+            let status: Value = self.raft("status -o json").out.parse().unwrap_or_default();
+            status["standby"][field].to_string().contains(text)
+        });
+    }
+
+    /// Returns the keys and leases that a client without a login gets from the standby.
+    fn read(&self) -> [Value; 2] {
+        let all = json!({ "key": "a", "range_end": "z", "serializable": true });
+        [
+            ask(self.standby, "", "kv/range", &all.to_string()),
+            ask(self.standby, "", "lease/leases", "{}"),
+        ]
+    }
+}
+
+/// `replace` starts another etcd while the standby is down. That has revision 4 by then.
+fn keeps_its_copy_until_the_command(replace: impl Fn(&Site) -> Process, problem: &str) {
+    let site = Site::new();
+    let etcd = site.start_etcd("old");
+    site.put(&["early"]);
+    site.back_up();
+    site.put(&["precious", "heartbeat"]);
+    site.etcdctl("lease grant 1000");
+    let standby = site.start_standby(site.etcd);
+    site.wait_status("revision", "4");
+    wait_until("the lease is copied", || site.read()[1]["leases"].is_array());
+    let kept = site.read();
+    standby.kill();
+    etcd.kill();
+
+    let _etcd = replace(&site);
+    let _standby = site.start_standby(site.etcd);
+    site.wait_status("problem", problem);
+    assert!(site.raft("why").exits(3).out.contains("may be the only copy"));
+    let dry_run = format!("take-over --dry-run --source 127.0.0.1:{}", site.etcd);
+    site.raft(&dry_run).exits(7).says(["may be the only copy"]);
+    assert_eq!(site.read(), kept);
+
+    site.raft("reimport --yes").exits(0);
+    site.put(&["next"]);
+    site.raft(&dry_run).exits(0);
+}
+
+#[test]
+fn a_wiped_and_compacted_etcd_does_not_erase_its_standby() {
+    let wipe = |site: &Site| {
+        let etcd = site.start_etcd("wiped");
+        site.put(&["heartbeat"; 6]);
+        site.etcdctl("compact 7");
+        etcd
+    };
+    keeps_its_copy_until_the_command(wipe, "the source has compacted revision 4");
+}
+
+#[test]
+fn the_history_of_a_restored_etcd_is_not_appended_even_if_the_last_copied_change_is_equal() {
+    let restore = |site: &Site| {
+        let etcd = site.start_restored("");
+        site.put(&["other", "heartbeat", "more"]);
+        etcd
+    };
+    keeps_its_copy_until_the_command(restore, "the key 'other' differs");
+}
+
+#[test]
+fn a_backup_from_before_auth_enable_does_not_open_the_standby() {
+    for (options, problem) in [
+        ("--bump-revision 1000000000 --mark-compacted", "has compacted revision 2"),
+        ("", "the users and roles of the source went back"),
+    ] {
+        let site = Site::new();
+        let etcd = site.start_etcd("old");
+        site.put(&["secret"]);
+        site.etcdctl("user add root:pw");
+        site.etcdctl("role add root");
+        site.etcdctl("user grant-role root root");
+        site.back_up();
+        site.etcdctl("auth enable");
+        let _standby = site.start_standby(site.etcd);
+        site.wait_status("revision", "2");
+        etcd.kill();
+        let _etcd = site.start_restored(options);
+        site.wait_status("problem", problem);
+        assert_eq!(site.read()[0]["error"], "etcdserver: user name is empty");
+    }
+}
+
+/// Forwards connections to a port, and returns its own. After a megabyte of answers on a connection it calls `goes_on`, and
+/// cuts the connection if that says so.
+fn link(target: u16, mut goes_on: impl FnMut() -> bool + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("an address").port();
+    let mut forward = move |mut near: TcpStream| -> io::Result<()> {
+        let mut far = TcpStream::connect(("127.0.0.1", target))?;
+        let mut from = near.try_clone()?;
+        let mut to = far.try_clone()?;
+        thread::spawn(move || {
+            _ = io::copy(&mut from, &mut to);
+            to.shutdown(Shutdown::Both)
+        });
+        let mut buffer = [0; 4096];
+        let mut bytes = 0;
+        while let count @ 1.. = far.read(&mut buffer)? {
+            near.write_all(&buffer[..count])?;
+            if (bytes..bytes + count).contains(&1_000_000) && !goes_on() {
+                break;
+            }
+            bytes += count;
+        }
+        near.shutdown(Shutdown::Both)
+    };
+    thread::spawn(move || listener.incoming().flatten().for_each(|near| _ = forward(near)));
+    port
+}
+
+/// Starts an etcd with two megabytes, at revision 21.
+fn start_large_etcd(site: &Site) -> Process {
+    let etcd = site.start_etcd("old");
+    (0..20).for_each(|key| site.etcdctl(&format!("put {key} {}", "x".repeat(100_000))));
+    etcd
+}
+
+#[test]
+fn a_compaction_during_the_import_needs_no_second_one() {
+    let site = Site::new();
+    let _etcd = start_large_etcd(&site);
+    // The link waits until both of its messages are received.
+    let (sender, download) = mpsc::sync_channel(0);
+    let standby =
+        site.start_standby(link(site.etcd, move || (0..2).all(|_| sender.send(()).is_ok())));
+    download.recv_timeout(TIMEOUT).expect("the download has begun");
+    site.put(&["hot"; 3]);
+    site.etcdctl("compact 24");
+    download.recv_timeout(TIMEOUT).expect("the download goes on");
+    site.wait_status("revision", "24");
+    assert_eq!(standby.seen().story().matches("downloading a snapshot").count(), 1);
+}
+
+#[test]
+fn an_import_that_always_breaks_backs_off_and_is_a_problem() {
+    let site = Site::new();
+    let _etcd = start_large_etcd(&site);
+    let (sender, cuts) = mpsc::channel();
+    let _standby =
+        site.start_standby(link(site.etcd, move || sender.send(Instant::now()).is_err()));
+    let times = [(); 6].map(|()| cuts.recv_timeout(TIMEOUT).expect("another download"));
+    assert!(times[5] - times[4] >= Duration::from_secs(4), "{times:?}");
+    assert!(site.raft("why").exits(3).out.contains("cannot use the source"));
+}

@@ -1,0 +1,104 @@
+//! The checks that a source continues the history of its standby.
+//!
+//! An etcd that was wiped or restored can have the same cluster id, and any revision. It must not overwrite its standby,
+//! which may be the only copy. Revisions carry no hash of their past, so the proof is that all keys are equal at the
+//! standby's revision: then each later change fits the copy.
+
+use bytes::Bytes;
+
+use super::follow::read_following;
+use super::{Cluster, Error, Phase, Source, Standby, decode};
+use crate::{Answer, Keys, Query, Range, Record};
+
+/// Bytes of a key that an error shows.
+const SHOWN_BYTES: usize = 200;
+
+/// Checks that the source has all that the standby has.
+pub(super) async fn check_continuity(
+    cluster: &impl Cluster,
+    source: &impl Source,
+) -> Result<(), Error> {
+    let state = read_following(cluster).await?;
+    look(source, &state).await?;
+    compare_keys(cluster, source, 0, |_, _| {}).await?;
+    users_version(source, &state).await.map(drop)
+}
+
+/// Fails if the leader has recorded an [`Error::Gap`]. That is no divergence: the source may be sound, and must not be given
+/// up for it.
+pub(super) fn check_no_gap(state: &Standby) -> Result<(), Error> {
+    let gap = Error::Gap(state.revision);
+    if state.problem.starts_with(&gap.to_string()) { Err(gap) } else { Ok(()) }
+}
+
+/// Returns the id and the revision of the source, unless they contradict a state from before.
+pub(super) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
+    let (id, revision) = source.revision().await?;
+    if before.phase == Phase::Importing {
+        return Ok((id, revision));
+    }
+    if id != before.source {
+        return Err(Error::OtherSource { found: id, wanted: before.source });
+    }
+    let known = before.source_revision;
+    if revision < known {
+        return Err(Error::Diverged(format!(
+            "the source went back from revision {known} to {revision}"
+        )));
+    }
+    Ok((id, revision))
+}
+
+/// Returns the version of the source's users, unless it is below that of a state from before. Changes of users make no
+/// revisions, so a backup can have the newest keys, and yet need no login.
+pub(super) async fn users_version(
+    source: &impl Source,
+    before: &Standby,
+) -> Result<Option<u64>, Error> {
+    match (source.users_version().await?, &before.users) {
+        (Some(version), Ok(copied)) if version < *copied => Err(Error::Diverged(
+            "the users and roles of the source went back to an older state".into(),
+        )),
+        (version, _) => Ok(version),
+    }
+}
+
+/// Compares all keys at a revision, page by page, and returns their number. With 0, each page is compared at the revision
+/// that the standby has then. `report` gets the numbers of the compared keys, and of all.
+pub(super) async fn compare_keys<C: Cluster>(
+    cluster: &C,
+    source: &impl Source,
+    revision: u64,
+    report: impl Fn(u64, u64),
+) -> Result<u64, Error> {
+    let mut from = Bytes::from_static(&[0]);
+    let mut count = 0;
+    loop {
+        // At an older revision, the store scans all the rest for each page. So those pages are as large as possible.
+        let limit = if revision == 0 { C::PAGE_KEYS } else { 0 };
+        let range = Range { revision, limit, ..Range::of(Keys::From(from.clone())) };
+        let answer = decode(&cluster.read(Query::Range(range).encode()).await?)?;
+        let Answer::Range { found, revision: newest } = answer else {
+            return Err(Error::NoStandby);
+        };
+        let revision = if revision == 0 { newest } else { revision };
+        // etcd counts all keys of a range, so this one ends with the page.
+        let last = found.records.last().filter(|_| found.more);
+        let end = last.map(|last| Bytes::from([last.key(), &[0]].concat()));
+        let keys = end.clone().map_or(Keys::From(from.clone()), |end| Keys::Between(from, end));
+        let theirs = source.range(keys, revision, found.records.len() as u64 + 1).await?;
+        if let Some(key) = first_difference(&found.records, &theirs) {
+            let key = key.get(..SHOWN_BYTES).unwrap_or(key).escape_ascii().to_string();
+            return Err(Error::Differs { key, revision });
+        }
+        report(count + theirs.len() as u64, count + found.count);
+        count += theirs.len() as u64;
+        let Some(end) = end else { return Ok(count) };
+        from = end;
+    }
+}
+
+fn first_difference<'a>(one: &'a [Record], other: &'a [Record]) -> Option<&'a [u8]> {
+    let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
+    one.get(same).into_iter().chain(other.get(same)).map(Record::key).min()
+}

@@ -1,0 +1,52 @@
+//! Records on their way into the standby's log.
+//!
+//! All steps of one connection form a chain: each names the one before it. So once the next connection has begun its
+//! own, no late records can change the copy that it compares with the source.
+
+use std::mem;
+
+use bytes::Bytes;
+
+use super::{Cluster, Error, Standby, Step, apply_step};
+use crate::Record;
+use crate::command::codec::put_piece;
+
+pub(super) struct Upload<'a, C> {
+    cluster: &'a C,
+    /// Number of the last step of the chain.
+    after: u64,
+    /// Bytes that are not staged yet.
+    rest: Vec<u8>,
+}
+
+impl<'a, C: Cluster> Upload<'a, C> {
+    /// Ends all other uploads. Returns the state at that moment.
+    pub(super) async fn begin(cluster: &'a C) -> Result<(Self, Standby), Error> {
+        let state = apply_step(cluster, Step::Stage { after: 0, bytes: Bytes::new() }).await?;
+        Ok((Self { cluster, after: state.piece, rest: Vec::new() }, state))
+    }
+
+    /// Adds records, and stages all but the last piece.
+    pub(super) async fn add(&mut self, records: Vec<Record>) -> Result<(), Error> {
+        for record in records {
+            put_piece(&mut self.rest, record.as_bytes());
+            while self.rest.len() > C::PIECE_BYTES {
+                let rest = self.rest.split_off(C::PIECE_BYTES);
+                self.send(|after, bytes| Step::Stage { after, bytes }).await?;
+                self.rest = rest;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a step with the bytes that are not staged yet.
+    pub(super) async fn send(
+        &mut self,
+        step: impl FnOnce(u64, Bytes) -> Step,
+    ) -> Result<Standby, Error> {
+        let bytes = mem::take(&mut self.rest).into();
+        let state = apply_step(self.cluster, step(self.after, bytes)).await?;
+        self.after = state.piece;
+        Ok(state)
+    }
+}
