@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use raftwright_store::standby::{
-    Error, MAX_PAUSE_MS, Operator, Phase, Probe, Progress, Step, StopCommand,
+    Cluster, Error, MAX_PAUSE_MS, Operator, Phase, Probe, Progress, Step, StopCommand,
 };
 
 use super::process::{Process, THEIRS, WRITE};
@@ -18,8 +18,8 @@ use super::world::World;
 pub(super) struct Invocation {
     max_pause_ms: u64,
     has_checked_servers: Cell<bool>,
-    /// Time at which the source was first seen with each revision.
-    written_ms: RefCell<BTreeMap<u64, u64>>,
+    /// Time at which each life of the source was first seen with each revision.
+    written_ms: RefCell<BTreeMap<(usize, u64), u64>>,
     /// Id and time of its fence, until it lifts that or sends the step `Stop`.
     fence: Cell<Option<(u64, u64)>>,
     /// Time at which its stop command ends, and how.
@@ -45,7 +45,8 @@ impl Process<'_> {
         let mut work = pin!(work);
         let watched = poll_fn(|context| {
             let mut world = self.world();
-            own.written_ms.borrow_mut().entry(world.source.store.revision()).or_insert(world.now);
+            let newest = (world.earlier.len(), world.source.store.revision());
+            own.written_ms.borrow_mut().entry(newest).or_insert(world.now);
             let is_over =
                 own.fence.get().is_some_and(|(_, since)| world.now > since + own.max_pause_ms);
             world.require(!is_over, "standby pause", "writes pause for longer than the maximum");
@@ -63,16 +64,32 @@ impl Process<'_> {
         result
     }
 
+    /// Waits as long as a message to the standby takes on a congested link.
+    pub(super) async fn cross_link(self) {
+        let until = self.world().congested_until;
+        if self.date_ms() < until {
+            let ms = self.world().below(200);
+            self.sleep(ms).await;
+        }
+    }
+
     /// Checks a fence that this command is about to set.
     pub(super) fn begin_pause(self, id: u64) {
         let own = self.invocation;
         let world = &mut *self.world();
         let written_ms = own.written_ms.borrow();
-        let oldest_missing = written_ms.range(world.standby.revision() + 1..).next();
+        let oldest_missing =
+            written_ms.range((self.connection.1, world.standby.revision() + 1)..).next();
         let lag_ms = oldest_missing.map_or(0, |(_, since)| world.now - since);
         world.require(lag_ms <= own.max_pause_ms / 5, "standby pause", "it fences at a large lag");
         world.require(own.has_checked_servers.get(), "standby fence", "the servers are unchecked");
         own.fence.set(Some((id, world.now)));
+        // No check can foresee what happens in this last moment.
+        congest(world);
+        if world.fault("users changed", 16) {
+            world.source.users += 1;
+            world.source.users_at_fence = world.source.users;
+        }
     }
 
     /// Returns `true` if this command has set a fence, and has neither lifted it nor relied on it so far.
@@ -91,6 +108,7 @@ impl Process<'_> {
                     "it relies on a lifted fence",
                 );
             }
+            Step::Fence { .. } => congest(world),
             Step::PromoteAlone => {
                 world.require(
                     !answers(world),
@@ -107,6 +125,14 @@ impl Process<'_> {
                 has_aborted.set(true);
             }
         }
+    }
+}
+
+/// May let clients write more than the link to the standby carries.
+fn congest(world: &mut World) {
+    if world.fault("link congested", 8) {
+        world.congested_until = world.now + world.below(1000);
+        (0..4).for_each(|_| world.run_client());
     }
 }
 

@@ -4,7 +4,7 @@ use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task
 
 use bytes::Bytes;
 use raftwright_server::StateMachine;
-use raftwright_store::standby::{Cluster, Error, Records, Snapshot, Source};
+use raftwright_store::standby::{Cluster, Error, Records, Snapshot, Source, Step};
 use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record};
 
 use super::life::contents;
@@ -109,6 +109,15 @@ impl Cluster for Process<'_> {
         let Ok(Command::Standby(step)) = Command::decode(&command) else { panic!("no step") };
         let rarity = if self.is_follower { WRITE } else { COMMAND };
         let watch = self.watch_step(&step);
+        if matches!(step, Step::Fence { .. }) {
+            self.cross_link().await;
+        }
+        if matches!(step, Step::Stop { .. }) && self.world().fault("request late", 16) {
+            // It races with the abort that follows this error.
+            let ms = self.world().below(5);
+            self.world().after(ms, move |world| _ = world.write(&step));
+            return Err(Error::Cluster("no answer".into()));
+        }
         let write = move |world: &mut World| {
             watch(world, &step);
             Some(world.write(&step).encode())
@@ -261,8 +270,7 @@ impl Records for Watch<'_> {
             changes.ok().filter(|_| goes_on).unwrap_or_default()
         };
         let (changes, through) = process.ask(read).await?;
-        let ms = process.world().delay("link congested", 60);
-        process.sleep(ms).await;
+        process.cross_link().await;
         self.after = through;
         self.is_synced = true;
         let records = Vec::from_iter(changes.into_iter().map(|change| change.record));

@@ -67,6 +67,8 @@ pub(super) struct World {
     pub is_lost: bool,
     /// Until this time, the source serves its clients, but refuses the login of the standby.
     pub refuses_until: u64,
+    /// Until this time, the link to the standby is slow.
+    pub congested_until: u64,
     /// A proxy has kept all connections and watches open while the source was replaced. The copy can then get wrong
     /// changes. It must get no wrong users, and the difference must be reported.
     pub is_hidden: bool,
@@ -274,7 +276,7 @@ impl World {
     }
 
     /// Sends a command of a client to both sides.
-    fn run_client(&mut self) {
+    pub(super) fn run_client(&mut self) {
         let (id, size, first) = (1 + self.below(4), self.below(6).pow(3) as usize, self.below(6));
         let value = Bytes::from(format!("{:size$}", self.now));
         let key = |offset: u64| Bytes::from(((first + offset) % 6).to_string());
