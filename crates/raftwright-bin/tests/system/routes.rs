@@ -166,7 +166,7 @@ fn live_behind(gate: &'static str) {
     let company = Company::create(&life.scene);
     company.issue("server", "IP:127.0.0.1", 9);
     company.issue("stranger", "DNS:stranger", 9);
-    raftwright::Secret::create_file(&life.scene.join("secret")).expect("a secret");
+    raftwright::Secret::create_file(life.scene.join("secret")).expect("a secret");
     let start = |place, state| life.start(place, &life.peers, state, None);
     let healthy = life.peers[0].http;
 

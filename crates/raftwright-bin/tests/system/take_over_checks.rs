@@ -59,7 +59,7 @@ impl Site {
             ["ca.pem", "foreign.pem"].map(|file| fs::read(scene.join(file)).expect("a file"));
         fs::write(scene.join("both.pem"), both.concat()).expect("written");
         fs::write(scene.join("password"), "pw").expect("written");
-        raftwright::Secret::create_file(&scene.join("secret")).expect("a secret");
+        raftwright::Secret::create_file(scene.join("secret")).expect("a secret");
         let [peer, port] = free_ports();
         let url = format!("{scheme}://127.0.0.1:{port}");
         let tls = if scheme == "https" { format!("{SERVER} {CLIENTS}") } else { String::new() };
