@@ -106,10 +106,10 @@ func (t *takeOver) compactPastStandby(ctx context.Context) error {
 	if err := t.standby.WhileDown(func() error { return t.compact(ctx) }); err != nil {
 		return err
 	}
-	if err := t.standby.WaitHealthy(); err != nil {
+	if err := t.standby.Reimport(ctx); err != nil {
 		return err
 	}
-	return t.standby.Reimport(ctx)
+	return t.standby.WaitHealthy()
 }
 
 // compact removes the next revisions from etcd's history, once no client needs them.
