@@ -100,7 +100,7 @@ impl CommitChecker {
                 }
                 continue;
             }
-            let holds = |id: NodeId| disks.durable_entry(id, index) == Some(digest);
+            let holds = |id: NodeId| disks.has_confirmed(id, index, digest);
             // A step may commit entries first and change the configuration then.
             let counted = [&now, &before].into_iter().find(|counted| is_quorum(counted, holds));
             let Some(counted) = counted else {
@@ -149,17 +149,15 @@ impl Checkers {
     }
 
     /// Checks that all committed entries are on the disks of a quorum, as if all machines lost
-    /// their power now. A damaged disk that cannot be read counts with the entries that it
-    /// confirmed, because its server sends nothing more.
+    /// their power now. A damaged disk counts with the entries that it confirmed: its server must vote as if it
+    /// had them, or not at all, which the check of Leader Completeness shows.
     pub(super) fn check_commits_on_disks(&self, logs: &BTreeMap<usize, DiskLog>) -> CheckResult {
         let Some(membership) = &self.commits.membership else { return Ok(()) };
         for (index, digest) in (1..).map(Index).zip(&self.commits.committed) {
-            let holds = |id, host| match logs.get(&host) {
-                Some(log) => log.entries.get(position_of(index)) == Some(digest),
-                None => {
-                    self.damage.is_damaged(host)
-                        && self.disks.durable_entry(id, index) == Some(*digest)
-                }
+            let holds = |id, host| {
+                let held = logs.get(&host).and_then(|log| log.entries.get(position_of(index)));
+                held == Some(digest)
+                    || self.damage.is_damaged(host) && self.disks.has_confirmed(id, index, *digest)
             };
             if !is_quorum(membership, |id| self.host_of(id).is_some_and(|host| holds(id, host))) {
                 return Err(format!(

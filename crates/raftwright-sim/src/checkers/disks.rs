@@ -32,6 +32,8 @@ pub(super) struct DiskModel {
     /// Confirmed term and vote.
     pub(super) hard_state: HardState,
     pub(super) durable: Vec<EntryDigest>,
+    /// Confirmed entries that damage has destroyed, by the member that confirmed them and their place.
+    destroyed: BTreeSet<(NodeId, usize, EntryDigest)>,
     /// The log begins after this entry or a later one.
     begins: Index,
     /// Entries that the log dropped then, by their place. They must not appear again.
@@ -47,6 +49,15 @@ pub(super) struct DiskModel {
     pub(super) state: Option<NodeState>,
 }
 
+impl DiskModel {
+    /// Records that damage has destroyed the confirmed entries from `first` on.
+    fn destroy_from(&mut self, first: Index) {
+        let Some(id) = self.id else { return };
+        let lost = self.durable.iter().enumerate().skip(position_of(first));
+        self.destroyed.extend(lost.map(|(place, digest)| (id, place, *digest)));
+    }
+}
+
 impl DiskModels {
     /// Returns the id of the member that runs on a host, or zero.
     pub(super) fn id_of(&self, host: usize) -> NodeId {
@@ -56,6 +67,13 @@ impl DiskModels {
     /// Returns the model of a host's disk.
     pub(super) fn model_of(&self, host: usize) -> Option<&DiskModel> {
         self.models.get(&host)
+    }
+
+    /// Returns `true` if a member has confirmed this entry, and nothing but damage has removed it since.
+    pub(super) fn has_confirmed(&self, id: NodeId, index: Index, digest: EntryDigest) -> bool {
+        let model = self.hosts.get(&id).and_then(|host| self.models.get(host));
+        self.durable_entry(id, index) == Some(digest)
+            || model.is_some_and(|it| it.destroyed.contains(&(id, position_of(index), digest)))
     }
 
     /// Returns the digest of the entry that a member's disk certainly holds at an index.
@@ -95,6 +113,9 @@ impl DiskModels {
         self.check_log(host, &log, forgets)?;
         let model = self.models.entry(host).or_default();
         let DiskLog { hard_state, entries, peers, .. } = log;
+        if let Some(first) = forgets {
+            model.destroy_from(first);
+        }
         model.id = Some(id);
         model.hard_state = hard_state;
         model.durable.clone_from(&entries);
@@ -231,7 +252,7 @@ impl DiskModels {
         forgets: Option<Index>,
     ) -> CheckResult {
         let Some(model) = self.models.get(&host) else { return Ok(()) };
-        let promised = forgets.map_or(model.durable.len(), position_of).max(log.entries.len());
+        let promised = forgets.map_or(model.durable.len(), position_of);
         for (index, digest) in (1..).zip(&model.durable).take(promised) {
             if log.entries.get(index - 1) != Some(digest) {
                 return Err(format!(

@@ -6,9 +6,9 @@
 //!   unused space, and a segment's header. Both copies of a header may have flipped bits. A
 //!   *silent* damage (an older version, a lost write) hits at most one of them, because two older
 //!   copies look like an older segment.
-//! - The newest commit, which nothing proves yet, is the documented gap. It may be damaged only if
-//!   this copy of its entries is not needed. Its term and vote, which are stored twice, may only be
-//!   damaged by one flipped bit.
+//! - The newest commit, which nothing proves yet, may have a flipped bit. An older version of one of
+//!   its pages looks exactly like a torn write: such a disk forgets what it confirmed, which the
+//!   guarantees exclude. So that happens only if this copy is not needed.
 
 use std::fmt;
 use std::ops::Range;
@@ -98,10 +98,9 @@ struct DamageSites {
     places: Vec<DamageSite>,
     /// First and last entry of the newest commit.
     newest: Option<(Index, Index)>,
-    /// Limits for damage to the newest commit: with a hard state its blocks may only have flipped
-    /// bits, and with a truncation they may not be damaged at all.
+    /// What the newest commit has besides entries.
     has_hard_state: bool,
-    has_truncation: bool,
+    truncates_from: Option<Index>,
     last_index: Index,
 }
 
@@ -153,15 +152,11 @@ impl SimulatedDisk {
         state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)
     }
 
-    /// Flips a random bit of the newest commit in the log, if other servers have its entries: the
-    /// next start may forget it.
-    pub(crate) fn flip_bit_in_newest_commit(
-        &self,
-        elsewhere: IsStoredElsewhere<'_>,
-        random: &mut Random,
-    ) -> Option<DamageRecord> {
+    /// Flips a random bit of the newest commit in the log, which the next start then lacks.
+    pub(crate) fn flip_bit_in_newest_commit(&self, random: &mut Random) -> Option<DamageRecord> {
         let mut state = lock(&self.0);
-        let mut sites = find_damage_sites(state.durable_copy(), Some(elsewhere), DamageKind::Rot)?;
+        let mut sites =
+            find_damage_sites(state.durable_copy(), Some(&|_, _| false), DamageKind::Rot)?;
         sites.places.retain(|site| site.part == DamagedPart::NewestCommit);
         state.apply_damage(DamageKind::Rot, choose(random, &sites.places)?, &sites, random)
     }
@@ -201,7 +196,8 @@ fn find_damage_sites(
         .newest
         .is_none_or(|(first, last)| gap.is_some_and(|elsewhere| elsewhere(first, last)));
     let silent = kind != DamageKind::Rot;
-    if !forgettable || sites.has_truncation || sites.has_hard_state && silent || gap.is_none() {
+    let is_needed = !forgettable || sites.truncates_from.is_some() || sites.has_hard_state;
+    if silent && is_needed || gap.is_none() {
         sites.places.retain(|site| site.part != DamagedPart::NewestCommit);
     }
     if gap.is_none() {
@@ -250,7 +246,8 @@ impl DamageSites {
                 }
                 self.add_site(DamagedPart::NewestCommit, &file, begin..end);
                 self.has_hard_state |= block.hard_state.is_some();
-                self.has_truncation |= block.truncate_from.is_some();
+                self.truncates_from =
+                    self.truncates_from.into_iter().chain(block.truncate_from).min();
                 if block.count > 0 {
                     let last = Index(block.first.0 + u64::from(block.count) - 1);
                     let first = self.newest.map_or(block.first, |(first, _)| first);
@@ -349,8 +346,9 @@ impl DiskState {
         if site.part == DamagedPart::SegmentHeader {
             self.damaged_headers.insert(site.file.clone());
         }
-        let forgets = (site.part == DamagedPart::NewestCommit)
-            .then(|| sites.newest.map_or(sites.last_index.next(), |(first, _)| first));
+        let first = sites.newest.map_or(sites.last_index.next(), |(first, _)| first);
+        let first = sites.truncates_from.map_or(first, |from| from.min(first));
+        let forgets = (site.part == DamagedPart::NewestCommit).then_some(first);
         let (part, file) = (site.part, site.file.clone());
         Some(DamageRecord { kind, part, file, offset, missed: None, forgets })
     }

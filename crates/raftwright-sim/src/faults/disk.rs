@@ -68,7 +68,7 @@ impl Cluster {
                 sim_disk.fail_next_snapshot_read();
                 Some(name)
             }
-            FaultKind::CommitForgotten => self.damage_newest_commit_of_follower(random),
+            FaultKind::CommitForgotten => self.damage_newest_commit(host, random),
             FaultKind::SegmentGone => self.damage_whole_segment(DamageKind::Gone, random),
             FaultKind::SegmentReplaced => self.damage_whole_segment(DamageKind::Replaced, random),
             _ => None,
@@ -104,21 +104,30 @@ impl Cluster {
         Some(text)
     }
 
-    /// Makes a follower lose power and the end of its log. It restarts soon, mostly before there is
-    /// another leader. Other members have the entries that it forgets.
-    fn damage_newest_commit_of_follower(&mut self, random: &mut Random) -> Option<String> {
-        let leader = self.current_leader()?;
-        let host = self.pick_disk_to_damage(random).filter(|host| *host != leader)?;
-        let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
-        if self.is_changing() || checkers.may_forget_newest_commit(host) {
+    /// Makes a member lose its power and the end of its log. It restarts soon: with the same leader, or
+    /// after a power cut of all, together with the members that were down and so lack those entries.
+    fn damage_newest_commit(&mut self, other: usize, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_damage(random)?;
+        let mut first: Vec<usize> =
+            self.hosts.iter().filter(|it| it.process.is_none()).map(|it| it.index).collect();
+        if first.is_empty() && other != host && random.below(3) > 0 {
+            self.stop_server(other, false);
+            return Some(format!("{} falls behind first", address(other)));
+        }
+        if self.world.checkers.may_forget_newest_commit(host) {
             return None;
         }
-        let elsewhere = |first, last| checkers.are_on_quorum_without(first, last, hosts);
-        let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(&elsewhere, random)?;
+        let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(random)?;
         let text = self.world.checkers.disk_damaged(host, record);
         self.stop_server(host, true);
-        self.hosts[host].sim_disk.clear_crash_point();
-        self.start_soon(host, random);
+        if !first.is_empty() {
+            self.blackout();
+        }
+        first.push(host);
+        for host in first {
+            self.hosts[host].sim_disk.clear_crash_point();
+            self.start_soon(host, random);
+        }
         Some(text)
     }
 
