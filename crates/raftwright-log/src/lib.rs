@@ -39,6 +39,7 @@ pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError,
 };
+pub use format::block::Layout;
 pub use format::entry::{
     ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
     encode_entry, encoded_len,

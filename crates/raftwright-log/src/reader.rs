@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_core::Index;
 
 use crate::error::ReadError;
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use crate::format::block::BlockHeader;
 use crate::format::entry::{Entry, RawEntries, encoded_len};
 use crate::format::segment::segment_name;
 use crate::write::catalog::{BlockLocation, SegmentUse};
@@ -162,16 +162,7 @@ impl LogReader {
             })
             .filter(|header| header.first == at.first)
             .ok_or_else(|| corrupt("not the block that was written here"))?;
-        let block = Bytes::from(block);
-        let end = BLOCK_HEADER_BYTES.saturating_add(header.body_len as usize);
-        if end > block.len() {
-            return Err(corrupt("the block is longer than it was"));
-        }
-        let body = block.slice(BLOCK_HEADER_BYTES..end);
-        if crc32c::crc32c(&body) != header.body_crc {
-            return Err(corrupt("body checksum mismatch"));
-        }
-        Ok(body)
+        header.decode_body(block).ok_or_else(|| corrupt("body checksum mismatch"))
     }
 
     fn corrupt_block_error(&self, at: &BlockLocation, what: String) -> ReadError {

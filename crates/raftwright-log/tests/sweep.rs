@@ -84,7 +84,7 @@ fn look(image: &Image) -> Result<(RecoveredLog, Shown), String> {
     let disk: Arc<dyn Disk> = Arc::new(image.clone());
     match inspect(&disk, &mut |_| {}) {
         Ok(found) if found.damages.is_empty() => {
-            assert_eq!(found.cut.is_some(), found.log.tail_ambiguous);
+            assert_eq!(found.cut.is_some(), found.log.is_tail_cut);
             Ok((found.log, found.shown))
         }
         Ok(found) => Err(found.damages[0].to_string()),
@@ -176,7 +176,7 @@ fn check_log(scene: &Scene, log: &Log, (expected, image): (&Expected, &Image)) -
     model.check_read(log);
     assert_eq!(recovered.hard_state, hard_state);
     assert_eq!(rows(&recovered.peers), *peers);
-    assert_eq!(recovered.tail_ambiguous, ambiguous, "{:?}", recovered.notes);
+    assert_eq!(recovered.is_tail_cut, ambiguous, "{:?}", recovered.notes);
     let notes = recovered.notes.iter().filter(|note| !note.contains("STARTS")).count();
     assert_eq!(notes, usize::from(ambiguous) + named);
     let lost = scene.layout.states[blocks] != *whole;

@@ -111,7 +111,7 @@ fn told(inspection: &Inspection) -> String {
     line(format!("vote {vote}"));
     line(format!("last {}", log.last_index));
     line(format!("committed at least {}", log.commit_hint));
-    line(format!("torn end {}", if log.tail_ambiguous { "yes" } else { "no" }));
+    line(format!("torn end {}", if log.is_tail_cut { "yes" } else { "no" }));
     log.peers.iter().for_each(|peer| line(format!("peer {} start {}", peer.id.0, peer.epoch)));
     for segment in &inspection.segments {
         let mut contents = inspection.contents(segment).unwrap();

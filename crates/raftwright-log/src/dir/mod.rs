@@ -1,10 +1,13 @@
 //! The data directory: its owner, the lock against other processes, and its files.
 
+mod damaged;
 pub(crate) mod node_file;
 pub(crate) mod shown;
 
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
+
+use raftwright_core::Index;
 
 use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
@@ -23,6 +26,8 @@ const KEY_NAME: &str = "KEY";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
 /// Empty file that keeps a server from starting.
 const FENCED_NAME: &str = "FENCED";
+/// File that keeps a member from serving, and from changing its log.
+const DIVERGED_NAME: &str = "DIVERGED";
 const LOCK_NAME: &str = "LOCK";
 /// Size of LOCK in bytes. It is fixed, so that a shorter text leaves nothing of a longer one.
 const LOCK_BYTES: usize = 512;
@@ -173,6 +178,28 @@ impl DataDir {
         Ok(is_fenced.then(|| self.disk.path(FENCED_NAME)))
     }
 
+    /// Durably records that a leader has contradicted the committed entry at this index.
+    pub fn record_divergence(&self, at: Index) -> io::Result<()> {
+        if self.diverged_at()?.is_none() {
+            match write_file(&*self.disk, DIVERGED_NAME, format!("{at}\n").as_bytes()) {
+                // The name is what counts.
+                Err(error) if is_full(&error) && self.diverged_at()?.is_some() => {}
+                written => written?,
+            }
+        }
+        self.disk.sync_dir(".")
+    }
+
+    /// Returns the index that [`Self::record_divergence`] has stored; zero if it cannot be read.
+    pub fn diverged_at(&self) -> io::Result<Option<Index>> {
+        let text = match read_file(&*self.disk, DIVERGED_NAME, NODE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read?,
+        };
+        let index = String::from_utf8_lossy(&text).trim().parse().unwrap_or(0);
+        Ok(Some(Index(index).min(Index::MAX)))
+    }
+
     /// Reads the private key of the server; returns `None` if the directory has none.
     pub fn private_key(&self) -> io::Result<Option<Vec<u8>>> {
         match read_file(&*self.disk, KEY_NAME, KEY_BYTES_MAX) {
@@ -207,7 +234,11 @@ impl DataDir {
             epoch: self.node.epoch,
             has_database: self.node.has_database,
         };
+        self.refuse_interrupted_repair(identity.id)?;
+        let diverged_at =
+            self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
+        log.recovered.diverged_at = diverged_at;
         // Counted only now, so that NODE never counts a start that no segment records.
         let epoch = log.recovered.boot.epoch;
         let node = NodeFile { epoch, ..self.node.clone() };

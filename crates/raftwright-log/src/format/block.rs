@@ -6,9 +6,13 @@
 //! checksum of the previous block's header. `synced_seq` is the number of the last block that was
 //! durable when this one was made: if a block up to that number is missing, the disk lost it.
 
+use bytes::Bytes;
 use raftwright_core::{HardState, Index, NodeId, Term};
 
 use crate::format::le;
+use crate::format::sector::{
+    SECTOR_BYTES, SECTOR_DATA_BYTES, append_between_trailers, remove_trailers, write_trailers,
+};
 use crate::format::segment::PAGE_BYTES;
 
 /// Size of a block header in bytes.
@@ -18,6 +22,18 @@ pub(crate) const BODY_BYTES_MAX: usize = 1024 * 1024;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RBLK");
 const CRC_AT: usize = 8;
+/// Bit among the kinds that stands for [`Layout::Trailers`]. So 0.3.0 refuses such a block as too new.
+const TRAILERS_BIT: u16 = 1 << 15;
+
+/// The way in which the bytes of a block lie in its pages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Layout {
+    /// Without gaps, as release 0.3.0 reads them.
+    #[default]
+    Plain,
+    /// With a checksum at the end of each sector, which tells a torn write from damage.
+    Trailers,
+}
 
 /// Bit set that describes the contents of a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +72,9 @@ impl Flags {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BlockHeader {
     pub(crate) flags: Flags,
+    pub(crate) layout: Layout,
+    /// `true` while the log still lacks the entries that its segment's header calls lost.
+    pub(crate) lacks_entries: bool,
     /// Checksum of the previous block's header.
     pub(crate) chain: u32,
     pub(crate) segment_seq: u64,
@@ -76,18 +95,54 @@ pub(crate) struct BlockHeader {
     pub(crate) truncate_from: Index,
 }
 
-/// Returns the space that a block with a body of this length takes in its segment file, in bytes.
-pub(crate) const fn block_bytes(body_len: usize) -> usize {
-    (BLOCK_HEADER_BYTES + body_len).next_multiple_of(PAGE_BYTES)
+impl Layout {
+    /// Returns the space that a block with a body of this length takes in its segment file, in bytes.
+    pub(crate) const fn block_bytes(self, body_len: usize) -> u64 {
+        let bytes = BLOCK_HEADER_BYTES + body_len;
+        let stored = match self {
+            Self::Plain => bytes,
+            Self::Trailers => bytes.div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES,
+        };
+        stored.next_multiple_of(PAGE_BYTES) as u64
+    }
 }
 
 impl BlockHeader {
+    /// Appends the whole block, as it is written at `offset`, to `pages`. Returns the header's checksum.
+    pub(crate) fn encode_block(&self, body: &[Bytes], offset: u64, pages: &mut Vec<u8>) -> u32 {
+        let begin = pages.len();
+        let (header, crc) = self.encode(offset);
+        pages.extend_from_slice(&header);
+        for slice in body {
+            match self.layout {
+                Layout::Plain => pages.extend_from_slice(slice),
+                Layout::Trailers => append_between_trailers(pages, slice),
+            }
+        }
+        pages.resize(begin + self.bytes() as usize, 0);
+        if self.layout == Layout::Trailers {
+            write_trailers(&mut pages[begin..], offset, self.salt);
+        }
+        crc
+    }
+
+    /// Returns the body in the pages of this block; `None` if it does not match its checksum.
+    pub(crate) fn decode_body(&self, mut pages: Vec<u8>) -> Option<Bytes> {
+        if self.layout == Layout::Trailers {
+            remove_trailers(&mut pages);
+        }
+        let body = BLOCK_HEADER_BYTES..BLOCK_HEADER_BYTES + self.body_len as usize;
+        let is_intact = crc32c::crc32c(pages.get(body.clone())?) == self.body_crc;
+        is_intact.then(|| Bytes::from(pages).slice(body))
+    }
+
     /// Encodes the header of a log block that is written at `offset`; also returns the header's
     /// checksum.
     pub(crate) fn encode(&self, offset: u64) -> ([u8; BLOCK_HEADER_BYTES], u32) {
         let mut bytes = [0; BLOCK_HEADER_BYTES];
         le::put_u32(&mut bytes, 0, MAGIC);
-        le::put(&mut bytes, 4, &self.flags.0.to_le_bytes());
+        let layout = if self.layout == Layout::Trailers { TRAILERS_BIT } else { 0 };
+        le::put(&mut bytes, 4, &(self.flags.0 | layout).to_le_bytes());
         le::put_u32(&mut bytes, 12, self.chain);
         le::put_u64(&mut bytes, 16, self.segment_seq);
         le::put_u64(&mut bytes, 24, self.salt);
@@ -102,6 +157,7 @@ impl BlockHeader {
         le::put_u64(&mut bytes, 88, self.hard_state.term.0);
         le::put_u64(&mut bytes, 96, self.hard_state.voted_for.map_or(0, |id| id.0));
         bytes[104] = u8::from(self.hard_state.voted_for.is_some());
+        bytes[105] = u8::from(self.lacks_entries);
         le::put_u64(&mut bytes, 112, self.truncate_from.0);
         let crc = header_crc(&bytes, offset);
         le::put_u32(&mut bytes, CRC_AT, crc);
@@ -121,8 +177,11 @@ impl BlockHeader {
             return None;
         }
         let at = |offset| le::u64_at(bytes, offset);
+        let kinds = le::u16_at(bytes, 4);
         let header = Self {
-            flags: Flags(le::u16_at(bytes, 4)),
+            flags: Flags(kinds & !TRAILERS_BIT),
+            layout: if kinds & TRAILERS_BIT == 0 { Layout::Plain } else { Layout::Trailers },
+            lacks_entries: bytes[105] != 0,
             chain: le::u32_at(bytes, 12),
             segment_seq: at(16),
             salt: at(24),
@@ -154,7 +213,7 @@ impl BlockHeader {
 
     /// Returns the space that this block takes in its segment file, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        block_bytes(self.body_len as usize) as u64
+        self.layout.block_bytes(self.body_len as usize)
     }
 
     /// Returns the index of the last entry in this block; without entries, the index before
@@ -175,6 +234,8 @@ mod tests {
     fn header() -> BlockHeader {
         BlockHeader {
             flags: Flags::ENTRIES.with(Flags::TRUNCATE),
+            layout: Layout::Trailers,
+            lacks_entries: true,
             chain: 1,
             segment_seq: 2,
             salt: 3,
@@ -217,8 +278,11 @@ mod tests {
 
     #[test]
     fn a_block_takes_whole_pages() {
-        assert_eq!(block_bytes(0), PAGE_BYTES);
-        assert_eq!(block_bytes(PAGE_BYTES - BLOCK_HEADER_BYTES), PAGE_BYTES);
-        assert_eq!(block_bytes(PAGE_BYTES), 2 * PAGE_BYTES);
+        for (layout, room) in [(Layout::Plain, 3968), (Layout::Trailers, 3904)] {
+            assert_eq!(
+                [0, room, room + 1].map(|body| layout.block_bytes(body)),
+                [4096, 4096, 8192]
+            );
+        }
     }
 }

@@ -3,4 +3,5 @@
 pub(crate) mod block;
 pub(crate) mod entry;
 pub(crate) mod le;
+pub(crate) mod sector;
 pub(crate) mod segment;

@@ -96,6 +96,8 @@ pub(crate) struct SegmentHeader {
     /// Last entry after block `base_block_seq - 1`.
     pub(crate) last: LogId,
     pub(crate) commit_hint: Index,
+    /// See [`crate::RecoveredLog::lost_through`].
+    pub(crate) lost_through: Option<LogId>,
     pub(crate) peers: Vec<PeerBoot>,
 }
 
@@ -159,6 +161,9 @@ impl SegmentHeader {
         le::put_u64(&mut page, 192, self.last.term.0);
         le::put_u64(&mut page, 200, self.commit_hint.0);
         le::put_u64(&mut page, 224, self.first_segment_seq);
+        let lost = self.lost_through.unwrap_or_default();
+        le::put_u64(&mut page, 232, lost.index.0);
+        le::put_u64(&mut page, 240, lost.term.0);
         assert!(self.peers.len() <= PEERS_MAX, "more peers than a segment header holds");
         page[216] = u8::try_from(self.peers.len()).unwrap_or(u8::MAX);
         let table = encode_peers(&self.peers);
@@ -172,8 +177,10 @@ impl SegmentHeader {
     /// with each other.
     pub(crate) fn has_valid_numbers(&self) -> bool {
         let counts = [self.segment_seq, self.base_block_seq, self.synced_seq, self.boot.epoch];
-        let terms = [self.hard_state.term, self.start.term, self.last.term].map(|term| term.0);
-        let indexes = [self.start.index, self.last.index].map(|index| index.0);
+        let lost = self.lost_through.unwrap_or_default();
+        let terms =
+            [self.hard_state.term, self.start.term, self.last.term, lost.term].map(|term| term.0);
+        let indexes = [self.start.index, self.last.index, lost.index].map(|index| index.0);
         let all = counts.iter().chain(&terms).chain(&indexes);
         let compacted = self.first_segment_seq > 0;
         self.segment_seq > 0
@@ -222,6 +229,7 @@ impl SegmentHeader {
             start: LogId::new(at(168), at(176)),
             last: LogId::new(at(184), at(192)),
             commit_hint: Index(at(200)),
+            lost_through: (at(232) > 0).then(|| LogId::new(at(232), at(240))),
             peers: decode_peers(table),
         }))
     }
@@ -267,6 +275,7 @@ pub(crate) mod tests {
             incarnation: 2,
             segment_seq: 3,
             salt: 4,
+            lost_through: Some(LogId::new(30, 2)),
             segment_bytes: 65536,
             number: 5,
             recycled: true,

@@ -17,7 +17,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};
 use thiserror::Error;
 
@@ -290,9 +289,7 @@ impl SegmentContents<'_> {
         }
         let number = self.scan.file.number;
         let body = match self.scan.read_block_at(block.offset)? {
-            Ok(found) if found.header.block_seq == block.number => {
-                Bytes::copy_from_slice(found.body)
-            }
+            Ok(found) if found.header.block_seq == block.number => found.body,
             _ => return Err(self.missing_block_error(block)),
         };
         let entries = decode_entries(&body).map_err(|_| self.missing_block_error(block))?;
@@ -324,7 +321,7 @@ fn inspect_segments(
     let mut proven = found.newest().map_or(0, |(_, header)| header.synced_seq);
     for (place, (file, header)) in found.segment_headers().enumerate() {
         let (mut blocks, mut bytes_used) = (Vec::new(), DATA_OFFSET);
-        let mut watch = |offset, block: &Block<'_>, last| {
+        let mut watch = |offset, block: &Block, last| {
             blocks.push(inspect_block(offset, block, last));
             bytes_used = offset + block.header.bytes();
             progress(ReadProgress { done: done + bytes_used, total });
@@ -358,7 +355,7 @@ fn inspect_segments(
     (segments, damages)
 }
 
-fn inspect_block(offset: u64, block: &Block<'_>, last: LogId) -> InspectedBlock {
+fn inspect_block(offset: u64, block: &Block, last: LogId) -> InspectedBlock {
     let header: &BlockHeader = &block.header;
     let flags = header.flags;
     let kinds = [
@@ -370,7 +367,7 @@ fn inspect_block(offset: u64, block: &Block<'_>, last: LogId) -> InspectedBlock 
         (Flags::SEAL, "seal"),
     ];
     let entries = flags.has(Flags::ENTRIES);
-    let first = entries.then(|| decode_entry_header(block.body, 0).ok()).flatten();
+    let first = entries.then(|| decode_entry_header(&block.body, 0).ok()).flatten();
     InspectedBlock {
         number: header.block_seq,
         offset,

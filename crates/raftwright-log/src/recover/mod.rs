@@ -8,6 +8,7 @@ pub(crate) mod replay;
 pub(crate) mod scan;
 pub(crate) mod start;
 pub(crate) mod starts;
+mod tail;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -75,9 +76,13 @@ pub struct RecoveredLog {
     pub peers: Vec<PeerBoot>,
     /// Number and mark of this start.
     pub boot: Boot,
-    /// `true` if the end of the log was cut and the removed part could have been durable. The
-    /// member votes, but campaigns later than others.
-    pub tail_ambiguous: bool,
+    /// `true` if this start has cut off a torn or damaged end of the log.
+    pub is_tail_cut: bool,
+    /// Set if this or an earlier start has cut off entries that may have been acknowledged: the log may have
+    /// reached this far. It stays until [`crate::Write::is_log_complete`].
+    pub lost_through: Option<LogId>,
+    /// See [`crate::DataDir::record_divergence`].
+    pub diverged_at: Option<Index>,
     /// The disk was too full to count this start in `NODE`.
     pub is_start_uncounted: bool,
     /// Messages for standard error, one per line.

@@ -1,7 +1,7 @@
 //! Replays segments into the state of the log, and decides where the log ends.
 //!
 //! An invalid block that was durable is damage: the log is refused. An invalid block that was not
-//! known to be durable may be torn: the log is cut there. *Later* writes tell the two apart: the
+//! known to be durable is cut off, and [`super::tail`] says what that may lose. *Later* writes tell the two apart: the
 //! next segment's header certifies all blocks before it, and each block has the number of the last
 //! block that was durable when it was made.
 
@@ -19,6 +19,7 @@ use crate::format::segment::{
 };
 use crate::recover::RecoveredLog;
 use crate::recover::scan::{Block, BlockFlaw, SegmentScan};
+use crate::recover::tail::{Loss, find_loss};
 use crate::write::catalog::{BlockLocation, Catalog};
 use crate::write::state::LogState;
 
@@ -31,7 +32,6 @@ pub(crate) struct Replay {
     pub(crate) memberships: Vec<(Index, Bytes)>,
     verifications: Vec<(Index, Bytes)>,
     pub(crate) catalog: Catalog,
-    pub(crate) tail_ambiguous: bool,
     pub(crate) cut: Option<TornTail>,
     pub(crate) notes: Vec<String>,
     /// Number of the last block, and the checksum of its header.
@@ -40,9 +40,9 @@ pub(crate) struct Replay {
 }
 
 /// Callback for each valid block, with its offset, the block, and the last log entry after it.
-pub(crate) type BlockCallback<'w> = &'w mut dyn FnMut(u64, &Block<'_>, LogId);
+pub(crate) type BlockCallback<'w> = &'w mut dyn FnMut(u64, &Block, LogId);
 
-/// Torn end of the log, which a crash left. Nothing in it was known to be durable, and a start
+/// Torn or damaged end of the log. Nothing in it was known to be durable, and a start
 /// removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
@@ -54,6 +54,8 @@ pub struct TornTail {
     pub first: Index,
     /// Description of the data in the torn part.
     pub what: &'static str,
+    /// `false` if the bytes show that the write was never complete, or had no entries.
+    pub may_be_acknowledged: bool,
 }
 
 /// A block in the newest segment file, as the replay found it.
@@ -157,7 +159,7 @@ impl Replay {
 
     /// Returns the state of the log that the replay has recovered.
     pub(crate) fn recovered(&self, boot: Boot) -> RecoveredLog {
-        let Self { state, memberships, tail_ambiguous, notes, .. } = self;
+        let Self { state, memberships, notes, .. } = self;
         RecoveredLog {
             hard_state: state.hard_state,
             start: state.start(),
@@ -168,7 +170,8 @@ impl Replay {
             verifications: self.verifications.clone(),
             peers: state.peers.clone(),
             boot,
-            tail_ambiguous: *tail_ambiguous,
+            is_tail_cut: self.cut.is_some(),
+            lost_through: state.lost_through,
             notes: notes.clone(),
             ..RecoveredLog::default()
         }
@@ -214,11 +217,12 @@ impl Replay {
         self.observe_hard_state(header.hard_state, header.synced_seq);
         self.state.observe_commit(header.commit_hint);
         self.state.peers.clone_from(&header.peers);
+        self.state.lost_through = header.lost_through;
         Ok(())
     }
 
     /// Applies a valid block to the replayed log; returns an error if it does not continue the log.
-    fn apply_block(&mut self, number: u32, offset: u64, block: &Block<'_>) -> Result<(), String> {
+    fn apply_block(&mut self, number: u32, offset: u64, block: &Block) -> Result<(), String> {
         let header = &block.header;
         if header.block_seq != self.last_seq + 1 || header.chain != self.chain {
             return Err(format!(
@@ -247,7 +251,7 @@ impl Replay {
             self.truncate_from(from);
         }
         if header.flags.has(Flags::ENTRIES) {
-            self.accept_entries(header, block.body)?;
+            self.accept_entries(header, &block.body)?;
             let (first, count) = (header.first, header.count);
             self.catalog.push_block(BlockLocation::new(
                 first,
@@ -270,9 +274,11 @@ impl Replay {
             if block.body.len() > PEERS_MAX * PEER_BYTES {
                 return Err(format!("a table of more than {PEERS_MAX} peers"));
             }
-            self.state.peers = decode_peers(block.body);
+            self.state.peers = decode_peers(&block.body);
         }
         self.state.observe_commit(header.commit_hint);
+        self.state.layout = self.state.layout.max(header.layout);
+        self.state.lost_through.take_if(|_| !header.lacks_entries);
         self.last_seq = header.block_seq;
         self.chain = block.crc;
         Ok(())
@@ -331,17 +337,29 @@ impl Replay {
         for (hard_state, block_seq) in &behind.hard_states {
             self.observe_hard_state(*hard_state, *block_seq);
         }
-        // The very last commit may have been acknowledged and then damaged: this cannot be
-        // detected.
-        self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();
-        if self.tail_ambiguous {
+        let lost = match find_loss(scan, offset, self.state.layout, &behind)? {
+            Loss::Nothing => None,
+            // A term is written before its entries, so none of them has a later one.
+            Loss::Entries(index) => Some(LogId { term: self.state.hard_state.term, index }),
+            Loss::Vote => {
+                let what = "two pages in a row cannot be read, which may have held a vote";
+                return Err(scan.damaged(offset, what, Some(first), None));
+            }
+        };
+        let lost = lost.filter(|lost| lost.term.0 > 0 && *lost > self.state.last());
+        self.state.lost_through = self.state.lost_through.max(lost);
+        if lost.is_some() || flaw.ambiguous || behind.resumes_at.is_some() {
             let (file, what) = (scan.path.clone(), flaw.what);
+            let verdict = match lost {
+                Some(_) => "it may have been acknowledged",
+                None => "it was never known to be durable",
+            };
             self.notes.push(format!(
-                "{}: cut at byte {offset}, log index {first} on: {what}; it was never known to \
-                 be durable",
+                "{}: cut at byte {offset}, log index {first} on: {what}; {verdict}",
                 file.display()
             ));
-            self.cut = Some(TornTail { file, offset, first, what });
+            self.cut =
+                Some(TornTail { file, offset, first, what, may_be_acknowledged: lost.is_some() });
         }
         Ok(())
     }
@@ -370,7 +388,7 @@ impl Replay {
 }
 
 impl LogTail {
-    fn push_block(&mut self, block: &Block<'_>, offset: u64, state: &LogState) {
+    fn push_block(&mut self, block: &Block, offset: u64, state: &LogState) {
         let header = &block.header;
         self.own_proof = self.own_proof.max(header.synced_seq);
         self.proven_seq = self.proven_seq.max(header.synced_seq);

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use raftwright_core::{HardState, Index, NUMBER_MAX};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags};
+use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, Layout};
 use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, segment_name};
 
 /// Bytes to read at once.
@@ -24,10 +25,10 @@ pub(crate) struct SegmentScan<'a> {
 
 /// A log block whose checksums are correct.
 #[derive(Debug)]
-pub(crate) struct Block<'b> {
+pub(crate) struct Block {
     pub(crate) header: BlockHeader,
     pub(crate) crc: u32,
-    pub(crate) body: &'b [u8],
+    pub(crate) body: Bytes,
 }
 
 /// Reason why a segment file has no valid block at an offset.
@@ -51,6 +52,8 @@ pub(crate) struct BlocksBehind {
     pub(crate) resumes_at: Option<Index>,
     /// Hard states in these headers, with the numbers of their blocks.
     pub(crate) hard_states: Vec<(HardState, u64)>,
+    /// An earlier use of the segment has left blocks without trailers there.
+    pub(crate) has_old_plain_blocks: bool,
 }
 
 impl<'a> SegmentScan<'a> {
@@ -63,7 +66,7 @@ impl<'a> SegmentScan<'a> {
     pub(crate) fn read_block_at(
         &mut self,
         offset: u64,
-    ) -> Result<Result<Block<'_>, BlockFlaw>, OpenError> {
+    ) -> Result<Result<Block, BlockFlaw>, OpenError> {
         let Some(page) = self.read_bytes(offset, PAGE_BYTES)? else {
             let what = "the segment ends";
             return Ok(Err(BlockFlaw { what, ambiguous: false, header: None }));
@@ -73,9 +76,8 @@ impl<'a> SegmentScan<'a> {
             return Ok(Err(self.describe_flaw(offset, empty)?));
         };
         self.check_known_flags(&header, offset)?;
-        let length = BLOCK_HEADER_BYTES.saturating_add(header.body_len as usize);
-        let body = self.read_bytes(offset, length)?.map(|bytes| &bytes[BLOCK_HEADER_BYTES..]);
-        match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {
+        let pages = self.read_bytes(offset, header.bytes() as usize)?;
+        match pages.and_then(|pages| header.decode_body(pages.to_vec())) {
             Some(body) => Ok(Ok(Block { header, crc, body })),
             None => {
                 let what = "the block's body does not match its checksum";
@@ -97,6 +99,10 @@ impl<'a> SegmentScan<'a> {
                 if header.flags.has(Flags::HARD_STATE) && counted {
                     behind.hard_states.push((header.hard_state, header.block_seq));
                 }
+            } else if let Some(bytes) = self.read_bytes(at, BLOCK_HEADER_BYTES)?
+                && let Some((old, _)) = BlockHeader::decode(bytes, at)
+            {
+                behind.has_old_plain_blocks |= old.layout == Layout::Plain;
             }
             at += PAGE_BYTES as u64;
         }
@@ -116,7 +122,10 @@ impl<'a> SegmentScan<'a> {
 
     /// Returns the header and checksum of the log block at `offset`, if it belongs to the segment's
     /// present use.
-    fn read_block_header(&mut self, offset: u64) -> Result<Option<(BlockHeader, u32)>, OpenError> {
+    pub(super) fn read_block_header(
+        &mut self,
+        offset: u64,
+    ) -> Result<Option<(BlockHeader, u32)>, OpenError> {
         let (segment_seq, salt) = (self.header.segment_seq, self.header.salt);
         let Some(page) = self.read_bytes(offset, BLOCK_HEADER_BYTES)? else { return Ok(None) };
         let found = BlockHeader::decode(page, offset);
@@ -154,7 +163,11 @@ impl<'a> SegmentScan<'a> {
 
     /// Returns `length` bytes at `offset` of the segment file; `None` if they are not all within
     /// the file.
-    fn read_bytes(&mut self, offset: u64, length: usize) -> Result<Option<&[u8]>, OpenError> {
+    pub(super) fn read_bytes(
+        &mut self,
+        offset: u64,
+        length: usize,
+    ) -> Result<Option<&[u8]>, OpenError> {
         if offset.saturating_add(length as u64) > self.header.segment_bytes {
             return Ok(None);
         }

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 
 use crate::disk::Disk;
 use crate::error::{OpenError, WriteError};
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use crate::format::block::BlockHeader;
 use crate::format::segment::{
     Boot, DATA_OFFSET, PAGE_BYTES, SegmentFile, SegmentHeader, segment_name,
 };
@@ -198,6 +199,7 @@ impl StartupState {
             start: state.start(),
             last: handover.last,
             commit_hint: handover.commit_hint,
+            lost_through: state.lost_through,
             peers: state.peers.clone(),
         }
     }
@@ -216,19 +218,19 @@ impl StartupState {
         let mut moved = BTreeMap::new();
         let Some((old, _)) = self.found.newest() else { return Ok((cursor, chain, moved)) };
         for at in &handover.rewrite {
-            let block = self.reread_block(old, at)?;
-            let Some((mut copy, _)) = BlockHeader::decode(&block, at.offset) else {
-                return Err(self.changed_block_error(old, at));
-            };
+            let (mut copy, body) = self.reread_block(old, at)?;
             copy.chain = chain;
             copy.segment_seq = header.segment_seq;
             copy.salt = header.salt;
             // Only the new segment's header may prove that the copies are durable.
             copy.synced_seq = handover.end_seq;
-            let (bytes, crc) = copy.encode(cursor);
+            // The new header says what is lost. An older block must not take that back.
+            copy.lacks_entries = header.lost_through.is_some();
+            let mut pages = Vec::new();
+            let crc = copy.encode_block(&[body], cursor, &mut pages);
             segment
                 .file
-                .write_at(&[&bytes, &block[BLOCK_HEADER_BYTES..]], cursor)
+                .write_at(&[&pages], cursor)
                 .map_err(|source| self.io_error(segment, "copy the end of the log", source))?;
             moved.insert(at.offset, cursor);
             cursor += at.bytes;
@@ -241,15 +243,18 @@ impl StartupState {
     }
 
     /// Reads a log block again, and checks that it is the one that was replayed at this start.
-    fn reread_block(&self, old: &SegmentFile, at: &TailBlock) -> Result<Vec<u8>, OpenError> {
+    fn reread_block(
+        &self,
+        old: &SegmentFile,
+        at: &TailBlock,
+    ) -> Result<(BlockHeader, Bytes), OpenError> {
         let mut block = vec![0; usize::try_from(at.bytes).unwrap_or(0)];
         let read = old.file.read_at(&mut block, at.offset);
         read.map_err(|source| self.io_error(old, "read", source))?;
-        let same = BlockHeader::decode(&block, at.offset).is_some_and(|(header, crc)| {
-            let body = block.get(BLOCK_HEADER_BYTES..BLOCK_HEADER_BYTES + header.body_len as usize);
-            crc == at.crc && body.is_some_and(|body| crc32c::crc32c(body) == header.body_crc)
-        });
-        if same { Ok(block) } else { Err(self.changed_block_error(old, at)) }
+        let same = BlockHeader::decode(&block, at.offset).filter(|(_, crc)| *crc == at.crc);
+        let whole =
+            same.and_then(|(header, _)| header.decode_body(block).map(|body| (header, body)));
+        whole.ok_or_else(|| self.changed_block_error(old, at))
     }
 
     fn update_catalog_at_start(

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId};
 
 use crate::error::{SpareSegmentError, WriteError};
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, block_bytes};
+use crate::format::block::{BlockHeader, Flags, Layout};
 use crate::format::segment::{Boot, DATA_OFFSET, PAGE_BYTES, PeerBoot, SegmentFile, SegmentHeader};
 use crate::nonces::NonceGenerator;
 use crate::write::catalog::{BlockLocation, SegmentUse};
@@ -42,6 +42,10 @@ pub struct Write {
     pub commit_hint: Index,
     /// Complete table of peers, if it changed.
     pub peers: Option<Vec<PeerBoot>>,
+    /// Newest layout that the log may use, from this write on.
+    pub layout: Layout,
+    /// The member needs no lost entries any more: ends [`crate::RecoveredLog::lost_through`].
+    pub is_log_complete: bool,
 }
 
 /// Numbers of syncs, writes and bytes of the log writer since the log was opened.
@@ -114,8 +118,6 @@ enum CatalogChange {
     Entries(BlockLocation),
 }
 
-const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-
 impl LogWriter {
     /// Makes all writes durable, in order, as one group commit. Blocks on the disk. Returns the
     /// index of the last entry.
@@ -125,6 +127,10 @@ impl LogWriter {
     /// result could not be read back as a log.
     pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
+        for write in writes {
+            self.state.layout = self.state.layout.max(write.layout);
+            self.state.lost_through.take_if(|_| write.is_log_complete);
+        }
         let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
         let planner =
             WritePlanner::new(&self.shared, &self.options, &self.state, segment_bytes, room);
@@ -273,6 +279,7 @@ impl LogWriter {
             start: self.state.start(),
             last: self.state.last(),
             commit_hint: self.state.commit_hint,
+            lost_through: self.state.lost_through,
             peers: self.state.peers.clone(),
         };
         spare.repair_header()?;
@@ -299,26 +306,19 @@ impl LogWriter {
         // returned.
         let synced_seq = self.next_seq - 1;
         let begin = self.segment.cursor;
-        let mut headers = Vec::with_capacity(drafts.len());
+        let bytes: u64 = drafts.iter().map(|it| self.state.layout.block_bytes(it.body_len)).sum();
+        let mut pages = Vec::with_capacity(bytes as usize);
         for draft in drafts {
-            let header = draft.header(&self.segment, self.next_seq, synced_seq, self.chain);
-            let (bytes, crc) = header.encode(self.segment.cursor);
-            headers.push(bytes);
+            let header = draft.header(self, synced_seq);
+            let crc = header.encode_block(&draft.body, self.segment.cursor, &mut pages);
             placed.extend(draft.catalog_changes(&self.segment, &header));
             draft.apply(&mut self.state);
             self.chain = crc;
             self.next_seq += 1;
             self.segment.cursor += header.bytes();
         }
-        let mut parts: Vec<&[u8]> = Vec::new();
-        for (draft, header) in drafts.iter().zip(&headers) {
-            parts.push(header);
-            parts.extend(draft.body.iter().map(|slice| &slice[..]));
-            let used = BLOCK_HEADER_BYTES + draft.body_len;
-            parts.push(&ZEROS[..block_bytes(draft.body_len) - used]);
-        }
         let file = &self.segment.file.file;
-        file.write_pages(&parts, begin)?;
+        file.write_pages(&[&pages], begin)?;
         file.sync_data()?;
         self.counters.writes += 1;
         self.counters.syncs += 1;
@@ -373,14 +373,17 @@ impl OpenSegment {
 }
 
 impl BlockDraft {
-    fn header(&self, segment: &OpenSegment, seq: u64, synced: u64, chain: u32) -> BlockHeader {
+    /// Returns the header with which this is the writer's next block.
+    fn header(&self, writer: &LogWriter, synced_seq: u64) -> BlockHeader {
         BlockHeader {
             flags: self.flags,
-            chain,
-            segment_seq: segment.segment_seq,
-            salt: segment.salt,
-            block_seq: seq,
-            synced_seq: synced,
+            layout: writer.state.layout,
+            lacks_entries: writer.state.lost_through.is_some(),
+            chain: writer.chain,
+            segment_seq: writer.segment.segment_seq,
+            salt: writer.segment.salt,
+            block_seq: writer.next_seq,
+            synced_seq,
             group: 0,
             first: self.first,
             count: self.count,

@@ -78,18 +78,18 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
         return Err(refused(damage));
     }
     let looked = FoundLog::new(&dir, &inspection.log, inspected_entries(&inspection)?)?;
-    if inspection.cut.is_some() != inspection.log.tail_ambiguous {
+    if inspection.cut.is_some() != inspection.log.is_tail_cut {
         return Err("the inspection reports a cut that does not exist".into());
     }
     if let NodeState::Removed(..) = dir.identity() {
-        let (identity, ambiguous) = (dir.identity().clone(), inspection.log.tail_ambiguous);
+        let (identity, ambiguous) = (dir.identity().clone(), inspection.log.is_tail_cut);
         return Ok(Outcome { identity, log: Some(looked), shown: shown(&dir)?, ambiguous });
     }
     let log = dir.open_log(options(segment_bytes, seed)).map_err(|error| refused(&error))?;
     let outcome = Outcome::of_log(&dir, &log)?;
     let found = outcome.log.as_ref();
     let same = found.is_some_and(|log| log.same_log(&looked) && log.commit == looked.commit);
-    if !same || outcome.ambiguous != inspection.log.tail_ambiguous {
+    if !same || outcome.ambiguous != inspection.log.is_tail_cut {
         return Err(format!("the inspection reports {looked:?}, the start {outcome:?}"));
     }
     Ok(outcome)
@@ -153,7 +153,7 @@ impl Outcome {
             identity: dir.identity().clone(),
             log: Some(FoundLog::new(dir, &log.recovered, entries_of(log))?),
             shown: shown(dir)?,
-            ambiguous: log.recovered.tail_ambiguous,
+            ambiguous: log.recovered.is_tail_cut,
         })
     }
 

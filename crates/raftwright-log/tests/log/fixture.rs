@@ -209,7 +209,7 @@ fn a_member_opens() {
     assert_eq!(recovered.commit_hint, Index(5));
     assert_eq!(recovered.memberships, [(Index(1), "founders".into())]);
     assert_eq!(recovered.peers, [peer(2), peer(3)]);
-    assert!(!recovered.tail_ambiguous);
+    assert!(!recovered.is_tail_cut);
     assert_eq!(sizes(&log), [8, 1000, 1000, 1000, 1000, 500, 500, 800, 800, 800]);
 }
 
@@ -247,7 +247,7 @@ fn an_incomplete_last_commit_keeps_its_vote() {
     let (_temp, dir) = opened("v2-torn");
     let log = dir.unwrap().open_log(options(3)).unwrap();
     let recovered = &log.recovered;
-    assert!(recovered.tail_ambiguous);
+    assert!(recovered.is_tail_cut);
     assert_eq!(recovered.last_index, Index(2));
     assert_eq!(recovered.hard_state, HardState { term: Term(2), voted_for: Some(NodeId(3)) });
 }
@@ -261,7 +261,7 @@ fn a_directory_with_reused_segments_opens() {
     assert_eq!(recovered.hard_state, HardState { term: Term(3), voted_for: Some(NodeId(3)) });
     assert_eq!(sizes(&log), [50, 50, 50, 6000, 6000, 6000, 60]);
     assert_eq!((recovered.commit_hint, &*recovered.peers), (Index(3), &[peer(2)][..]));
-    assert!(!recovered.tail_ambiguous);
+    assert!(!recovered.is_tail_cut);
 }
 
 #[test]

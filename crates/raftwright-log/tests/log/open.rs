@@ -75,14 +75,14 @@ impl Scene {
     fn whole(&self, disk: &MemDisk, case: &str) {
         let (_dir, log) = open(disk, 2).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert_eq!(log.recovered.last_index, Index(self.last), "{case}");
-        assert!(!log.recovered.tail_ambiguous, "{case}: {:?}", log.recovered.notes);
+        assert!(!log.recovered.is_tail_cut, "{case}: {:?}", log.recovered.notes);
         assert_eq!(read_all(&log, Index(self.last)).len() as u64, self.last);
     }
 
     fn cut(&self, disk: &MemDisk, last: u64, ambiguous: bool, case: &str) -> HardState {
         let (_dir, log) = open(disk, 2).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert_eq!(log.recovered.last_index, Index(last), "{case}");
-        assert_eq!(log.recovered.tail_ambiguous, ambiguous, "{case}: {:?}", log.recovered.notes);
+        assert_eq!(log.recovered.is_tail_cut, ambiguous, "{case}: {:?}", log.recovered.notes);
         assert_eq!(log.recovered.notes.is_empty(), !ambiguous, "{case}");
         assert_eq!(read_all(&log, Index(last)).len() as u64, last);
         log.recovered.hard_state
@@ -424,7 +424,7 @@ fn old_bytes_in_a_reused_segment_are_ignored() {
     for start in 0..8 {
         let (_dir, mut log) = open(&disk, start + 1).unwrap();
         assert_eq!(log.recovered.last_index, Index(start));
-        assert!(!log.recovered.tail_ambiguous, "start {start}: {:?}", log.recovered.notes);
+        assert!(!log.recovered.is_tail_cut, "start {start}: {:?}", log.recovered.notes);
         // Each start writes little, so the next one copies it and reuses the segment before.
         log.writer.write(&[entries(start + 1, 1, 1, 200)]).unwrap();
     }

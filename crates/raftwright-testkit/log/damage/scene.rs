@@ -209,7 +209,7 @@ impl History {
         self.acked.check_recovered(&recovered);
         assert_eq!(recovered.hard_state, self.acked.hard_state);
         assert_eq!(recovered.peers, self.acked.peers);
-        assert!(!recovered.tail_ambiguous);
+        assert!(!recovered.is_tail_cut);
         let unproven = layout.newest().blocks.len() - unproven;
         Scene { name, image, layout, recovered, unproven, older }
     }
