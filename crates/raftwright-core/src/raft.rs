@@ -50,6 +50,8 @@ pub struct Raft {
     /// Peers that sent an invalid message on their present connection.
     pub(crate) quarantined: BTreeSet<NodeId>,
     pub(crate) election: ElectionTimer,
+    /// See [`Self::lost_through`].
+    pub(crate) lost_through: Option<LogId>,
     /// Time until which a former leader waits to learn the new leader.
     pub(crate) successor_by: Option<Time>,
     /// Index of the committed configuration that no longer contains this member.
@@ -91,7 +93,8 @@ impl Raft {
             pending_replies: Vec::new(),
             links: BTreeMap::new(),
             quarantined: BTreeSet::new(),
-            election: ElectionTimer::restore(recovered.tail_ambiguous),
+            election: ElectionTimer::default(),
+            lost_through: recovered.lost_through,
             successor_by: None,
             removed: None,
             log_reads: 0,
@@ -135,6 +138,7 @@ impl Raft {
             Input::Committed { from, at } => self.on_committed(from, at),
             Input::ChangeMembership { request, change } => self.on_change(request, &change),
             Input::TransferLeadership { to } => self.on_transfer(to),
+            Input::AcceptLoss => self.end_loss(),
             Input::Link { peer, direction, up } => self.on_link(peer, direction, up),
             Input::Refused { peer } => self.on_refused(peer),
             Input::Writable { peer, writable } => {
@@ -155,6 +159,7 @@ impl Raft {
     /// Does everything that has become possible after an input: writes, commits, answers and
     /// messages.
     fn advance_all(&mut self) {
+        self.end_loss_if_caught_up();
         self.advance_campaign();
         self.advance_commit();
         self.advance_apply();

@@ -47,9 +47,8 @@ pub struct Recovered {
     /// Configurations by the indexes of their entries, rising. The first is the one in force at
     /// `snapshot_index`: the initial members', at 0, or the snapshot's. The others are in the log.
     pub memberships: Vec<(Index, Arc<Membership>)>,
-    /// `true` if the last write before the start was damaged, so that it may have been
-    /// acknowledged. Such a member campaigns late.
-    pub tail_ambiguous: bool,
+    /// Set if damage has cost the log entries that may have been acknowledged: it may have reached this far.
+    pub lost_through: Option<LogId>,
 }
 
 impl Config {

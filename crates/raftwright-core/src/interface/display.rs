@@ -50,6 +50,7 @@ impl fmt::Display for Input {
             Self::Propose { sizes } => write!(f, "propose {}", sizes.len()),
             Self::Read { requests } => write!(f, "read {}", requests.len()),
             Self::ChangeMembership { request, change } => write!(f, "change {change} {request}"),
+            Self::AcceptLoss => f.write_str("accept loss"),
             Self::TransferLeadership { to } => write!(f, "transfer to {}", or_none(*to)),
             Self::Link { peer, direction, up } => {
                 let direction =
@@ -191,6 +192,7 @@ impl fmt::Display for Output {
                 write!(f, "transfer ended to={}{}", or_none(*to), if *told { " told" } else { "" })
             }
             Self::Removed { at } => write!(f, "removed at {at}"),
+            Self::Contradicted { at } => write!(f, "contradicted at {at}"),
             Self::Alarm { peer, what } => write!(f, "alarm {peer} {what}"),
         }
     }
@@ -281,6 +283,7 @@ impl fmt::Display for Change {
             Self::Add(member) => write!(f, "add {}", member.address),
             Self::Invite(member) => write!(f, "invite {}", member.address),
             Self::Remove(id) => write!(f, "remove {id}"),
+            Self::Readmit(id) => write!(f, "readmit {id}"),
             Self::Demote(id) => write!(f, "demote {id}"),
             Self::Replace { old, new } => write!(f, "replace {old} by {}", new.address),
             Self::Update { id, member } => write!(f, "update {id} {}", member.address),

@@ -62,6 +62,8 @@ pub enum Input {
         /// Target; `None` selects the best one.
         to: Option<NodeId>,
     },
+    /// An operator gives up the entries that this member has lost: see [`crate::Raft::lost_through`].
+    AcceptLoss,
     /// A connection to `peer` came up or went down: the one that this member dialled (`Outbound`)
     /// or the one that `peer` dialled (`Inbound`). Requests that wait for an answer are lost with
     /// their connection. A new outbound connection is writable, and the leader probes the peer on

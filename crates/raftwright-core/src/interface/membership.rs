@@ -141,6 +141,9 @@ pub enum Change {
     Add(Member),
     /// Add a learner. If it is a [`Member::invited`], `Add` or `Update` later give it its incarnation, once.
     Invite(Member),
+    /// Add the server of this member once more, as a learner with a new id, because its log is damaged. `Replace`
+    /// or `Remove` then ends the old id.
+    Readmit(NodeId),
     /// Remove a member from the cluster.
     Remove(NodeId),
     /// Take a member's vote. It remains as a learner, which `Add` makes a voter again.
@@ -248,7 +251,16 @@ impl Membership {
             matches!(change.kind, ChangeKind::Promote(new) | ChangeKind::Replace { new, .. } if new == id)
         });
         let may_stay = self.members.get(&id).is_some_and(|it| it.incarnation != INVITED_VOTER);
-        may_stay && !gets_vote && !self.is_voter(id)
+        let inherits_vote = self.voters.iter().any(|old| self.readmitted_as(*old) == Some(id));
+        may_stay && !gets_vote && !inherits_vote && !self.is_voter(id)
+    }
+
+    /// Returns the newest id that [`Change::Readmit`] has given to the server of this member.
+    #[must_use]
+    pub fn readmitted_as(&self, id: NodeId) -> Option<NodeId> {
+        let old = self.members.get(&id).filter(|member| !member.is_invited())?;
+        let (newest, _) = self.members.iter().rfind(|(_, it)| it.incarnation == old.incarnation)?;
+        (*newest != id).then_some(*newest)
     }
 
     /// Returns the id that a new member gets if the log entry at `index` adds it.

@@ -154,6 +154,12 @@ pub enum Output {
         /// Index of that configuration.
         at: Index,
     },
+    /// The leader's log contradicts a committed entry, so there are two histories. Stop serving, pass no more
+    /// messages to the core, and keep the data.
+    Contradicted {
+        /// Index of that entry.
+        at: Index,
+    },
     /// A peer sent something that no correct member sends. Its messages are ignored until it
     /// connects again.
     Alarm {

@@ -105,6 +105,9 @@ pub enum EntryKind {
 }
 
 impl Index {
+    /// The highest index that a log can have.
+    pub const MAX: Self = Self(NUMBER_MAX - 1);
+
     /// Returns the index of the next log entry.
     #[must_use]
     pub const fn next(self) -> Self {

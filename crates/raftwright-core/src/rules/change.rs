@@ -75,6 +75,7 @@ impl Raft {
         match change {
             Change::Add(member) => self.decide_add(request, member, &membership),
             Change::Invite(member) => self.decide_invitation(request, member, &membership),
+            Change::Readmit(id) => self.decide_readmission(request, *id, &membership),
             Change::Remove(id) => {
                 self.decide_removal_or_demotion(request, ChangeKind::Remove(*id), *id, &membership)
             }
@@ -109,6 +110,28 @@ impl Raft {
         if let Some(id) = same.or_else(|| current.member_at_address(&member.address, None)) {
             return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
         }
+        self.add_learner(request, member, current)
+    }
+
+    fn decide_readmission(
+        &self,
+        request: RequestId,
+        old: NodeId,
+        current: &Membership,
+    ) -> ChangeDecision {
+        match (current.members.get(&old), current.readmitted_as(old)) {
+            (None, _) => ChangeDecision::Ended(Err(ChangeRefused::NotMember)),
+            (_, Some(id)) => ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id })),
+            (Some(member), None) => self.add_learner(request, member, current),
+        }
+    }
+
+    fn add_learner(
+        &self,
+        request: RequestId,
+        member: &Member,
+        current: &Membership,
+    ) -> ChangeDecision {
         let (id, mut next) = (current.id_added_at(self.log.last_index().next()), current.clone());
         next.members.insert(id, member.clone());
         let outcome = ChangeOutcome::Demoted { id, address: member.address.clone() };
@@ -149,6 +172,9 @@ impl Raft {
         }
         let same = current.members.iter().find(|(_, m)| m.incarnation == member.incarnation);
         if let Some((&id, _)) = same {
+            // A server has one vote: under a new id it gets that of its old one, and no other.
+            let may_inherit = replaced == Some(id) || !current.is_voter(id);
+            let id = current.readmitted_as(id).filter(|_| may_inherit).unwrap_or(id);
             return if current.is_voter(id) {
                 ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id }))
             } else {

@@ -12,7 +12,7 @@ use crate::state::role::{Campaign, RoleState};
 const QUICK_ROUNDS: u32 = 5;
 
 /// Election deadline of this member, and the time when it last heard from its leader.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct ElectionTimer {
     pub(crate) deadline: Time,
     /// `true` if the deadline was drawn from the short range.
@@ -20,9 +20,6 @@ pub(crate) struct ElectionTimer {
     /// Time when this term's leader last sent something.
     heard: Time,
     lost: Option<LostLeader>,
-    /// `true` if the last write before the start may have been lost. Timeouts are then longer, so
-    /// that other members campaign first.
-    tail_ambiguous: bool,
 }
 
 /// A leader whose process has ended: its connection broke and nothing listens at its address.
@@ -33,16 +30,6 @@ struct LostLeader {
 }
 
 impl ElectionTimer {
-    pub(crate) const fn restore(tail_ambiguous: bool) -> Self {
-        Self { deadline: Time(0), quick: false, heard: Time(0), lost: None, tail_ambiguous }
-    }
-
-    /// Returns to normal election timeouts after a start with a damaged log end, because a
-    /// committed entry of the current term proves that the log is complete again.
-    pub(crate) const fn confirm_log_tail(&mut self) {
-        self.tail_ambiguous = false;
-    }
-
     /// Returns `true` if `peer` was the leader and its process is gone.
     pub(crate) fn has_lost_leader(&self, peer: NodeId) -> bool {
         self.lost.is_some_and(|lost| lost.peer == peer)
@@ -86,7 +73,7 @@ impl Raft {
     /// Returns `true` if this member may campaign. It must be a voter in the configuration in force
     /// or, while that is uncommitted and may be rolled back, in the one before: a removed server
     /// may be needed until the removal is committed (thesis 4.2.2). It may not campaign while its
-    /// own disk hangs (rule R15).
+    /// own disk hangs (rule R15), nor while its log lacks lost entries.
     fn may_campaign(&self) -> bool {
         let uncommitted = self.history.current_index() > self.commit_index;
         let voted_before = || self.history.previous().is_some_and(|old| old.is_voter(self.id));
@@ -95,7 +82,7 @@ impl Raft {
             .pending_writes
             .oldest_write_time()
             .is_some_and(|since| self.now - since > self.config.election_timeout);
-        voter && !disk_hangs && self.removed.is_none()
+        voter && !disk_hangs && self.removed.is_none() && self.lost_through.is_none()
     }
 
     /// Returns `true` if this member alone is a quorum, as in a cluster of one.
@@ -199,7 +186,10 @@ impl Raft {
         }
         let last_log_id = self.log.last_log_id();
         let behind = !self.log.is_up_to_date(request.last_log_id);
-        behind.then_some(VoteRefusal::LogBehind { last_log_id })
+        if behind {
+            return Some(VoteRefusal::LogBehind { last_log_id });
+        }
+        self.refusal_for_lost_entries(request.last_log_id)
     }
 
     pub(crate) fn refuse_vote(&mut self, from: NodeId, request: RequestVote, why: VoteRefusal) {
@@ -319,10 +309,7 @@ impl Raft {
     /// 5.2).
     pub(crate) fn draw_election_deadline(&mut self) {
         let timeout = self.config.election_timeout;
-        let mut wait = timeout + self.random.below(timeout);
-        if self.election.tail_ambiguous && !self.is_quorum_alone() {
-            wait *= 2;
-        }
+        let wait = timeout + self.random.below(timeout);
         self.election.deadline = self.now + wait.max(1);
         self.election.quick = false;
     }

@@ -16,15 +16,12 @@ impl Raft {
         }
         self.restart_election_timeout();
         let new_round = self.record_read_round(append.round);
-        if !append.skip_to(self.log.start()) {
-            return self.quarantine_peer(from, "sent a log that conflicts with a committed entry");
+        if let Some(at) = self.find_contradiction(&append) {
+            return self.report_contradiction(from, at);
         }
+        append.skip_to(self.log.start());
         let prev = append.prev_log_id;
         if self.log.term_at(prev.index) != Ok(prev.term) {
-            if prev.index <= self.commit_index {
-                return self
-                    .quarantine_peer(from, "sent a log that conflicts with a committed entry");
-            }
             let hint = self.log.last_at_or_below(prev);
             let result = AppendResult::Conflict { prev_index: prev.index, hint };
             let round = self.follower().map_or(0, |follower| follower.round);
@@ -44,6 +41,7 @@ impl Raft {
                 follower.owed = follower.owed.max(Some(last));
             }
         }
+        self.limit_loss_to(append.commit_index);
         // "commitIndex = min(leaderCommit, index of last new entry)": what lies beyond this
         // message may still be another leader's (paper, figure 2, step 5).
         self.commit_to(commit_index.min(last));
@@ -70,14 +68,14 @@ impl Raft {
     /// Adds the entries of a message to the log: "If an existing entry conflicts with a new one
     /// (same index but different terms), delete the existing entry and all that follow it; append
     /// any new entries not already in the log." Only a proven conflict truncates: a message that is
-    /// short, old or empty never does. Returns `false` if the message contradicts a committed or
-    /// confirmed entry.
+    /// short, old or empty never does. Returns `false` if the message contradicts an entry
+    /// that this leader has sent before.
     fn merge_entries(&mut self, from: NodeId, prev: Index, entries: Vec<EntryMeta>) -> bool {
         let compared = self.log.compare_entries(prev, &entries);
         let first = Index(prev.0 + compared.known as u64).next();
         if compared.conflict {
-            if first <= self.commit_index.max(self.verified_index()) {
-                self.quarantine_peer(from, "asks to replace a committed or confirmed entry");
+            if first <= self.verified_index() {
+                self.quarantine_peer(from, "asks to replace a confirmed entry");
                 return false;
             }
             self.truncate_from(first);
@@ -204,15 +202,14 @@ impl Raft {
 impl AppendEntries {
     /// Removes the entries from an `AppendEntries` that are compacted here. They were committed,
     /// and every later leader has them, so they match without a check (Leader Completeness, paper,
-    /// figure 3). Returns `false` if the message contradicts this.
-    fn skip_to(&mut self, start: LogId) -> bool {
+    /// figure 3).
+    fn skip_to(&mut self, start: LogId) {
         let skipped = start.index.0.saturating_sub(self.prev_log_id.index.0);
         if skipped == 0 {
-            return true;
+            return;
         }
         let known = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.entries.len());
-        let last = self.entries.drain(..known).next_back().filter(|_| known as u64 == skipped);
+        self.entries.drain(..known);
         self.prev_log_id = start;
-        last.is_none_or(|entry| entry.term == start.term)
     }
 }

@@ -1,6 +1,7 @@
 //! The rules of the paper and the thesis, as methods of [`Raft`](crate::Raft).
 
 pub(crate) mod change;
+mod damage;
 pub(crate) mod election;
 pub(crate) mod following;
 pub(crate) mod invariants;

@@ -36,9 +36,6 @@ impl Raft {
         }
         assert!(index <= self.log.last_index(), "only what is in the log is committed");
         self.commit_index = index;
-        if self.log.term_at(index) == Ok(self.term()) {
-            self.election.confirm_log_tail();
-        }
         let soon = self.now + ANNOUNCE_AFTER_MS.min(self.config.heartbeat_interval / 2);
         if let RoleState::Leader(leader) = &mut self.role {
             leader.progressed = self.now;

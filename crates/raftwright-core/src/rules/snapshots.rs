@@ -130,6 +130,10 @@ impl Raft {
         if !self.accept_leader(from) {
             return Err(SnapshotRefused::Senseless);
         }
+        if let Some(index) = self.contradicted_by(at) {
+            self.report_contradiction(from, index);
+            return Err(SnapshotRefused::Senseless);
+        }
         if at.index <= self.commit_index {
             return Err(SnapshotRefused::NotNewer { commit_index: self.commit_index });
         }

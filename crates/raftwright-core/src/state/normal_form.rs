@@ -57,6 +57,7 @@ impl Hash for Raft {
             links,
             quarantined,
             election,
+            lost_through,
             successor_by,
             removed,
             log_reads,
@@ -66,7 +67,7 @@ impl Hash for Raft {
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
         (commit_index, apply_through, applied_index, history, pending_writes).hash(hasher);
-        (pending_replies, links, quarantined, election).hash(hasher);
+        (pending_replies, links, quarantined, election, lost_through).hash(hasher);
         (successor_by, removed, log_reads, reads).hash(hasher);
     }
 }
@@ -93,6 +94,7 @@ impl Raft {
             links: _,
             quarantined: _,
             election,
+            lost_through: _,
             successor_by,
             removed: _,
             log_reads,
@@ -102,7 +104,7 @@ impl Raft {
         } = self;
         *now = Time(0);
         *random = Random::new(0);
-        *election = ElectionTimer::restore(false);
+        *election = ElectionTimer::default();
         *successor_by = None;
         *refusals = Refusals::default();
         let durable = pending_writes.renumber_from_zero();
@@ -139,6 +141,7 @@ impl Raft {
             links,
             quarantined,
             election,
+            lost_through: _,
             successor_by: _,
             removed: _,
             log_reads: _,
