@@ -74,6 +74,8 @@ pub struct PeerIdentity {
     pub state_machine: ::prost::alloc::string::String,
     #[prost(btree_map = "string, string", tag = "9")]
     pub data: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    #[prost(uint64, optional, tag = "10")]
+    pub former_id: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpectedIdentity {
@@ -419,7 +421,7 @@ pub struct Request {
     pub owner: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "32")]
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42")]
+    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43")]
     pub ask: ::core::option::Option<request::Ask>,
 }
 /// Nested message and enum types in `Request`.
@@ -474,6 +476,8 @@ pub mod request {
         Hash(u64),
         #[prost(string, tag = "42")]
         Refill(::prost::alloc::string::String),
+        #[prost(message, tag = "43")]
+        AcceptLoss(super::Empty),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -532,7 +536,7 @@ pub struct Reply {
     pub id: u64,
     #[prost(string, optional, tag = "2")]
     pub forwarded_to: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27, 40, 41, 42")]
+    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27, 40, 41, 42, 43")]
     pub answer: ::core::option::Option<reply::Answer>,
 }
 /// Nested message and enum types in `Reply`.
@@ -573,6 +577,8 @@ pub mod reply {
         Hash(u32),
         #[prost(message, tag = "42")]
         Refilled(super::LogId),
+        #[prost(message, tag = "43")]
+        LossAccepted(super::Empty),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

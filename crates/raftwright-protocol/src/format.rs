@@ -1,6 +1,6 @@
 //! Format version of a cluster: which log entries, frames and snapshots its members write.
 //!
-//! The number has two parts. This library has one version so far. An application has versions of its own
+//! The number has two parts. The first is the version of this library. An application has versions of its own
 //! commands, from zero on, each of which adds [`COMMANDS_STEP`]. So a release with newer commands must not use an
 //! older library.
 //!
@@ -12,7 +12,7 @@
 /// The oldest version that this program reads and writes.
 pub const FORMAT_OLDEST: u32 = 1;
 /// The newest version that this program reads and writes.
-pub const FORMAT_NEWEST: u32 = 1;
+pub const FORMAT_NEWEST: u32 = 2;
 
 /// Step of the format version from one version of an embedding program's commands to the next.
 pub const COMMANDS_STEP: u32 = 1000;
@@ -27,6 +27,13 @@ pub const fn newest_format(commands_version: u32) -> u32 {
 #[must_use]
 pub const fn commands_version(format: u32) -> u32 {
     format / COMMANDS_STEP
+}
+
+/// Returns `true` if members of a cluster with this format version may run release 0.3.0, or go back to it. Such a
+/// cluster writes no sector trailers, and repairs no member.
+#[must_use]
+pub const fn allows_first_release(format: u32) -> bool {
+    format % COMMANDS_STEP <= 1
 }
 
 /// Longest program version that is read, in bytes.

@@ -30,8 +30,8 @@ pub use request::{
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
 pub use status::{
-    AddressClaim, KnownMember, MemberData, MemberRow, MembersView, MembershipState, NodeStatus,
-    ServerRole, SnapshotTransfer, SnapshotsView,
+    AddressClaim, KnownMember, LostEntries, MemberData, MemberRow, MembersView, MembershipState,
+    NodeStatus, ServerRole, SnapshotTransfer, SnapshotsView,
 };
 pub use users::UserId;
 

@@ -151,6 +151,8 @@ pub struct PeerIdentity {
     pub cluster: Option<u128>,
     /// Id of the node in that cluster.
     pub id: Option<NodeId>,
+    /// Last id of a server that is damaged or was removed. It takes only a later one.
+    pub former_id: Option<NodeId>,
     /// Random number, created with the data directory.
     pub incarnation: u128,
     /// Number of the current start as a member, counted from 1; zero before.

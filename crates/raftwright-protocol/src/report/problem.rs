@@ -39,6 +39,10 @@ pub enum ProblemKind {
     Diverged,
     /// Its state differs from that of another member, and no state has a majority.
     StateDiffers,
+    /// It does not serve, because its log or its snapshots are damaged.
+    Damaged,
+    /// Its last write is damaged, and it may have acknowledged entries in it.
+    LostEntries,
     /// The disk does not finish a write to the log.
     DiskHangs,
     /// Syncs take a tenth of the election timeout.
@@ -80,7 +84,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         );
         add(ProblemKind::TwoClusters, "two clusters", &details);
     }
-    if status.leader.is_none() && status.diverged_at.is_none() {
+    if let Some((kind, summary, details)) = describe_damage(status) {
+        add(kind, summary, &details);
+    }
+    if status.leader.is_none() && !status.is_out_of_service() {
         add(ProblemKind::NoLeader, "no leader", "");
     }
     if let Some((kind, summary, details)) = describe_divergence(status) {
@@ -130,12 +137,28 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems
 }
 
+/// Returns the kind, summary and details of the problem of a member with damaged files.
+fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+    if let Some(damage) = &status.damage {
+        let details =
+            format!("{damage}; it neither serves nor votes until a leader has repaired it");
+        return Some((ProblemKind::Damaged, "damaged", details));
+    }
+    let lost = status.lost_entries?;
+    let details =
+        format!("it may have acknowledged {lost}, and votes only for a log that reaches so far");
+    Some((ProblemKind::LostEntries, "last write damaged", details))
+}
+
 /// Returns the kind, summary and details of the problem of a member that differs from others.
 fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
     Some(match (status.diverged_at, status.state_differs_at) {
         (None, None) => return None,
         (Some(at), None) => {
-            let details = format!("its log differs from the leader's at index {at}");
+            let details = format!(
+                "its log differs from the leader's at index {at}, so it neither serves nor votes; keep its \
+                 directory, which may have the only copy of acknowledged writes"
+            );
             (ProblemKind::Diverged, "another history", details)
         }
         (Some(at), Some(_)) => {

@@ -143,6 +143,8 @@ pub struct Stats {
     pub disk_used: u64,
     /// Free bytes of its file system.
     pub disk_free: u64,
+    /// Repairs whose damaged files were in the data directory at the last start or repair.
+    pub repairs: u64,
     /// Bytes that can be written to the log before a new segment must be created.
     pub free_log_bytes: u64,
     /// Usage of the parts of the state machine that have a limit.

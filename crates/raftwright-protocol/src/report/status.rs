@@ -107,10 +107,47 @@ pub struct NodeStatus {
     pub diverged_at: Option<Index>,
     /// Index at which a comparison has found that its state differs from that of another member.
     pub state_differs_at: Option<Index>,
+    /// Set if the server does not serve, and waits for a leader to repair it: the damage in its log or snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
+    /// Entries that this member may have acknowledged, and lacks because its last write is damaged. Until a leader
+    /// has sent them again, it does not campaign, and votes only for a log that has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_entries: Option<LostEntries>,
     /// `true` if the server has no cluster, and creates one only on [`Request::Init`](crate::Request::Init).
     pub awaits_init: bool,
     /// Claims of other clusters that the server has met in the last seconds.
     pub claims: Vec<AddressClaim>,
+}
+
+/// The entries of [`NodeStatus::lost_entries`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LostEntries {
+    /// Index of the first one.
+    pub first: Index,
+    /// Index of the last one, if it is known.
+    pub last: Option<Index>,
+    /// The latest term that they can have.
+    pub term: Term,
+}
+
+impl LostEntries {
+    /// Returns `true` if the member still votes for a log that ends with this entry.
+    #[must_use]
+    pub fn allows(&self, last: LogId) -> bool {
+        last >= LogId { term: self.term, index: self.last.unwrap_or(Index::MAX) }
+    }
+}
+
+impl fmt::Display for LostEntries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.last {
+            Some(last) if last == self.first => write!(f, "entry {last}"),
+            Some(last) => write!(f, "the entries {} to {last}", self.first),
+            None => write!(f, "the entries from {} on", self.first),
+        }
+    }
 }
 
 /// Evidence that another cluster has a member at the address of a server, or of one of its peers.
@@ -131,6 +168,12 @@ pub struct AddressClaim {
 }
 
 impl NodeStatus {
+    /// Returns `true` for a member that neither serves nor votes, because it has diverged or is damaged.
+    #[must_use]
+    pub const fn is_out_of_service(&self) -> bool {
+        self.diverged_at.is_some() || self.damage.is_some()
+    }
+
     /// Returns the reason why this server cannot serve, whoever leads.
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
@@ -140,7 +183,11 @@ impl NodeStatus {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
             MembershipState::Member => {
-                let kinds = [crate::ProblemKind::Diverged, crate::ProblemKind::DiskHangs];
+                let kinds = [
+                    crate::ProblemKind::Damaged,
+                    crate::ProblemKind::Diverged,
+                    crate::ProblemKind::DiskHangs,
+                ];
                 kinds.into_iter().find_map(|kind| self.stats.problem(kind)).map(ToString::to_string)
             }
         }

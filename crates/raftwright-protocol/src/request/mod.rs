@@ -91,6 +91,8 @@ pub enum Request {
     },
     /// Creates a new cluster, whose only member is the contacted server.
     Init,
+    /// Lets the contacted member vote without the entries that it has [lost](crate::NodeStatus::lost_entries).
+    AcceptLoss,
     /// Compares the states of all members at one index.
     Verify,
     /// Returns the hash of the contacted server's state. The leader asks this for [`Self::Verify`].
@@ -190,6 +192,7 @@ impl Request {
             Self::FinishUpgrade => rules(Administrators, Asked::Change, Freely),
             Self::Administer { .. } => in_session(rules(Administrators, Asked::Change, Safely)),
             Self::Users { .. } => rules(Administrators, Asked::Request, Freely),
+            Self::AcceptLoss => local(rules(Administrators, Asked::Request, Safely)),
             Self::Verify => slow(rules(Administrators, Asked::Request, Freely)),
             Self::Hash { .. } => slow(local(rules(Administrators, Asked::Request, Freely))),
             Self::Refill { .. } => slow(rules(Administrators, Asked::Request, Safely)),
@@ -217,6 +220,7 @@ impl Request {
             Self::FinishUpgrade => matches!(answer, Answer::UpgradeFinished { .. }),
             Self::Users { .. } => matches!(answer, Answer::Users(_)),
             Self::Init => matches!(answer, Answer::Initialized { .. }),
+            Self::AcceptLoss => matches!(answer, Answer::LossAccepted),
             Self::Verify => matches!(answer, Answer::Verified(_)),
             Self::Hash { .. } => matches!(answer, Answer::Hash(_)),
             Self::Refill { .. } => matches!(answer, Answer::Refilled { .. }),
@@ -299,6 +303,8 @@ pub enum Answer {
     },
     /// Answer to [`Request::Verify`]: the result is committed.
     Verified(Box<Verification>),
+    /// Answer to [`Request::AcceptLoss`].
+    LossAccepted,
     /// Answer to [`Request::Hash`].
     Hash(StateHash),
     /// Answer to [`Request::Refill`]: the member has the new state on disk.

@@ -58,6 +58,7 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
             Ask::Report(pb::Sections { events_after, tail, diagnosis, top_seconds, inspection })
         }
         Request::Init => Ask::Init(Empty {}),
+        Request::AcceptLoss => Ask::AcceptLoss(Empty {}),
         Request::Verify => Ask::Verify(Empty {}),
         Request::Hash { at } => Ask::Hash(at.0),
         Request::Refill { member } => Ask::Refill(member.clone()),
@@ -126,6 +127,7 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
             Request::Report(Sections { events_after, tail, diagnosis, top_seconds, inspection })
         }
         Ask::Init(Empty {}) => Request::Init,
+        Ask::AcceptLoss(Empty {}) => Request::AcceptLoss,
         Ask::Verify(Empty {}) => Request::Verify,
         Ask::Hash(at) => Request::Hash { at: fields.index(at)? },
         Ask::Refill(member) => Request::Refill { member: fields.client_given_address(member)? },
@@ -154,6 +156,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
             let response_crc = attach(response.clone(), &mut trailer);
             AnswerVariant::Written(pb::Written { at: Some((*at).into()), response_crc })
         }
+        Answer::LossAccepted => AnswerVariant::LossAccepted(Empty {}),
         Answer::SessionEnded => AnswerVariant::SessionEnded(Empty {}),
         &Answer::Read(ReadAnswer { ref response, applied, version, stale }) => {
             let (applied, response_crc) = (applied.0, attach(response.clone(), &mut trailer));
@@ -245,6 +248,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         }
         AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
         AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
+        AnswerVariant::LossAccepted(Empty {}) => Answer::LossAccepted,
         AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };

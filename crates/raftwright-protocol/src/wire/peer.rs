@@ -98,6 +98,7 @@ impl From<&PeerIdentity> for pb::PeerIdentity {
             nonce: party.nonce,
             address: party.address.clone(),
             moved: party.moved,
+            former_id: party.former_id.map(|id| id.0),
             state_machine: party.state_machine.clone(),
             data: party.data.clone(),
         }
@@ -123,6 +124,7 @@ pub(super) fn decode_peer_identity(
         nonce: body.nonce,
         address: body.address,
         moved: body.moved,
+        former_id: body.former_id.map(|id| fields.node_id(id)).transpose()?,
         state_machine: body.state_machine,
         data: body.data,
     })
