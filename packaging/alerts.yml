@@ -31,6 +31,17 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: differs from other members; see raft status"
+      - alert: RaftMemberDamaged
+        expr: raft_damaged > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: has damaged files, and no leader repairs it; see raft why"
+      - alert: RaftMemberRepaired
+        expr: raft_repairs > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: was repaired after damage; check its disk"
       - alert: RaftTwoClusters
         expr: count(count by (cluster) (raft_info{cluster!=""})) > 1
         for: 1m

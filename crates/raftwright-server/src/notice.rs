@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use raftwright_core::Index;
+use raftwright_protocol::LostEntries;
 use raftwright_protocol::hello::ExpectedIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
@@ -44,8 +45,8 @@ pub enum Notice {
     /// This member's log differs from the leader's.
     #[display(
         "this member's log differs from the leader's at committed index {at}: two \
-         histories exist, and this member serves no more requests; keep its data directory \
-         to compare them, start it with an empty one, and replace the member"
+         histories exist, and this member serves no more requests; keep its data directory, \
+         which may have the only copy of acknowledged writes; then start it with an empty one, and replace the member"
     )]
     Diverged {
         /// Committed index at which they differ.
@@ -53,6 +54,17 @@ pub enum Notice {
         /// Command that replaces this member.
         remedy: String,
     },
+    /// This member's log or snapshots have this damage.
+    #[display(
+        "{_0}; this member neither serves nor votes, and changes nothing until a leader repairs it"
+    )]
+    Damaged(String),
+    /// This member's last write is damaged.
+    #[display(
+        "the last write of this member is damaged, and it may have acknowledged {_0}: it votes only for \
+         a log that reaches so far"
+    )]
+    LostEntries(LostEntries),
     /// This member's state differs from that of a majority.
     #[display(
         "a majority has another state than this member at index {at}, so it serves no more \

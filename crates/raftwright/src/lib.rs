@@ -137,7 +137,8 @@ pub mod report {
     pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
     pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
     pub use raftwright_protocol::{
-        AddressClaim, MemberProblem, MemberRow, ProblemKind, SnapshotTransfer, SnapshotsView,
+        AddressClaim, LostEntries, MemberProblem, MemberRow, ProblemKind, SnapshotTransfer,
+        SnapshotsView,
     };
 }
 

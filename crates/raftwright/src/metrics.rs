@@ -43,6 +43,7 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "Whether this member has stopped serving, because its log or its state differs: 1 or 0.",
         u8::from(status.diverged_at.is_some()),
     );
+    add_damage_metrics(status, page);
     page.gauge(
         "conflicting_clusters",
         "Other clusters that have a member at the address of this member, or of one of its peers.",
@@ -69,6 +70,15 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
             escape_label(&status.address)
         ),
         1,
+    );
+}
+
+fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    page.gauge("damaged", "Whether this member has damaged files or has lost entries, and waits for a leader: 1 or 0.", u8::from(status.damage.is_some() || status.lost_entries.is_some()));
+    page.gauge(
+        "repairs",
+        "Repairs of this member whose damaged files are in its data directory.",
+        status.stats.repairs,
     );
 }
 

@@ -129,6 +129,7 @@ impl Replica {
             }
             Request::Transfer { to } => self.transfer_leadership(now, origin, to),
             Request::FinishUpgrade => self.finish_upgrade(origin),
+            Request::AcceptLoss => self.accept_loss(now, origin),
             Request::Verify => self.queue_verification(origin),
             Request::Hash { at } => self.want_hash(now, origin, at),
             Request::Refill { member } => self.begin_refill(now, origin, member),

@@ -41,8 +41,10 @@ pub struct Machine {
     pub(crate) database: Option<Database>,
     /// The file of that snapshot, while the database still has an older state.
     pub(crate) unloaded: Option<SnapshotReader>,
-    /// Index at which an earlier start has found this state to be wrong. A replica that starts with it serves nobody.
-    pub(crate) outvoted_at: Option<Index>,
+    /// What an earlier start has found to be wrong. A replica that starts with it serves nobody.
+    pub(crate) divergence: Option<super::Divergence>,
+    /// The last applied entry and its configuration, between two runs of a member in one process.
+    pub(crate) position: Option<Snapshot>,
     /// The cluster's format version.
     format: u32,
     /// Newest format version that this program understands.
@@ -88,7 +90,8 @@ impl Machine {
             base_bytes: 0,
             database: None,
             unloaded: None,
-            outvoted_at: None,
+            divergence: None,
+            position: None,
             format: FORMAT_OLDEST,
             newest_format: FORMAT_NEWEST,
             digest: 0,
@@ -252,7 +255,7 @@ impl Machine {
 
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
     /// entry and the configuration at it.
-    pub(super) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
+    pub(crate) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
         Ok(self.freeze_with(is, self.apply.snapshot()?))
     }
 

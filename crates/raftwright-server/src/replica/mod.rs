@@ -11,10 +11,10 @@ use raftwright_core::{
     Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Membership, Message, NodeId,
     Output, ProposeRefused, Raft, ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
 };
-use raftwright_log::Kind;
+use raftwright_log::{Kind, Layout};
 use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::format::{FormatChange, allows_first_release};
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
 use cluster_time::ClusterClock;
@@ -51,6 +51,7 @@ mod postponed;
 mod proposals;
 mod queries;
 mod ready;
+mod repair;
 mod report;
 mod snapshots;
 mod start;
@@ -174,8 +175,8 @@ impl Replica {
             expected: None,
             diverged_at: None,
         };
-        match replica.machine.outvoted_at.take() {
-            Some(at) => replica.stop_serving(Divergence::State(at)),
+        match replica.machine.divergence.take() {
+            Some(divergence) => replica.stop_serving(divergence),
             None => replica.machine.make_current(),
         }
         replica.follow_commits(now);
@@ -191,6 +192,7 @@ impl Replica {
         self.continue_postponed_requests(now);
         self.wake_state_machine();
         self.continue_verification(now);
+        self.continue_repair(now);
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);
@@ -213,7 +215,11 @@ impl Replica {
             self.ready.messages.clear();
             self.ready.snapshot_receivers.clear();
         }
-        if let Some((write_id, write)) = self.log.take_write(&self.raft) {
+        if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
+            write.is_log_complete = self.raft.lost_through().is_none();
+            if !allows_first_release(self.machine.format()) {
+                write.layout = Layout::Trailers;
+            }
             self.space.add_submitted_write(write_id, &write.entries);
             self.ready.write = Some((write_id, write));
         }
@@ -286,7 +292,8 @@ impl Replica {
 
     /// Returns the state machine with its sessions, for reuse when this member starts again.
     #[must_use]
-    pub fn into_machine(self) -> Machine {
+    pub fn into_machine(mut self) -> Machine {
+        self.machine.position = self.applied_position();
         *self.machine
     }
 
@@ -511,6 +518,7 @@ impl Replica {
                 self.members.answer_transfers(address, stays, told, &mut self.ready);
             }
             Output::Removed { at } => self.ready.removed = Some(at),
+            Output::Contradicted { at } => self.stop_serving(Divergence::Log(at)),
             Output::Alarm { peer, what } => self.ready.alarms.push((peer, what)),
         }
     }

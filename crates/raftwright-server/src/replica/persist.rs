@@ -55,7 +55,7 @@ impl MergedPersist {
             entries,
             // The hint is a lower bound, and never beyond the entries of this write (rule R10).
             commit_hint: commit_hint.min(last),
-            peers: None,
+            ..Write::default()
         };
         Some((write_id, write))
     }

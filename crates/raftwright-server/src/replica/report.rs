@@ -77,6 +77,7 @@ impl Replica {
             newest_format: self.machine.newest_format,
             diverged_at: self.diverged_at,
             state_differs_at: self.verifier.differs_at,
+            lost_entries: self.lost_entries(),
             awaits_init: false,
             claims: Vec::new(),
         })

@@ -71,7 +71,7 @@ pub fn recovered(
         term_starts: log.term_starts.clone(),
         commit_index: log.commit_hint.min(log.last_index),
         memberships,
-        tail_ambiguous: log.tail_ambiguous,
+        lost_through: log.lost_through,
     })
 }
 

@@ -1,7 +1,7 @@
 //! Actions that a server requests from its runtime, which handles sockets, files and time.
 
 use raftwright_core::{Index, NodeId, Term, WriteId};
-use raftwright_log::{NodeState, Write};
+use raftwright_log::{MemberIdentity, NodeState, Write};
 use raftwright_protocol::Reply;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::refused::HelloRefused;
@@ -99,6 +99,10 @@ pub enum Action {
     LookAtDisk,
     /// Write this node state into the data directory, durably, before any later action.
     Store(NodeState),
+    /// Move the damaged files aside, and store this identity: see [`raftwright_log::DataDir::begin_again_as`].
+    BeginAgainAs(MemberIdentity),
+    /// Durably record that a leader has contradicted the committed entry at this index.
+    RecordDivergence(Index),
     /// Durably record in the data directory that this member must not be started again.
     Fence,
     /// Show lines of the state machine at this server.

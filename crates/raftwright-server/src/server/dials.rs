@@ -271,6 +271,11 @@ impl Dials {
                 let (reason, refuser) = (HelloReason::NoKey, self.own.clone());
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
             }
+            // A leader acts on a former id, so only the server with that key may state one.
+            Frame::Refused(mut refused) if !credential.allows(refused.refuser.incarnation) => {
+                refused.refuser.former_id = None;
+                Frame::Refused(refused)
+            }
             frame => frame,
         };
         if !matches!(frame, Frame::Welcome(_)) {

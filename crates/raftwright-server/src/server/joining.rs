@@ -1,5 +1,6 @@
 //! A server outside of a cluster. It creates a cluster with the other servers of its list or on
-//! request, or waits to be added to one. Until then it answers clients only with its status.
+//! request, or waits to be added to one. Until then it answers clients only with its status. A damaged
+//! member waits in the same way, to be [added again](crate::storage::repair).
 
 use std::collections::BTreeMap;
 
@@ -22,9 +23,10 @@ use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::notice::{Notice, add_command, replace_command};
-use crate::replica::Origin;
+use crate::replica::{Origin, known_members};
 use crate::server::binding::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
+use crate::storage::repair::Damage;
 
 /// Milliseconds before this server reports that it waits for others.
 const REPORT_DELAY: u64 = 500;
@@ -42,6 +44,7 @@ pub struct Joining {
     /// Address of another initial member, which may still be a member; used by a removed server.
     other_initial_member: Option<String>,
     bootstrap: Option<Bootstrap>,
+    damage: Option<Damage>,
     connections: BTreeMap<ConnectionId, OpenConnection>,
     /// Dials to the other initial members, by their place in the list: they have no ids yet.
     dials: Dials,
@@ -92,6 +95,10 @@ impl Joining {
     pub fn new(settings: Settings, state: &NodeState, seed: u64, now: Time) -> Self {
         let own = PeerIdentity {
             cluster: state.cluster(),
+            former_id: match state {
+                NodeState::New { .. } => None,
+                NodeState::Member(me) | NodeState::Removed(me, _) => Some(me.id),
+            },
             incarnation: state.incarnation(),
             address: settings.address.to_string(),
             state_machine: settings.state_machine.into(),
@@ -100,7 +107,8 @@ impl Joining {
         let mut outputs = Vec::new();
         let (membership_state, bootstrap) = match state {
             NodeState::Removed(_, at) => (MembershipState::Removed { at: *at }, None),
-            NodeState::New { .. } | NodeState::Member(_) => {
+            NodeState::Member(_) => (MembershipState::New, None),
+            NodeState::New { .. } => {
                 let initial_member =
                     InitialMember { address: own.address.clone(), incarnation: own.incarnation };
                 let list = settings.bootstrap_list();
@@ -123,6 +131,7 @@ impl Joining {
             own,
             membership_state,
             bootstrap,
+            damage: None,
             connections: BTreeMap::new(),
             dials,
             clusters: BTreeMap::new(),
@@ -134,6 +143,15 @@ impl Joining {
         };
         joining.dial_others(now);
         joining.bootstrap_outputs(now, outputs);
+        joining
+    }
+
+    /// Creates the server of a damaged member, which waits for its repair.
+    #[must_use]
+    pub fn damaged(settings: Settings, damage: Damage, seed: u64, now: Time) -> Self {
+        let mut joining = Self::new(settings, &NodeState::Member(damage.me.clone()), seed, now);
+        joining.actions.push(Action::Tell(Notice::Damaged(damage.what.clone())));
+        joining.damage = Some(damage);
         joining
     }
 
@@ -249,6 +267,10 @@ impl Joining {
             }
             Err(refused) => {
                 self.claims.note_hello(now, credential, hello);
+                if let Some(damage) = &mut self.damage {
+                    damage.has_peers |=
+                        hello.role == Role::Peer && hello.from.cluster == self.own.cluster;
+                }
                 (RemoteRole::Leaving, Frame::Refused(refused))
             }
         };
@@ -310,7 +332,7 @@ impl Joining {
 
     /// Returns the status of this server, which is no member of a cluster.
     fn status(&self) -> NodeStatus {
-        fill!(NodeStatus {
+        let mut status = fill!(NodeStatus {
             address: self.own.address.clone(),
             cluster: self.own.cluster,
             membership_state: self.membership_state,
@@ -323,7 +345,15 @@ impl Joining {
             newest_format: self.settings.newest_format,
             awaits_init: self.awaits_init(),
             claims: self.claims.iter().cloned().collect()
-        })
+        });
+        if let Some(damage) = &self.damage {
+            // To its operator, it is still the member that the others know.
+            status.id = Some(damage.me.id);
+            status.membership_state = MembershipState::Member;
+            status.members = known_members(&damage.membership);
+            status.damage = Some(damage.what.clone());
+        }
+        status
     }
 
     /// Returns the initial members that this server was started with, if it is one of them.
@@ -429,6 +459,9 @@ impl Joining {
     /// addresses of `-c` are members of other clusters only.
     #[must_use]
     pub fn may_join(&self, cluster: u128) -> bool {
+        if let Some(own) = self.own.cluster {
+            return own == cluster;
+        }
         self.clusters.is_empty() || self.clusters.values().any(|own| *own == cluster)
     }
 
@@ -444,7 +477,9 @@ impl Joining {
         }
         let is_stale =
             matches!(self.membership_state, MembershipState::Removed { at } if admit.at < at);
-        if admit.incarnation == self.own.incarnation && !is_stale {
+        // Under an earlier id, this server may have given votes that a repair has moved aside.
+        let is_new_id = self.own.former_id < Some(admit.id);
+        if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
             self.refuse_waiting_init(InitObstacle::Joining);
             self.become_member(admit.cluster, admit.id, admit.initial_members);
         }
@@ -460,7 +495,17 @@ impl Joining {
             address: self.own.address.clone(),
             initial_members,
         };
-        self.actions.push(Action::Store(NodeState::Member(me)));
+        match self.damage.take() {
+            Some(Damage { me: old, .. }) => {
+                let what = format!(
+                    "a leader repairs this member as {id}; the files of {0} stay in damaged-{0}: check the disk",
+                    old.id
+                );
+                self.actions
+                    .extend([Action::BeginAgainAs(me), Action::Tell(Notice::Warning(what))]);
+            }
+            None => self.actions.push(Action::Store(NodeState::Member(me))),
+        }
         // A server that is to stop becomes a member at its next start.
         if self.end != Some(End::Stopped) {
             (self.end, self.leave_at) = (Some(End::Member), None);
@@ -479,6 +524,11 @@ impl Joining {
         }
         self.claims.expire(now);
         self.claims_due.take_if(|due| *due <= now);
+        if let Some(damage) =
+            self.damage.as_ref().filter(|it| !it.has_peers && self.claims_due.is_none())
+        {
+            self.end.get_or_insert_with(|| End::Damaged(damage.what.clone()));
+        }
         self.continue_init();
         self.continue_creation();
         if self.report_at <= now && self.end != Some(End::Member) {
@@ -566,16 +616,13 @@ impl Joining {
 
     /// Returns `true` if this server has no cluster, and creates one on request.
     fn awaits_init(&self) -> bool {
-        self.membership_state == MembershipState::New
-            && self.settings.needs_init()
-            && self.end.is_none()
+        self.own.cluster.is_none() && self.settings.needs_init() && self.end.is_none()
     }
 
     /// Handles a request to create a cluster. [`Self::continue_init`] answers it, unless it is
     /// refused at once.
     fn handle_init(&mut self, origin: Origin) {
-        let has_cluster =
-            self.membership_state != MembershipState::New || self.end == Some(End::Member);
+        let has_cluster = self.own.cluster.is_some() || self.end == Some(End::Member);
         let reason = if !origin.user.is_root() {
             Reason::Denied { what: "only root may create a cluster".into() }
         } else if has_cluster {

@@ -84,6 +84,8 @@ pub enum End {
     Removed(Index),
     /// The server does not fit the cluster that it was to found; the text says why.
     Misfit(String),
+    /// The files of the member are damaged; the text says where.
+    Damaged(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
 }
@@ -98,6 +100,11 @@ pub enum Next {
     Misfit(String),
     /// The server must end: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
+    /// The server must end: its files are damaged, and it has no peer that could repair it.
+    Damaged(String),
+    /// The member has found this damage in its log. The next run waits for a repair, and the one after it takes over
+    /// the state machine.
+    Repair(String, Box<Machine>),
     /// Another run begins, according to the data directory. If a member was removed, its new state
     /// must be written there first. The next run takes over the state machine that its log built.
     Live(Option<Box<(NodeState, Machine)>>),
@@ -369,6 +376,11 @@ impl Server {
             (End::Stopped, _) => Next::Stop(None),
             (End::Misfit(what), _) => Next::Misfit(what),
             (End::Halted(why), _) => Next::Halted(why),
+            (End::Damaged(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
+            (End::Damaged(what), Self::Member(member)) => {
+                Next::Repair(what, Box::new(member.into_parts().1))
+            }
+            (End::Damaged(what), Self::Joining(_)) => Next::Damaged(what),
             (End::Removed(at), Self::Member(member)) => {
                 let stops = member.is_stopping();
                 let (me, machine) = member.into_parts();

@@ -40,6 +40,18 @@ pub enum LoadError {
     Recovered,
 }
 
+impl LoadError {
+    /// Returns `true` if the cause is damage in the data directory with this log, which a repair mends.
+    #[must_use]
+    pub const fn is_damage(&self, log: &RecoveredLog) -> bool {
+        match self {
+            Self::Snapshot(SnapshotError::Damaged { .. }) => true,
+            Self::Misfit(Misfit::Ahead(..) | Misfit::OtherHistory(_)) => log.lost_through.is_some(),
+            _ => false,
+        }
+    }
+}
+
 /// The way in which a database does not belong to a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Misfit {
@@ -76,16 +88,16 @@ pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), Lo
     Ok(())
 }
 
-/// Returns the state machine with which a member starts: from its database or its newest usable snapshot. Also
-/// returns notices about newer snapshots that cannot be used.
+/// Loads the state with which a member starts: from its database or its newest usable snapshot.
+/// Returns notices about newer snapshots that cannot be used.
 ///
 /// # Errors
 /// Neither reaches the beginning of the log, or the database does not belong to it.
 pub fn load_state(
     log: &RecoveredLog,
     snapshots: &Snapshots,
-    machine: Machine,
-) -> Result<(Machine, Vec<Notice>), LoadError> {
+    machine: &mut Machine,
+) -> Result<Vec<Notice>, LoadError> {
     load(log, snapshots, machine, false)
 }
 
@@ -93,9 +105,9 @@ pub fn load_state(
 pub(super) fn load(
     log: &RecoveredLog,
     snapshots: &Snapshots,
-    mut machine: Machine,
+    machine: &mut Machine,
     recovers: bool,
-) -> Result<(Machine, Vec<Notice>), LoadError> {
+) -> Result<Vec<Notice>, LoadError> {
     if !machine.is_on_disk() {
         return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
     }
@@ -118,9 +130,9 @@ pub(super) fn load(
         machine.database = Some(Database { cluster, at, checkpoint_bytes: 0 });
     }
     let mut faults = Vec::new();
-    if let Some((mut newer, file)) = newer_snapshot(log, snapshots, &machine, &mut faults) {
+    if let Some((mut newer, file)) = newer_snapshot(log, snapshots, machine, &mut faults) {
         newer.fill_database(&file).map_err(io::Error::other)?;
-        machine = newer;
+        *machine = newer;
     }
     let at = machine.database.map_or_else(LogId::default, |database| database.at);
     if let Err(misfit) = check_fit(at, log) {
@@ -128,7 +140,7 @@ pub(super) fn load(
         return Err(faults.into_iter().next().map_or(misfit.into(), LoadError::Snapshot));
     }
     machine.refresh();
-    Ok((machine, notices_of_unusable_snapshots(&faults)))
+    Ok(notices_of_unusable_snapshots(&faults))
 }
 
 /// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this checkpoint.

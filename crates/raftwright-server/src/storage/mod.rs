@@ -3,4 +3,5 @@
 pub mod database;
 pub mod group_commit;
 pub mod recovery;
+pub mod repair;
 pub mod snapshots;

@@ -231,10 +231,10 @@ pub fn create_member_directory(
 pub fn apply_whole_log(
     inspection: &Inspection,
     snapshots: &Snapshots,
-    machine: Machine,
+    mut machine: Machine,
 ) -> Result<(Machine, Vec<Notice>), RecoveryError> {
-    let loaded = load(&inspection.log, snapshots, machine, true);
-    let (mut machine, mut notices) = loaded.map_err(|error| match error {
+    let loaded = load(&inspection.log, snapshots, &mut machine, true);
+    let mut notices = loaded.map_err(|error| match error {
         LoadError::Snapshot(error) => RecoveryError::Snapshot(error),
         error => RecoveryError::Database(error),
     })?;
@@ -243,6 +243,10 @@ pub fn apply_whole_log(
             "its state may be wrong: a majority had another one at index {at}. If you can, recover \
              another member, or restore a backup"
         )));
+    }
+    if inspection.log.lost_through.is_some() {
+        let what = "its last write is damaged, and may have had acknowledged entries";
+        notices.push(Notice::Warning(what.into()));
     }
     for segment in &inspection.segments {
         let Some(mut contents) = inspection.contents(segment) else { continue };

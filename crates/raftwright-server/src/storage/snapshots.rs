@@ -270,19 +270,22 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
-    machine: Machine,
-) -> Result<(Machine, Vec<Notice>), SnapshotError> {
+    machine: &mut Machine,
+) -> Result<Vec<Notice>, SnapshotError> {
     let begins_whole = recovered.start.index == Index(0);
     let mut faults = Vec::new();
     for id in recovered.snapshot.iter().chain(&recovered.older_snapshots) {
         let mut next = machine.fresh();
         match snapshots.open(*id).and_then(|file| restore_from_reader(&file, &mut next)) {
-            Ok(()) => return Ok((next, notices_of_unusable_snapshots(&faults))),
+            Ok(()) => {
+                *machine = next;
+                return Ok(notices_of_unusable_snapshots(&faults));
+            }
             Err(fault) => faults.push(fault),
         }
     }
     if begins_whole || faults.is_empty() {
-        return Ok((machine, notices_of_unusable_snapshots(&faults)));
+        return Ok(notices_of_unusable_snapshots(&faults));
     }
     // Prefer a read error: it may be gone at the next start, but damage stays.
     let unread = faults.iter().position(|fault| matches!(fault, SnapshotError::Io { .. }));

@@ -194,6 +194,16 @@ impl Admin {
         self.send(request, take!(Answer::Refilled { at }, _ => at))
     }
 
+    /// Lets the contacted member vote and campaign without its [lost entries](crate::NodeStatus::lost_entries).
+    /// **Acknowledged writes among them can be lost.** Use it only if there is no leader, and the members that may have
+    /// those entries will not return.
+    ///
+    /// # Errors
+    /// The member has a leader, and so gets the entries anyway.
+    pub fn accept_loss(&self) -> Pending<()> {
+        self.send(Request::AcceptLoss, take!(Answer::LossAccepted, _ => ()))
+    }
+
     /// Returns the result of a write whose outcome is unknown. If it is not applied yet, it never will be. Any node
     /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
     /// the responses to all writes of the same sender, so keep it from untrusted clients.

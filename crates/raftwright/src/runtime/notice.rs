@@ -39,7 +39,9 @@ pub(crate) fn emit(notice: &Notice) {
         Notice::Outvoted { address, .. } => {
             error!(target: "raft", remedy = format!("raft member refill '{address}'"), "{text}");
         }
-        Notice::NoSpace { .. } => error!(target: "raft", "{text}"),
+        Notice::NoSpace { .. } | Notice::Damaged(_) | Notice::LostEntries(_) => {
+            error!(target: "raft", "{text}")
+        }
     }
 }
 

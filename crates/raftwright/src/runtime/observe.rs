@@ -38,6 +38,7 @@ pub(crate) struct Observed {
     /// Size of the data directory, and free space of its file system, in bytes at the last check.
     pub(crate) disk_used: AtomicU64,
     pub(crate) disk_free: AtomicU64,
+    pub(crate) repairs: AtomicU64,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
@@ -144,6 +145,7 @@ impl Observed {
             disk_used: AtomicU64::new(0),
             // Until the first check of the disk, no shortage is assumed.
             disk_free: AtomicU64::new(u64::MAX),
+            repairs: AtomicU64::new(0),
             syncs: Latencies::new(),
             requests: Latencies::new(),
             sync_durations: Durations::default(),
@@ -243,6 +245,7 @@ impl Observed {
             request_p99_us,
             sync_durations,
             apply_durations: Durations::sum([&self.apply_durations]),
+            repairs: read(&self.repairs),
             disk_used: read(&self.disk_used),
             disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,

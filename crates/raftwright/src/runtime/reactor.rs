@@ -44,7 +44,7 @@ use crate::workers::helper::HelperJob;
 use crate::workers::output::OutputThread;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
-use crate::{Failure, Leadership, Membership};
+use crate::{Failure, FailureClass, Leadership, Membership};
 
 /// Number of times, at most, that the sockets are read before a cycle.
 const TURNS_MAX: u32 = 32;
@@ -364,7 +364,7 @@ impl<'a> Reactor<'a> {
                     member.log_read(now, request, chunk);
                 }
             }
-            ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
+            ReactorEvent::WorkFailed { failure } => self.handle_failed_work(failure),
             ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
@@ -381,6 +381,15 @@ impl<'a> Reactor<'a> {
             ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
             // `disturb` has unpacked it.
             ReactorEvent::Delayed(_) => {}
+        }
+    }
+
+    fn handle_failed_work(&mut self, failure: Failure) {
+        match self.server.member_mut() {
+            Some(member) if failure.class == FailureClass::Damaged => {
+                member.log_damaged(failure.what)
+            }
+            _ => self.failure = Some(failure),
         }
     }
 
@@ -512,6 +521,8 @@ impl<'a> Reactor<'a> {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Disk))
             }
             Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
+            Action::BeginAgainAs(me) => self.store_identity(|dir| dir.begin_again_as(me)),
+            Action::RecordDivergence(at) => self.store_identity(|dir| dir.record_divergence(at)),
             Action::Fence => self.store_identity(|dir| dir.fence()),
             Action::Show { index, lines } => {
                 if let Some(output) = self.output {

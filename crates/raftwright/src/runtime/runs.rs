@@ -1,7 +1,8 @@
 //! The runs of a node's server: outside of a cluster, as a member, and outside again after its
-//! removal.
+//! removal or until its repair.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftwright_core::Config;
@@ -11,6 +12,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::database::load_state;
+use raftwright_server::storage::repair::{Damage, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -27,6 +29,16 @@ use crate::{Failure, FailureClass};
 /// Pause between two attempts to open the log on a full disk.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
+/// What the runs of a member hand on to each other.
+struct Kept {
+    /// The program's state machine and its output, until the first log is open.
+    unused: Option<(Box<dyn DynStateMachine>, Lines)>,
+    machine: Option<Machine>,
+    output: Option<OutputThread>,
+    /// Damage that the last run has found in its log.
+    damage: Option<String>,
+}
+
 /// Runs a node until it ends. When its server becomes a member or is removed, it starts anew.
 pub(crate) async fn run(
     mut context: NodeContext,
@@ -38,36 +50,27 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
     context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
-    let mut output = None;
-    let mut fresh = Some((machine, lines));
-    let mut machine = None;
+    let mut kept =
+        Kept { unused: Some((machine, lines)), machine: None, output: None, damage: None };
     loop {
         context.begin_run(dir.identity());
+        let repairs = dir.repairs().map_err(Failure::cannot("list the data directory"))?;
+        context.observed.repairs.store(repairs as u64, Ordering::Relaxed);
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {
-            NodeState::Member(mut me) => {
-                context.settings.member_start_notices(&me).for_each(|notice| notice::emit(&notice));
-                let Some(log) = open_log(&mut context, &mut dir).await? else { return Ok(()) };
-                for note in &log.recovered.notes {
-                    notice::emit(&Notice::Fact(note.clone()));
+            NodeState::Member(mut me) => match load(&mut context, &mut dir, &me, &mut kept).await {
+                Ok(Some((log, machine))) => {
+                    check_own_address(&context, &mut dir, &mut me, &log, &machine)?;
+                    let (member, workers) =
+                        create_member(&context, &dir, me, log, machine, limits.clone(), &wal_wake)?;
+                    (Server::Member(Box::new(member)), Some(workers))
                 }
-                if let Some((apply, lines)) = fresh.take() {
-                    let (mark, lost) = read_shown_mark(&dir, log.recovered.last_index)
-                        .map_err(Failure::cannot("read or write which lines were shown"))?;
-                    lost.iter().for_each(notice::emit);
-                    let new = Machine::new(apply, mark.index(), initial_membership(&me));
-                    machine = Some(new.with_newest_format(context.settings.newest_format));
-                    let started = OutputThread::start(mark, lines);
-                    output = Some(started.map_err(Failure::cannot("start a thread"))?);
+                Ok(None) => return Ok(()),
+                Err(Failure { class: FailureClass::Damaged, what }) => {
+                    (await_repair(&context, &dir, me, &what)?, None)
                 }
-                let Some(machine) = machine.take() else { return Ok(()) };
-                let (machine, damaged) = load_state(&log.recovered, &log.snapshots, machine)?;
-                damaged.iter().for_each(notice::emit);
-                check_own_address(&context, &mut dir, &mut me, &log, &machine)?;
-                let (member, workers) =
-                    create_member(&context, &dir, me, log, machine, limits.clone(), &wal_wake)?;
-                (Server::Member(Box::new(member)), Some(workers))
-            }
+                Err(failure) => return Err(failure),
+            },
             state => {
                 let seed = rand::random();
                 let joining = Joining::new(context.settings.clone(), &state, seed, context.now());
@@ -76,7 +79,7 @@ pub(crate) async fn run(
         };
         context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
         let reactor =
-            Reactor::new(&mut context, &mut dir, output.as_ref(), server, workers, wal_wake);
+            Reactor::new(&mut context, &mut dir, kept.output.as_ref(), server, workers, wal_wake);
         match reactor.run().await? {
             Next::Stop(None) => return Ok(()),
             Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
@@ -87,14 +90,68 @@ pub(crate) async fn run(
             Next::Halted(Halt::StateMachine(what)) => {
                 return Err(Failure::new(FailureClass::StateMachine, what));
             }
+            Next::Damaged(what) => return Err(Failure::new(FailureClass::Damaged, what)),
+            Next::Repair(what, machine) => {
+                kept.machine = Some(*machine);
+                kept.damage = Some(what);
+            }
             Next::Live(Some(left)) => {
-                let (state, kept) = *left;
-                machine = Some(kept);
+                let (state, machine) = *left;
+                kept.machine = Some(machine);
                 store_removal(&mut dir, state)?;
             }
             Next::Live(None) => {}
         }
     }
+}
+
+/// Opens the log of a member, and loads its state. Returns `None` if the node is asked to stop meanwhile.
+async fn load(
+    context: &mut NodeContext,
+    dir: &mut DataDir,
+    me: &MemberIdentity,
+    kept: &mut Kept,
+) -> Result<Option<(Log, Machine)>, Failure> {
+    if let Some(what) = kept.damage.take() {
+        return Err(Failure::new(FailureClass::Damaged, what));
+    }
+    context.settings.member_start_notices(me).for_each(|notice| notice::emit(&notice));
+    let Some(mut log) = open_log(context, dir).await? else { return Ok(None) };
+    for note in &log.recovered.notes {
+        notice::emit(&Notice::Fact(note.clone()));
+    }
+    if let Some((apply, lines)) = kept.unused.take() {
+        let (mark, lost) = read_shown_mark(dir, log.recovered.last_index)
+            .map_err(Failure::cannot("read or write which lines were shown"))?;
+        lost.iter().for_each(notice::emit);
+        let new = Machine::new(apply, mark.index(), initial_membership(me));
+        kept.machine = Some(new.with_newest_format(context.settings.newest_format));
+        let started = OutputThread::start(mark, lines);
+        kept.output = Some(started.map_err(Failure::cannot("start a thread"))?);
+    }
+    let machine = kept.machine.as_mut().expect("each run hands the state machine on");
+    continue_after_state(dir, &mut log, machine)?;
+    match load_state(&log.recovered, &log.snapshots, machine) {
+        Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
+        Err(error) if error.is_damage(&log.recovered) => {
+            return Err(Failure::new(FailureClass::Damaged, error.to_string()));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(kept.machine.take().map(|machine| (log, machine)))
+}
+
+/// Returns the server in which a member waits for the repair of the damage `what`.
+fn await_repair(
+    context: &NodeContext,
+    dir: &DataDir,
+    me: MemberIdentity,
+    what: &str,
+) -> Result<Server, Failure> {
+    let damage = Damage::assess(dir, me, what)
+        .map_err(|why| Failure::new(FailureClass::Damaged, format!("{what}; {why}")))?;
+    let joining = Joining::damaged(context.settings.clone(), damage, rand::random(), context.now());
+    Ok(Server::Joining(Box::new(joining)))
 }
 
 /// Writes the state of a removed member into the data directory.

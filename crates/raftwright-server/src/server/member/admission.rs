@@ -151,6 +151,19 @@ impl Member {
     /// leader tells it its identity as a member. An initial member that starts late asks at the
     /// initial addresses, so only a leader at another address tells it.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
+        let server = &refused.refuser;
+        if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
+        {
+            // A voter has started under its id. If this server is not that voter, it has lost the votes.
+            let is_lost = |former| peer <= former || self.members().is_voter(peer);
+            if server.former_id.is_some_and(is_lost) {
+                self.replica.begin_repair(now, peer);
+                return self.handle_peer_refusal(peer, refused);
+            }
+            if let Some(old) = server.id {
+                self.replica.cancel_repair(now, old, peer);
+            }
+        }
         let raft = self.replica.raft();
         let asks_here = raft.membership().added_at(peer) == Index(0)
             && self.me.initial_members.iter().any(|member| member.address == self.me.address);
@@ -173,7 +186,7 @@ impl Member {
             cluster: self.me.cluster,
             id: peer,
             incarnation: member.incarnation,
-            address: member.address.clone(),
+            address: self.moves.address_of(peer, &member.address),
             initial_members: self.me.initial_members.clone(),
             at,
         };

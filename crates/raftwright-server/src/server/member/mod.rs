@@ -28,8 +28,8 @@ use super::dials::Dials;
 use super::{End, Settings};
 use crate::notice::Notice;
 use crate::replica::{
-    Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable,
-    outvoted_at, recovered,
+    Chunk, Divergence, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica,
+    Unusable, outvoted_at, recovered,
 };
 use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
@@ -120,7 +120,8 @@ impl Member {
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
         let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
-        machine.outvoted_at = outvoted_at(me.id, log, machine.applied());
+        let outvoted = outvoted_at(me.id, log, machine.applied()).map(Divergence::State);
+        machine.divergence = log.diverged_at.map(Divergence::Log).or(outvoted);
         let boot_of = |peer: &raftwright_log::PeerBoot| {
             let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
             (peer.id, boot)
@@ -129,6 +130,7 @@ impl Member {
         let own = hello::PeerIdentity {
             cluster: Some(me.cluster),
             id: Some(me.id),
+            former_id: None,
             incarnation: me.incarnation,
             epoch: log.boot.epoch,
             nonce: log.boot.nonce,
@@ -168,6 +170,9 @@ impl Member {
             end: None,
         };
         let membership = Arc::clone(member.replica.raft().membership());
+        member
+            .actions
+            .extend(member.replica.lost_entries().map(Notice::LostEntries).map(Action::Tell));
         member.warn_of_other_address(&membership);
         member.dial_members(now, &membership);
         member.space.request_segment(&mut member.actions);
@@ -296,6 +301,14 @@ impl Member {
         self.replica.log_read(now, request, chunk);
     }
 
+    /// Handles damage that a read has found in the log. The member ends, to be repaired.
+    pub fn log_damaged(&mut self, what: String) {
+        // A state that has diverged must not outlive the log that says so.
+        if self.replica.status().diverged_at.is_none() {
+            self.end_with(End::Damaged(what));
+        }
+    }
+
     /// Notes that the log on disk now begins after the entry `start`.
     pub fn compacted(&mut self, now: Time, start: LogId) {
         self.replica.compacted(now, start);
@@ -363,9 +376,12 @@ impl Member {
     }
 
     /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other
-    /// run can follow it.
+    /// run can follow it. Nor does a removal replace damage: the member could not apply the rest of its log.
     fn end_with(&mut self, end: End) {
-        if !matches!(self.end, Some(End::Halted(_))) {
+        if !matches!(
+            (&self.end, &end),
+            (Some(End::Halted(_)), _) | (Some(End::Damaged(_)), End::Removed(_))
+        ) {
             self.end = Some(end);
         }
     }
@@ -376,7 +392,10 @@ impl Member {
         let catches_up = matches!(self.end, Some(End::Removed(_)))
             && !self.is_stopping()
             && (self.replica.is_behind() || self.replica.is_machine_busy());
-        let stays = catches_up || !self.actions.is_empty();
+        let awaits_machine = matches!(self.end, Some(End::Damaged(_)))
+            && !self.is_stopping()
+            && self.replica.is_machine_busy();
+        let stays = catches_up || awaits_machine || !self.actions.is_empty();
         self.end.take_if(|_| !stays)
     }
 

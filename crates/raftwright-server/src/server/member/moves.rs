@@ -122,7 +122,11 @@ impl Member {
     ) {
         let Ok((connection, Welcome { from, .. })) = answer else { return };
         self.actions.push(Action::Close(connection));
-        let Some(id) = from.id else { return };
+        // A damaged server has no id, and must be found for its repair.
+        let newest =
+            self.members().members.iter().rfind(|(_, it)| it.incarnation == from.incarnation);
+        let awaited = from.former_id.and(newest).map(|(id, _)| *id);
+        let Some(id) = from.id.or(awaited) else { return };
         let is_it = from.cluster == Some(self.me.cluster)
             && self.members().members.get(&id).is_some_and(|m| m.incarnation == from.incarnation);
         // A connected member has been found already.

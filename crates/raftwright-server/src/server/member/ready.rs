@@ -203,6 +203,9 @@ impl Member {
     fn report_divergence(&mut self, divergence: Divergence) {
         let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
         let remedy = replace_command(&self.me.id.to_string(), &self.me.address, &leader);
+        if let Divergence::Log(at) = divergence {
+            self.actions.push(Action::RecordDivergence(at));
+        }
         let notice = match divergence {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
             Divergence::State(at) => Notice::Outvoted { at, address: self.me.address.clone() },

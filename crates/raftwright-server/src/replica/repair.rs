@@ -1,0 +1,87 @@
+//! The replica's part in repairs: see [`crate::storage::repair`] for the whole.
+//!
+//! The configuration alone says how far a repair has come, so each leader continues it.
+
+use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
+use raftwright_protocol::format::allows_first_release;
+use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
+
+use super::{Origin, Replica};
+
+impl Replica {
+    /// Gives the server of a damaged member a new id, if this member leads.
+    pub(crate) fn begin_repair(&mut self, now: Time, id: NodeId) {
+        // Release 0.3.0 would take its old id again, without its votes.
+        if !allows_first_release(self.machine.format()) {
+            self.begin_call(now);
+            self.propose_repair_step(now, Change::Readmit(id));
+        }
+    }
+
+    /// Takes the new id back, because the server runs as the old member: its files are intact again.
+    pub(crate) fn cancel_repair(&mut self, now: Time, old: NodeId, new: NodeId) {
+        if self.membership().readmitted_as(old) == Some(new) {
+            self.begin_call(now);
+            self.propose_repair_step(now, Change::Remove(new));
+        }
+    }
+
+    /// Ends the old id of a server that has caught up under a new one.
+    pub(super) fn continue_repair(&mut self, now: Time) {
+        let membership = self.membership();
+        let has_learners = membership.members.len() > membership.voters.len();
+        if !has_learners || membership.pending_change.is_some() || !self.raft.is_leader() {
+            return;
+        }
+        let step = membership.members.keys().find_map(|&old| {
+            // A pending change blocks all others, so it begins only when it can end soon.
+            let new = membership.readmitted_as(old).filter(|new| self.has_configuration(*new))?;
+            Some(match membership.is_voter(old) {
+                true => Change::Replace { old, new: membership.members.get(&new)?.clone() },
+                false => Change::Remove(old),
+            })
+        });
+        if let Some(change) = step {
+            self.propose_repair_step(now, change);
+        }
+    }
+
+    /// Returns `true` if a peer has confirmed the log up to the configuration in force.
+    fn has_configuration(&self, id: NodeId) -> bool {
+        let status = self.raft.status();
+        id == status.id
+            || status
+                .peers
+                .iter()
+                .any(|it| it.id == id && it.match_index >= status.membership_index)
+    }
+
+    /// Nobody waits for the result: the cause of a step that is refused comes again.
+    fn propose_repair_step(&mut self, now: Time, change: Change) {
+        let last = self.raft.last_log_id();
+        let request = RequestId(u128::from(last.term.0) << 64 | u128::from(last.index.0));
+        if self.diverged_at.is_none() {
+            self.step_core(now, Input::ChangeMembership { request, change });
+        }
+    }
+
+    /// Returns the entries that this member may have acknowledged, and lacks.
+    pub(crate) fn lost_entries(&self) -> Option<LostEntries> {
+        let lost = self.raft.lost_through()?;
+        let own = self.raft.last_log_id();
+        // Entries of a later term may have replaced all that are not committed.
+        let certain = if own.term == lost.term { own.index } else { self.raft.commit_index() };
+        let last = Some(lost.index).filter(|index| *index != Index::MAX);
+        Some(fill!(LostEntries { first: certain.next().min(lost.index), last, term: lost.term }))
+    }
+
+    /// Handles an operator's request to go on without the lost entries.
+    pub(super) fn accept_loss(&mut self, now: Time, origin: Origin) {
+        if self.raft.leader().is_some() && self.raft.lost_through().is_some() {
+            let why = "this member has a leader, which sends it the lost entries".into();
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+        }
+        self.step_core(now, Input::AcceptLoss);
+        self.ready.reply(origin, Answer::LossAccepted);
+    }
+}
