@@ -144,6 +144,7 @@ impl Cluster {
 
     /// Runs the simulation for 10 milliseconds. Returns `false` instead if there is a violation.
     pub(crate) fn run_briefly(&mut self) -> bool {
+        self.accept_harmless_losses();
         let runs = self.world.checkers.violation().is_none();
         self.run_until(self.world.time() + 10);
         runs
@@ -218,6 +219,7 @@ impl Cluster {
             ScheduledEvent::Watch => self.check_leadership(),
             ScheduledEvent::Inspect => {
                 self.inspect_disks();
+                self.accept_harmless_losses();
                 // Check again later in the run.
                 let pause = 5 * self.world.settings.t;
                 self.world.clock.schedule_after(pause, ScheduledEvent::Inspect);

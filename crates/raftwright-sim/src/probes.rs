@@ -322,7 +322,7 @@ probes! {
     RefusedMadeAs "refused disk: a segment by another name"
         "the file was created under another name",
     RefusedRead "refused disk: a block read back is damaged"
-        "a running server read the block and stopped",
+        "a running server read the block",
     StartFailed "start failed" "a disk error during a start",
     TailRewritten "tail rewritten" "a start copied the uncertain end of the log to a new segment",
     SegmentSuperseded "segment superseded"
@@ -333,7 +333,13 @@ probes! {
         "an initial member joined after the bootstrap was complete",
     ProcessEnded "process ended" "a server was killed or stopped",
     PowerLost "power lost" "a machine lost its unsynced data",
-    TailAmbiguous "tail ambiguous" "the end of the log was either incomplete or damaged",
+    EntriesLost "entries lost" "a start cut off entries that may have been acknowledged",
+    LossAccepted "loss accepted" "an operator gave up a torn write that looked like damage",
+    Repaired "member repaired" "a damaged member began again under a new id",
+    RepairInterrupted "repair interrupted" "a process ended while it moved damaged files aside",
+    RepairKeepsState "repair keeps the state" "the new log began after the state that was left",
+    Contradicted "committed entry contradicted" "a member stopped serving, because a leader lacked it",
+    DiskForgets "disk forgets" "a disk lost confirmed writes without a trace",
     TailCut "tail cut" "a start removed an incomplete write",
     LeaderDiskHung "leader with a hung disk" "a write to the log of a leader took too long",
     WriteWithoutEnd "write without end" "a disk hung until its machine was switched off",

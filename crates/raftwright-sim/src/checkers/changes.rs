@@ -21,8 +21,8 @@ pub(super) struct MembershipChangeChecker {
     requests: BTreeMap<RequestId, MembershipRequest>,
     /// Committed configurations between two changes, oldest first.
     final_memberships: Vec<(Index, Arc<Membership>)>,
-    /// New addresses of members that moved. The leader enters them without a client's request.
-    moved: BTreeMap<NodeId, String>,
+    /// New addresses of servers that moved, by incarnation. The leader enters them without a client's request.
+    moved: BTreeMap<u128, String>,
 }
 
 /// A client's request to change the members, with the outcome that the client was told.
@@ -45,17 +45,18 @@ enum RequestOutcome {
 
 impl MembershipChangeChecker {
     /// Checks that the difference between two successive final configurations is one change: one
-    /// that a client requested, the new address of a member that moved, or an accepted invitation.
+    /// that a client requested, the new address of a member that moved, an accepted invitation, or a repair.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
         let difference = Difference::between(old, new);
         let newest = new.outcomes.last().map(|(request, _)| *request);
         let Some(request) = newest.and_then(|newest| self.requests.get_mut(&newest)) else {
-            let mut moves = self.moved.iter().map(|(id, address)| MemberChange::Update {
-                member: MemberName::Id(*id),
-                address: address.clone(),
+            let mut moves = old.members.iter().filter_map(|(id, member)| {
+                let address = self.moved.get(&member.incarnation)?.clone();
+                Some(MemberChange::Update { member: MemberName::Id(*id), address })
             });
             if moves.any(|change| difference.matches_request(&change, old, new))
                 || difference.is_acceptance(old)
+                || difference.is_repair_step(old, new)
             {
                 return Ok(());
             }
@@ -170,6 +171,22 @@ impl Difference {
             && [gone, come, moved, lost].iter().all(|ids| ids.is_empty())
     }
 
+    /// Returns `true` if only ids have changed: the same servers are members, and the same ones vote.
+    fn is_repair_step(&self, old: &Membership, new: &Membership) -> bool {
+        let servers = |it: &Membership| {
+            BTreeSet::from_iter(it.members.values().map(|member| member.incarnation))
+        };
+        let voting = |it: &Membership| {
+            BTreeSet::from_iter(it.voters.iter().map(|id| it.members[id].incarnation))
+        };
+        let votes_at_once = self.come.iter().any(|id| new.voters.contains(id));
+        servers(old) == servers(new)
+            && voting(old) == voting(new)
+            && old.voters.len() == new.voters.len()
+            && self.moved.is_empty()
+            && !votes_at_once
+    }
+
     /// Returns `true` if the difference between two configurations is exactly the requested change.
     fn matches_request(&self, change: &MemberChange, old: &Membership, new: &Membership) -> bool {
         let Self { gone, come, moved, started, gained, lost } = self;
@@ -220,7 +237,9 @@ impl Difference {
 impl Checkers {
     /// Records that a member is restarted at another address.
     pub(crate) fn address_changed(&mut self, host: usize, address: String) {
-        self.changes.moved.insert(self.disks.id_of(host), address);
+        if let Some(state) = self.disks.model_of(host).and_then(|model| model.state.as_ref()) {
+            self.changes.moved.insert(state.incarnation(), address);
+        }
     }
 
     /// Records that a client sends a request to change the members, or sends it again.

@@ -2,15 +2,14 @@
 //! the damaged place. It never serves other bytes, forgets a confirmed entry, or votes as if it had
 //! not voted.
 //!
-//! There is one documented exception: a commit that was damaged before anything was written after
-//! it, and before the process ended, may be missing. Its entries are then forgotten. The remains of
-//! the commit decide whether the start notices that (`tail_ambiguous`); it always notices a flipped
-//! bit. Once a later block or ATTEST is durable, the same damage must be refused.
+//! A commit that was damaged before anything was written after it may be missing. After a flipped bit, the member must
+//! know how far its log may have reached. After a torn write, it must not claim such a loss. Once a later block is
+//! durable, the same damage must lead to a repair, which begins only after its new id is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use raftwright_core::{Index, NodeId};
+use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{Chunk, Log, OpenError, ReadError};
 
 use super::disks::position_of;
@@ -26,6 +25,8 @@ pub(super) struct DamageChecker {
     /// Hosts whose last start is not counted in `NODE`. Without that count, a missing segment of
     /// the start is not noticed.
     uncounted: BTreeSet<usize>,
+    /// Hosts with a torn write that the bytes cannot tell from damage.
+    undecidable: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskDamage>,
 }
 
@@ -37,8 +38,11 @@ struct DiskDamage {
     old: usize,
     /// First entry that the disk may have forgotten, and the damage to the newest commit.
     forgets: Option<(Index, DamageKind)>,
-    /// `true` if a start reported that the end of the log is not certain.
-    noticed: bool,
+    /// The server has found damage, and has not run as a member since.
+    awaits_repair: bool,
+    has_found_damage: bool,
+    /// What the present start has written is damaged already.
+    is_start_damaged: bool,
     refuses: bool,
 }
 
@@ -54,6 +58,7 @@ impl DiskDamage {
 impl DamageChecker {
     /// Records a member's start, and if the file `NODE` counts it.
     pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
+        self.hosts.entry(host).and_modify(|damage| damage.awaits_repair = false);
         if is_counted {
             self.uncounted.remove(&host);
         } else {
@@ -81,7 +86,7 @@ impl DamageChecker {
     /// Records that a later block is durable, so that no entry may be forgotten any more.
     pub(super) fn newest_commit_proven(&mut self, host: usize) {
         if let Some(damage) = self.hosts.get_mut(&host) {
-            (damage.forgets, damage.noticed) = (None, false);
+            damage.forgets = None;
         }
     }
 
@@ -121,9 +126,14 @@ impl DamageChecker {
         self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
     }
 
-    /// Records that a server stays down because of its damaged disk.
-    pub(super) fn set_down(&mut self, host: usize) {
-        self.hosts.entry(host).or_default().refuses = true;
+    fn damage_found(&mut self, host: usize) {
+        let damage = self.hosts.entry(host).or_default();
+        damage.awaits_repair = true;
+        damage.has_found_damage = true;
+    }
+
+    pub(super) fn start_damaged(&mut self, host: usize) {
+        self.hosts.entry(host).or_default().is_start_damaged = true;
     }
 
     /// Checks that an error about a damaged disk names a file that was really damaged. If a whole
@@ -146,18 +156,17 @@ impl DamageChecker {
         Err(format!("host {host} blames another file than those damaged, {:?}", damage.records))
     }
 
-    /// Records that a start found the end of the log damaged, or possibly damaged. If that start
-    /// fails, the next one finds an intact log, because the doubt is not stored.
-    pub(super) fn tail_damage_noticed(&mut self, host: usize) {
-        if let Some(damage) = self.hosts.get_mut(&host) {
-            damage.noticed = true;
-        }
-    }
-
-    /// Checks a member that started without its newest commit: it must have noticed a flipped bit.
-    pub(super) fn check_forgotten_commit(&self, host: usize) -> CheckResult {
+    /// Checks a member that has confirmed its log up to `promised`: it must know what a flipped bit has cost it.
+    pub(super) fn check_forgotten_commit(
+        &self,
+        host: usize,
+        promised: LogId,
+        log: &Log,
+    ) -> CheckResult {
         match self.hosts.get(&host) {
-            Some(DiskDamage { forgets: Some((_, DamageKind::Rot)), noticed: false, .. }) => {
+            Some(DiskDamage { forgets: Some((_, DamageKind::Rot)), .. })
+                if log.recovered.lost_through < Some(promised) =>
+            {
                 Err(format!("host {host} forgot entries, and takes its log for whole"))
             }
             _ => Ok(()),
@@ -172,19 +181,61 @@ impl DamageChecker {
 }
 
 impl Checkers {
-    /// Records a server's failed start. It may have begun a new log segment, and then the next
-    /// start finds an intact log.
-    pub(crate) fn start_failed(&mut self, host: usize) {
-        self.probe(Probe::StartFailed);
-        self.damage.tail_damage_noticed(host);
+    /// Records that a server is about to open its log.
+    pub(crate) fn log_opens(&mut self, host: usize, can_tell_torn_writes: bool) {
+        if !can_tell_torn_writes {
+            self.damage.undecidable.insert(host);
+        }
     }
 
-    /// Records that a starting server has opened its log.
+    /// Checks that a start takes no torn write for damage, which could make a cluster wait for an operator.
     pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
-        if log.recovered.tail_ambiguous {
-            self.probe(Probe::TailAmbiguous);
-            self.damage.tail_damage_noticed(host);
+        let Some(lost) = log.recovered.lost_through else { return };
+        self.probe(Probe::EntriesLost);
+        if !self.damage.is_damaged(host) && !self.damage.undecidable.contains(&host) {
+            self.fail(
+                "torn writes",
+                format!("host {host} has no damage, and may have lost entries up to {lost}"),
+            );
         }
+    }
+
+    /// Checks a server that is about to move its files aside, to become the member `id`.
+    pub(crate) fn check_repair(&mut self, host: usize, id: NodeId) {
+        self.probe(Probe::Repaired);
+        let committed =
+            self.committed_configurations(Index(self.committed_count() as u64)).unwrap_or_default();
+        if !committed.iter().any(|(_, membership)| membership.members.contains_key(&id)) {
+            self.fail(
+                "repair",
+                format!("host {host} gives up its files, and no majority has added {id}"),
+            );
+        }
+        self.disks.repair_begins(host, id);
+    }
+
+    /// Returns `true` if the simulator has ever damaged a host's disk.
+    pub(crate) fn is_damaged(&self, host: usize) -> bool {
+        self.damage.is_damaged(host)
+    }
+
+    /// Returns `true` if a server has ever found damage, which has interrupted its service.
+    pub(crate) fn has_found_damage(&self, host: usize) -> bool {
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.has_found_damage)
+    }
+
+    pub(crate) fn awaits_repair(&self, host: usize) -> bool {
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.awaits_repair && !damage.refuses)
+    }
+
+    /// Records that a server has damage that no repair mends.
+    pub(crate) fn stays_down(&mut self, host: usize) {
+        self.damage.hosts.entry(host).or_default().refuses = true;
+    }
+
+    /// Returns `true`, once, if the data that a start has written is damaged already.
+    pub(crate) fn take_damaged_start(&mut self, host: usize) -> bool {
+        self.damage.hosts.get_mut(&host).is_some_and(|it| std::mem::take(&mut it.is_start_damaged))
     }
 
     /// Records that a server's log has stored the confirmation that everything before is durable.
@@ -219,16 +270,16 @@ impl Checkers {
         text
     }
 
-    /// Checks a server that refuses to start because its disk is damaged. It stays down.
-    pub(crate) fn check_refused_start(&mut self, host: usize, error: &OpenError) {
+    /// Checks a server that finds damage at its start.
+    pub(crate) fn check_found_damage(&mut self, host: usize, error: &OpenError) {
         match self.damage.check_open_error(host, error) {
             Ok(reason) => reason.into_iter().for_each(|reason| self.probe(reason)),
             Err(what) => self.fail("recovery", what),
         }
-        self.damage.set_down(host);
+        self.damage.damage_found(host);
     }
 
-    /// Checks a server that cannot read its log back. Its process ends, and it stays down.
+    /// Checks a server that cannot read its log back.
     pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
         self.probe(Probe::RefusedRead);
         let checked = match error {
@@ -236,7 +287,7 @@ impl Checkers {
             _ => Err(format!("host {host} cannot read its log")),
         };
         self.record_result("damage", checked.map_err(|why| format!("{why}: {error}")));
-        self.damage.set_down(host);
+        self.damage.damage_found(host);
     }
 
     /// Returns `true` if a server was a member at any time.

@@ -29,6 +29,8 @@ pub(super) struct DiskModels {
 #[derive(Debug, Default)]
 pub(super) struct DiskModel {
     pub(super) id: Option<NodeId>,
+    /// Ids that a repair has begun to store. Their logs begin empty.
+    repaired_as: BTreeSet<NodeId>,
     /// Confirmed term and vote.
     pub(super) hard_state: HardState,
     pub(super) durable: Vec<EntryDigest>,
@@ -93,6 +95,30 @@ impl DiskModels {
         let handed = self.models.get(&host).map(|model| &model.handed[..]).unwrap_or_default();
         let term = handed.last().map_or(Term(0), |digest| digest.term);
         LogId { term, index: Index(handed.len() as u64) }
+    }
+
+    /// Returns the id of the last entry that a server's disk certainly holds.
+    pub(super) fn last_durable_id(&self, host: usize) -> LogId {
+        let durable = self.models.get(&host).map(|model| &model.durable[..]).unwrap_or_default();
+        LogId {
+            term: durable.last().map_or(Term(0), |digest| digest.term),
+            index: Index(durable.len() as u64),
+        }
+    }
+
+    pub(super) fn repair_begins(&mut self, host: usize, id: NodeId) {
+        self.models.entry(host).or_default().repaired_as.insert(id);
+    }
+
+    /// Begins a new model if this is the first start after a repair.
+    pub(super) fn forget_log_if_repaired(&mut self, host: usize, id: NodeId) {
+        let Some(model) = self.models.get_mut(&host).filter(|it| it.repaired_as.contains(&id))
+        else {
+            return;
+        };
+        model.destroy_from(Index(1));
+        let DiskModel { destroyed, state, .. } = std::mem::take(model);
+        *model = DiskModel { destroyed, state, ..DiskModel::default() };
     }
 
     /// Returns the host on which a member runs.
@@ -252,6 +278,9 @@ impl DiskModels {
         forgets: Option<Index>,
     ) -> CheckResult {
         let Some(model) = self.models.get(&host) else { return Ok(()) };
+        if matches!(&log.state, NodeState::Member(me) if model.repaired_as.contains(&me.id)) {
+            return Ok(());
+        }
         let promised = forgets.map_or(model.durable.len(), position_of);
         for (index, digest) in (1..).zip(&model.durable).take(promised) {
             if log.entries.get(index - 1) != Some(digest) {
@@ -373,10 +402,13 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
     // No database is damaged here. One that does not fit has lost the end of its log, or a newer snapshot.
     let error = match error {
         LoadError::Snapshot(error) => error,
-        LoadError::StateMachine(source) if source.to_string().contains("simulated") => {
+        LoadError::StateMachine(source)
+            if source.to_string().contains("simulated")
+                || source.kind() == std::io::ErrorKind::StorageFull =>
+        {
             return OpenError::Io { doing: "fill", path: DATABASE.into(), source };
         }
-        LoadError::Misfit(why @ Misfit::Ahead(..)) => {
+        LoadError::Misfit(why @ (Misfit::Ahead(..) | Misfit::OtherHistory(_))) => {
             return damaged("wal".into(), 0, why.to_string());
         }
         LoadError::Misfit(why @ (Misfit::Behind(..) | Misfit::Empty(_))) => {

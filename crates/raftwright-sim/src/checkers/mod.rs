@@ -58,6 +58,8 @@ pub(crate) use watches::{WatchEvent, WatchHistory};
 #[derive(Debug, Default)]
 pub(crate) struct Checkers {
     violation: Option<Violation>,
+    /// The one checker that still counts after a fault that no cluster survives.
+    pub only: Option<&'static str>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
     /// The database of each server as it was seen last: its file, and the last entry that is durable in it.
@@ -136,7 +138,7 @@ impl Checkers {
 
     /// Records a violation, which ends the run as failed. Only the first one is kept.
     pub(crate) fn fail(&mut self, checker: &'static str, what: String) {
-        if self.violation.is_none() {
+        if self.violation.is_none() && self.only.is_none_or(|only| only == checker) {
             self.observer.record_event(|| TraceEvent::Violation(format!("{checker}: {what}")));
             self.violation = Some(Violation { checker, what });
         }
@@ -223,16 +225,20 @@ impl Checkers {
         let held = match disks::read_opened_log(log, state, stands_for, &self.commits.committed) {
             Ok(held) => held,
             // The entries were copied into a new segment, and damaged there.
-            Err(disks::LogError::Corrupt(error)) => return self.check_read_error(host, &error),
+            Err(disks::LogError::Corrupt(error)) => {
+                self.check_read_error(host, &error);
+                return self.damage.start_damaged(host);
+            }
             Err(error) => return self.fail("recovery", format!("host {host}: {error:?}")),
         };
-        let promised = self.disks.model_of(host).map_or(0, |model| model.durable.len() as u64);
+        self.disks.forget_log_if_repaired(host, id);
+        let promised = self.disks.last_durable_id(host);
         let forgets = self.damage.first_forgettable_entry(host);
         let checked = self.disks.check_recovered_log(host, id, held, forgets);
         self.record_result("kept on disk", checked);
-        if log.recovered.last_index < Index(promised) {
+        if log.recovered.last_index < promised.index {
             self.probe(Probe::NewestForgotten);
-            self.record_result("damage", self.damage.check_forgotten_commit(host));
+            self.record_result("damage", self.damage.check_forgotten_commit(host, promised, log));
         }
         self.damage.newest_commit_proven(host);
         self.restart_verification(host, id, stands_for);

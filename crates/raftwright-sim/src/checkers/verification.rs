@@ -75,7 +75,10 @@ impl Checkers {
         if let Some(frozen) = ready.frozen.as_ref().filter(|_| store.flaw() != Flaw::NONE) {
             self.verification.wrong_snapshots.insert(frozen.at());
         }
-        if let Some(divergence) = ready.divergence {
+        // Lies contradict committed entries, too.
+        let is_lie =
+            self.byzantine.is_some() && matches!(ready.divergence, Some(Divergence::Log(_)));
+        if let Some(divergence) = ready.divergence.filter(|_| !is_lie) {
             self.record_result("digests", self.verification.check_divergence(id, divergence));
         }
         if let Some(installed) = ready.installed {

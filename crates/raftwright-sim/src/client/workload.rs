@@ -406,7 +406,11 @@ impl Cluster {
     pub(crate) fn is_changing(&self) -> bool {
         let mut memberships = self.hosts.iter().filter_map(|host| Some(host.raft()?.membership()));
         self.check_no_pending_change().is_err()
-            || memberships.any(|it| it.pending_change.is_some() || it.is_joint())
+            || memberships.any(|it| {
+                it.pending_change.is_some()
+                    || it.is_joint()
+                    || it.members.keys().any(|id| it.readmitted_as(*id).is_some())
+            })
     }
 
     /// Returns an error while a client waits for a membership change.

@@ -96,15 +96,17 @@ impl File {
     }
 
     /// Applies a power cut to a file: a random part of the unsynced data survives, and the sector
-    /// that was being written may contain garbage.
-    pub(super) fn apply_power_cut(&mut self, random: &mut Random) {
+    /// that was being written may contain garbage. Returns `true` if it does.
+    pub(super) fn apply_power_cut(&mut self, random: &mut Random) -> bool {
         let torn = self.choose_torn_sector(random);
+        let has_garbage = torn.is_some();
         self.write_back_random_part(random);
         if let Some((offset, garbage)) = torn {
             // The intended data was never on the disk, so it is no older version either.
             self.durable.write(offset, &garbage.into());
         }
         self.drop_cache();
+        has_garbage
     }
 
     /// Chooses the sector that is torn by a power cut, and the garbage that it contains afterwards.

@@ -70,6 +70,8 @@ struct DiskState {
     /// The next read of a snapshot's own file fails.
     snapshot_fails: bool,
     dead: bool,
+    /// A crash has left a sector that is neither the old nor the new one.
+    has_partial_sector: bool,
     /// Bytes that other users occupy on the disk.
     taken: u64,
     slow_until: Time,
@@ -231,6 +233,14 @@ impl SimulatedDisk {
         pages.map(Page::to_full_page).max_by_key(|page| read_u64_at(page, ORDER_AT))
     }
 
+    /// Returns `true` if the bytes certainly tell a torn write of the log from damage: all sectors are whole, and the
+    /// newest segment had zeros before. The log's own tests tear writes in reused segments.
+    #[must_use]
+    pub fn can_tell_torn_writes(&self) -> bool {
+        let is_reused = self.newest_segment_header().is_some_and(|header| header[92] == 1);
+        !is_reused && !lock(&self.0).has_partial_sector
+    }
+
     /// Returns `true` if a crash point has stopped the simulated disk.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
@@ -309,7 +319,9 @@ impl FileContents {
             let file = pages.as_ref().map_or(0, |_| state.next_file);
             state.names.insert(name.clone(), file);
             if let Some(cache) = pages.clone() {
-                state.files.insert(file, File::with_contents(cache));
+                let mut copy = File::with_contents(cache);
+                copy.durable.clone_from(&copy.cache);
+                state.files.insert(file, copy);
                 state.next_file += 1;
             }
         }
@@ -374,6 +386,7 @@ impl DiskState {
             reads_until_error: None,
             snapshot_fails: false,
             dead: false,
+            has_partial_sector: false,
             taken: 0,
             slow_until: Time(0),
             astray: None,
@@ -420,7 +433,7 @@ impl DiskState {
         self.names.clone_from(durable);
         self.files.retain(|file, _| durable.values().any(|named| named == file));
         for file in self.files.values_mut() {
-            file.apply_power_cut(&mut self.random);
+            self.has_partial_sector |= file.apply_power_cut(&mut self.random);
         }
     }
 

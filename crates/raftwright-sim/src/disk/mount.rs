@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use raftwright_log::{Disk, DiskFile};
 
-use super::file::File;
+use super::file::{File, SECTOR_BYTES};
 use super::pages::zeros;
 use super::{DiskState, NameChange, directory, lock};
 
@@ -146,6 +146,7 @@ impl MountedFile {
         let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
             bytes.truncate(state.random.below(bytes.len() as u64 + 1) as usize);
+            state.has_partial_sector |= !bytes.len().is_multiple_of(SECTOR_BYTES);
         }
         let length = state.files.get(&self.file).map_or(0, |file| file.cache.length());
         let growth = (offset + bytes.len()).saturating_sub(length) as u64;

@@ -1,6 +1,9 @@
 //! Injects faults into the disks of the simulated servers, except those that power cuts cause.
 
 use raftwright_core::{Index, Random};
+use raftwright_protocol::Request;
+use raftwright_server::replica::Origin;
+use raftwright_server::server::LOCAL;
 
 use crate::cluster::Cluster;
 use crate::disk::{DamageKind, DamagedPart, SimulatedDisk, read_u64_at};
@@ -129,6 +132,24 @@ impl Cluster {
             self.start_soon(host, random);
         }
         Some(text)
+    }
+
+    /// Acts as the operator of a cluster without a leader, who runs `raft member accept-loss`, but only for torn writes
+    /// that looked like damage. After real damage the cluster must do without an operator.
+    pub(crate) fn accept_harmless_losses(&mut self) {
+        for host in 0..self.hosts.len() {
+            let waits = self.hosts[host]
+                .raft()
+                .is_some_and(|it| it.lost_through().is_some() && it.leader().is_none());
+            if waits && !self.world.checkers.is_damaged(host) && self.current_leader().is_none() {
+                let origin = Origin { connection: LOCAL, request: u64::MAX, ..Origin::default() };
+                self.deliver_input(
+                    host,
+                    Incoming::Request(Box::new((origin, Request::AcceptLoss))),
+                );
+                self.world.checkers.probe(Probe::LossAccepted);
+            }
+        }
     }
 
     /// Draws a host from the damage plan. Returns `None` if its disk may not be damaged now.

@@ -171,8 +171,10 @@ impl Cluster {
                 continue;
             }
             let (store, _) = ObservedStore::hosted(self.world.store_limits(other));
-            let machine = Machine::new(Box::new(store), Index(u64::MAX), initial_membership(&me))
-                .with_sessions(self.world.settings.empty_session_table());
+            let mut machine =
+                Machine::new(Box::new(store), Index(u64::MAX), initial_membership(&me))
+                    .with_sessions(self.world.settings.empty_session_table());
+            load_state(&log.recovered, &log.snapshots, &mut machine).ok()?;
             let start = server::Start {
                 settings: server::Settings {
                     address: me.address.parse().ok()?,
@@ -188,7 +190,7 @@ impl Cluster {
                 config: self.world.settings.core_config(me.id),
                 limits: self.world.settings.replica_limits(),
                 me,
-                machine: load_state(&log.recovered, &log.snapshots, machine).ok()?.0,
+                machine,
                 room: LogSpace::of(&log.spares),
                 log: &log.recovered,
                 earlier_starts: log.earlier_starts,

@@ -176,6 +176,8 @@ impl Process {
                 let delay = world.random.below(10);
                 self.schedule(world, delay, Work::FreeSpace);
             }
+            Action::BeginAgainAs(me) => self.begin_again_as(world, me),
+            Action::RecordDivergence(at) => self.record_divergence(world, at),
             Action::Store(state) => self.write_identity(world, state),
             Action::Show { index, lines } => self.show_lines(world, index, &lines),
             Action::Report { origin, reply } => {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use raftwright_core::Index;
 use raftwright_log::{
-    DataDir, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark, SpareMaker,
-    SpareSegmentError,
+    DataDir, Log, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark,
+    SpareMaker, SpareSegmentError,
 };
 use raftwright_server::StateMachine;
 use raftwright_server::notice::Notice;
@@ -16,6 +16,7 @@ use raftwright_server::replica::{
 };
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
+use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 
 use super::NEWEST_FORMAT;
@@ -53,6 +54,8 @@ pub(super) struct ProcessResources {
     pub(super) dir: DataDir,
     /// State machine, kept here while the server is not a member.
     machine: Option<Machine>,
+    /// Damage that the last member has found in its log.
+    damage: Option<String>,
     sim_disk: SimulatedDisk,
     pub(super) store_observer: StoreObserver,
     pub(super) mark: Option<ShownMark>,
@@ -82,22 +85,17 @@ impl ProcessResources {
         for notice in settings.member_start_notices(&me) {
             world.trace(format_args!("{}: {notice}", me.address));
         }
-        let log = self.dir.open_log(world.settings.log_options(seed))?;
-        world.checkers.log_opened(self.index, &log);
-        let machine = match self.machine.take() {
-            Some(machine) => machine,
-            None => self.create_state_machine(world, &me, log.recovered.last_index)?,
-        };
-        for note in &log.recovered.notes {
-            world.trace(format_args!("{} notes: {note}", me.address));
+        if let Some(what) = self.damage.take() {
+            return self.await_repair(world, me, what);
         }
-        record_misdirected_write(world, self.index, &self.sim_disk);
-        probe_newest_segment(world, &self.sim_disk);
-        world.checkers.look_at_database(self.index, &self.sim_disk);
-        let loaded = load_state(&log.recovered, &log.snapshots, machine);
-        let (machine, damaged) = loaded.map_err(error_of_start)?;
-        self.sim_disk.clear_read_errors();
-        self.record_recovery(world, &machine, damaged, &log.recovered.notes);
+        let (log, machine) = match self.load(world, &me, seed) {
+            Err(error @ OpenError::Damaged { .. }) if !world.checkers.is_down(self.index) => {
+                record_misdirected_write(world, self.index, &self.sim_disk);
+                world.checkers.check_found_damage(self.index, &error);
+                return self.await_repair(world, me, error.to_string());
+            }
+            loaded => loaded?,
+        };
         let base = machine.restored_snapshot();
         if !settings.may_start_member(&me, &log.recovered, base).unwrap_or(false) {
             world.checkers.fail("recovery", format!("{} is not at {}", me.id, settings.address));
@@ -137,6 +135,66 @@ impl ProcessResources {
             refused: false,
         };
         Ok((Server::Member(Box::new(member)), Some(workers)))
+    }
+
+    /// Opens the log of a member, and loads its state.
+    fn load(
+        &mut self,
+        world: &mut World,
+        me: &MemberIdentity,
+        seed: u64,
+    ) -> Result<(Log, Machine), OpenError> {
+        let is_decidable = self.sim_disk.can_tell_torn_writes();
+        world.checkers.log_opens(self.index, is_decidable);
+        let mut log = self.dir.open_log(world.settings.log_options(seed))?;
+        world.checkers.log_opened(self.index, &log);
+        let mut machine = match self.machine.take() {
+            Some(machine) => machine,
+            None => self.create_state_machine(world, me, log.recovered.last_index)?,
+        };
+        for note in &log.recovered.notes {
+            world.trace(format_args!("{} notes: {note}", me.address));
+        }
+        let last = log.recovered.last_index;
+        continue_after_state(&self.dir, &mut log, &mut machine).map_err(error_of_start)?;
+        world.checkers.probe_if(log.recovered.last_index > last, Probe::RepairKeepsState);
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        probe_newest_segment(world, &self.sim_disk);
+        world.checkers.look_at_database(self.index, &self.sim_disk);
+        match load_state(&log.recovered, &log.snapshots, &mut machine) {
+            Ok(damaged) => {
+                self.sim_disk.clear_read_errors();
+                self.record_recovery(world, &machine, damaged, &log.recovered.notes);
+                Ok((log, machine))
+            }
+            Err(error) => {
+                self.machine = Some(machine);
+                let is_damage = error.is_damage(&log.recovered);
+                let error = error_of_start(error);
+                if matches!(error, OpenError::Damaged { .. }) && !is_damage {
+                    world.checkers.stays_down(self.index);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Creates the server in which a damaged member waits for its repair.
+    fn await_repair(
+        &self,
+        world: &mut World,
+        me: MemberIdentity,
+        what: String,
+    ) -> Result<(Server, Option<MemberWorkers>), OpenError> {
+        let damage = Damage::assess(&self.dir, me, &what).map_err(|why| {
+            if !matches!(why, NoRepair::Io(_)) {
+                world.checkers.stays_down(self.index);
+            }
+            OpenError::Io { doing: "repair", path: what.into(), source: std::io::Error::other(why) }
+        })?;
+        let joining =
+            Joining::damaged(self.settings.clone(), damage, world.random.next_u64(), world.now());
+        Ok((Server::Joining(Box::new(joining)), None))
     }
 
     /// Records how the state machine was recovered: from a snapshot, or from the first log entry. A
@@ -219,6 +277,7 @@ impl Process {
             settings,
             dir,
             machine: None,
+            damage: None,
             sim_disk: host.sim_disk.clone(),
             store_observer,
             mark: None,
@@ -250,8 +309,8 @@ impl Process {
 
     /// Ends the process if the data that its start wrote is damaged already, as a check of the
     /// whole log would show.
-    fn end_if_damaged_at_start(&mut self, world: &World) {
-        if world.checkers.is_down(self.index) {
+    fn end_if_damaged_at_start(&mut self, world: &mut World) {
+        if world.checkers.take_damaged_start(self.index) {
             self.ends = Some("what its start wrote is damaged".into());
         }
     }
@@ -289,6 +348,12 @@ impl Process {
                 self.record_removal(world, state);
             }
             Next::Live(None) => {}
+            Next::Repair(what, machine) => {
+                self.resources.machine = Some(*machine);
+                self.resources.damage = Some(what);
+            }
+            // A supervisor starts it again. Its peers may have been down.
+            Next::Damaged(what) => self.ends = Some(what),
             // The next process runs the newest program.
             Next::Halted(why @ Halt::TooNew(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
@@ -310,6 +375,44 @@ impl Process {
             self.carry_out_actions(world);
         }
         Ok(())
+    }
+
+    /// Moves the damaged files aside, and stores the new identity.
+    pub(super) fn begin_again_as(&mut self, world: &mut World, me: MemberIdentity) {
+        world.checkers.check_repair(self.index, me.id);
+        let names = |dir: &DataDir, of: &str| dir.disk().list(of).unwrap_or_default();
+        let dir = &mut self.resources.dir;
+        let segments = names(dir, "wal");
+        let NodeState::Member(old) = dir.identity().clone() else { unreachable!("it is damaged") };
+        let result = match !world.faults_ended && world.random.below(3) == 0 {
+            true => {
+                self.sim_disk.with_crash_point(world.random.below(30), || dir.begin_again_as(me))
+            }
+            false => dir.begin_again_as(me),
+        };
+        world
+            .checkers
+            .check_new_identity(self.index, result.is_ok().then(|| dir.identity().clone()));
+        if let Err(error) = result {
+            world.checkers.probe(Probe::RepairInterrupted);
+            return self.ends = Some(error.to_string());
+        }
+        let kept = names(dir, &format!("damaged-{}/wal", old.id));
+        if !segments.iter().all(|name| kept.contains(name)) {
+            world
+                .checkers
+                .fail("repair", format!("{} had {segments:?}, and keeps {kept:?}", old.id));
+        }
+    }
+
+    /// Stores that a leader has contradicted a committed entry. If that leader lies, the operator overrules it at once.
+    pub(super) fn record_divergence(&mut self, world: &mut World, at: Index) {
+        world.checkers.probe(Probe::Contradicted);
+        if world.settings.byzantine.is_some() {
+            self.ends = Some("its operator restarts it after a lie".into());
+        } else if let Err(error) = self.resources.dir.record_divergence(at) {
+            self.ends = Some(error.to_string());
+        }
     }
 
     /// Records that the server was removed from its cluster.
@@ -356,7 +459,7 @@ impl Process {
             Err(ReadError::Io { source, .. }) => return self.ends = Some(source.to_string()),
             Err(error) => {
                 world.checkers.check_read_error(self.index, &error);
-                return self.ends = Some(error.to_string());
+                return self.queue_own_input(world, Incoming::LogDamaged(error.to_string()));
             }
         };
         self.queue_own_input(world, Incoming::LogRead(read.request, chunk));

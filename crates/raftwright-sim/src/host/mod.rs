@@ -124,6 +124,8 @@ pub(crate) enum Incoming {
     Stalled(ConnectionId, bool),
     /// Entries were read from the log; `None` if the log no longer has them.
     LogRead(u64, Option<Chunk>),
+    /// A read has found this damage in the log.
+    LogDamaged(String),
     /// All writes up to this write id are durable.
     Persisted(WriteId),
     /// A spare segment was made, or the attempt failed.
@@ -292,9 +294,12 @@ impl Host {
         world.trace(format_args!("{} cannot start: {error}", self.address));
         record_misdirected_write(world, self.index, &self.sim_disk);
         match error {
-            OpenError::Io { .. } => world.checkers.start_failed(self.index),
+            OpenError::Io { .. } => world.checkers.probe(Probe::StartFailed),
             OpenError::NoSpace { .. } => world.checkers.probe(Probe::StartWaits),
-            _ => world.checkers.check_refused_start(self.index, error),
+            _ => {
+                world.checkers.check_found_damage(self.index, error);
+                world.checkers.stays_down(self.index);
+            }
         }
         // If the process died during the start, the machine may have lost its power, too.
         let dark = self.sim_disk.has_stopped() && world.random.below(2) == 0;
@@ -448,6 +453,7 @@ impl Process {
                 self.server.stop(now);
             }
             Incoming::LogRead(..)
+            | Incoming::LogDamaged(_)
             | Incoming::Persisted(_)
             | Incoming::SegmentMade(_)
             | Incoming::DiskSeen(_)
@@ -470,6 +476,7 @@ impl Process {
                 member.persisted(now, write_id, workers.free_space());
             }
             Incoming::SegmentMade(result) => member.segment_made(now, result, workers.free_space()),
+            Incoming::LogDamaged(what) => member.log_damaged(what),
             Incoming::DiskSeen(free) => member.disk_seen(now, free),
             Incoming::NoSpace(what) => member.no_space(what),
             Incoming::Compacted(start) => member.compacted(now, start),

@@ -110,7 +110,7 @@ impl Observer {
         self.record_event(|| TraceEvent::Started { host, id });
         let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
         self.narrate(|narrator| narrator.start(host, id, term, last));
-        self.probe_if(log.recovered.tail_ambiguous, Probe::TailCut);
+        self.probe_if(log.recovered.is_tail_cut, Probe::TailCut);
         match self.servers.get(&host).map(|server| server.id) {
             None => self.probe(Probe::ServerAdmitted),
             Some(before) if before != id => self.probe(Probe::MemberAgain),
@@ -120,7 +120,7 @@ impl Observer {
         let server = ObservedServer {
             id,
             running: true,
-            ambiguous: log.recovered.tail_ambiguous,
+            ambiguous: log.recovered.lost_through.is_some(),
             role: RoleKind::Follower,
             hard_state: log.recovered.hard_state,
             commit: Index(0),

@@ -1,5 +1,6 @@
 //! One run: first faults happen, and then they end and the cluster must recover.
 
+mod forgetful_disk;
 pub(crate) mod recovery;
 pub(crate) mod shrink;
 
@@ -163,6 +164,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     }
     cluster.wait_for_end_of_leases();
     cluster.inspect_disks();
+    cluster.test_forgetful_disk();
     healed_after
 }
 

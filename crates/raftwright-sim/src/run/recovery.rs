@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::{Address, Answer, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
@@ -169,7 +170,7 @@ impl Cluster {
     }
 
     /// Checks that all members of the newest configuration run, agree and have nothing left to do.
-    /// Returns their hosts and applied indexes. Members that stay down or refuse their disk are
+    /// Returns their hosts and applied indexes. Members that stay down or that no repair mends are
     /// left out.
     pub(crate) fn find_agreeing_members(&self) -> Result<Vec<(usize, Index)>, String> {
         let leader = self.running_members().find(|(_, member)| {
@@ -177,7 +178,9 @@ impl Cluster {
             raft.is_leader()
                 && raft.commit_index().0 == self.world.checkers.committed_count() as u64
         });
-        let leader = leader.ok_or("nobody leads")?.1.replica().raft();
+        let leader = leader.ok_or("nobody leads")?.1.replica();
+        let repairs = !allows_first_release(leader.machine().format());
+        let leader = leader.raft();
         let membership = leader.membership();
         if membership.pending_change.is_some() || membership.is_joint() {
             return Err(format!("a change goes on: {membership}"));
@@ -189,11 +192,15 @@ impl Cluster {
             let Some((host, member)) = found else {
                 let at = self.host_at(&peer.address);
                 let is_dead = at.is_some_and(|host| self.dead.contains(&host));
-                let own = self.world.checkers.host_of(*id);
+                let mut ids =
+                    membership.members.iter().filter(|(_, it)| it.incarnation == peer.incarnation);
+                let own = ids.find_map(|(id, _)| self.world.checkers.host_of(*id));
                 let is_lost = own.is_some_and(|host| self.lost.contains(&host));
                 // A server may refuse its disk before its first start with this id.
                 let is_down = own.or(at).is_some_and(|host| self.world.checkers.is_down(host));
-                if is_dead || is_lost || is_down {
+                let is_damaged =
+                    own.or(at).is_some_and(|host| self.world.checkers.awaits_repair(host));
+                if is_dead || is_lost || is_down || is_damaged && !repairs {
                     continue;
                 }
                 return Err(format!("{id} does not run"));
@@ -201,6 +208,9 @@ impl Cluster {
             let (applied, due) = (member.replica().applied_index(), leader.last_log_id().index);
             if applied != due || member.replica().raft().last_log_id() != leader.last_log_id() {
                 return Err(format!("{id} has applied {applied} of {due}"));
+            }
+            if let Some(lost) = member.replica().raft().lost_through() {
+                return Err(format!("{id} has all entries, and still waits for {lost}"));
             }
             // A snapshot counts as applied before a database is filled from it.
             if member.replica().is_machine_busy() {
@@ -250,7 +260,7 @@ impl Cluster {
 
     /// Creates a client that uses only the server of this host, and submits a write and a read.
     /// Returns the index of the client.
-    fn write_through_host(&mut self, host: usize) -> usize {
+    pub(super) fn write_through_host(&mut self, host: usize) -> usize {
         let client = self.add_client_of_host(host);
         self.submit_write_and_read(host, client, 0);
         client
@@ -290,7 +300,8 @@ impl Cluster {
                     Err(error) if now < *grace || can_succeed_later(error) && now < give_up => {
                         again = true
                     }
-                    Err(_) if self.world.checkers.is_down(host) => return,
+                    // Damage can be found at any time.
+                    Err(_) if self.world.checkers.has_found_damage(host) => return,
                     _ => {
                         let address = &self.hosts[host].address;
                         let what = format!("healed, but {op:?} by {address} -> {result:?}");

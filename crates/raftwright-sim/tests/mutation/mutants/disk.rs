@@ -96,9 +96,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "recovery",
         edits: &[Edit {
             file: REPLAY,
-            find: "self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();",
-            replace: "self.tail_ambiguous = flaw.ambiguous || behind.resumes_at.is_some();
-        if MUTATED && self.tail_ambiguous {
+            find: "self.is_tail_cut = flaw.ambiguous || behind.resumes_at.is_some();",
+            replace: "self.is_tail_cut = flaw.ambiguous || behind.resumes_at.is_some();
+        if MUTATED && self.is_tail_cut {
             return Err(scan.damaged(offset, flaw.what, Some(first), None));
         }",
         }],
