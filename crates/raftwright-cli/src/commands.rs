@@ -1,5 +1,6 @@
 //! The subcommands, in the order of the help. Each has a module with its arguments and its `run`.
 
+mod accept_loss;
 pub(crate) mod append;
 pub(crate) mod etcd;
 mod init;

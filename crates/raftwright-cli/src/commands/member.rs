@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::client::{self, ClientArgs, ClientConfig, find_member};
 use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
-use crate::commands::verify;
+use crate::commands::{accept_loss, verify};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -72,6 +72,17 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Elect a leader without entries that a damaged disk has lost; acknowledged writes can be lost
+    ///
+    /// A member whose last write is damaged votes only for a log that has those entries. Use this if raft why says that
+    /// the cluster waits for a member that will not return.
+    AcceptLoss {
+        /// Change nothing; show what may be lost
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Change the address of a member; then start it there with its data directory
     Update {
         /// Current address or id (n3) of the member
@@ -100,6 +111,9 @@ impl MemberCommand {
         let (change, how) = match self {
             Self::List(client) => return list_members(&client.load(context)?, &context.output),
             Self::Refill { member, client } => return verify::refill(&member, client, context),
+            Self::AcceptLoss { dry_run, client } => {
+                return accept_loss::run(dry_run, client, context);
+            }
             Self::Add { address, how } => (MemberChange::Add(address.to_string()), how),
             Self::Remove { member, how } => (MemberChange::Remove(member), how),
             Self::Demote { member, how } => (MemberChange::Demote(member), how),

@@ -22,12 +22,23 @@ pub(super) fn verify_log(inspection: &Inspection, output: &Printer) -> Result<()
 }
 
 pub(super) fn note_incomplete_write(inspection: &Inspection, output: &Printer) {
-    inspection.cut.iter().for_each(|cut| output.write_note(&describe_incomplete_write(cut)));
+    inspection
+        .cut
+        .iter()
+        .filter(|cut| !cut.may_be_acknowledged)
+        .for_each(|cut| output.write_note(&describe_incomplete_write(cut)));
 }
 
 /// Writes the result of `raft log verify` to standard output.
 fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), Problem> {
     let text = match inspection.damages.as_slice() {
+        [] if let Some(cut) = damaged_last_write(inspection) => format!(
+            "damaged: {}, byte {}: the last write, from log index {} on: {}",
+            cut.file.display(),
+            cut.offset,
+            cut.first,
+            cut.what
+        ),
         [] => format!(
             "intact: {}{}",
             describe_extent(inspection),
@@ -38,7 +49,7 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
     let copies = damaged_copies(inspection)
         .map(|(file, offset)| json!({ "file": file.display().to_string(), "offset": offset }));
     let object = json!({
-        "intact": inspection.damages.is_empty(),
+        "intact": inspection.damages.is_empty() && damaged_last_write(inspection).is_none(),
         "log_start": inspection.log.start.index.0,
         "last_index": inspection.last().index.0,
         "last_term": inspection.last().term.0,
@@ -69,6 +80,12 @@ pub(super) fn check_log_intact(
     output: &Printer,
 ) -> Result<(), Problem> {
     let Some(first) = inspection.damages.first() else {
+        if damaged_last_write(inspection).is_some() {
+            let what = "the last write is damaged, and may have been acknowledged";
+            return Err(Problem::new(Exit::Damaged, what).hint(
+                "check the disk, and start the server: it gets those entries from a leader",
+            ));
+        }
         return snapshots::check_snapshots_intact(inspection);
     };
     if !told {
@@ -79,16 +96,19 @@ pub(super) fn check_log_intact(
         return Err(Problem::of_log(first));
     }
     let what = match inspection.damages.len() {
-        1 => "the log is damaged; a server does not start with it".into(),
+        1 => "the log is damaged; a member does not serve with it".into(),
         count => {
-            format!("the log is damaged in {count} segments; a server does not start with it")
+            format!("the log is damaged in {count} segments; a member does not serve with it")
         }
     };
     Err(Problem::new(exit, what).hint(
-        "do not change the directory. The other members have the missing entries: remove this \
-         member, then add a server with an empty directory. Or restore the damaged file from its \
-         original disk",
+        "do not change the directory. Check the disk, and start the server: if the other members are a \
+         healthy majority, they repair it. Or restore the damaged file from its original disk",
     ))
+}
+
+fn damaged_last_write(inspection: &Inspection) -> Option<&TornTail> {
+    inspection.cut.as_ref().filter(|cut| cut.may_be_acknowledged)
 }
 
 /// Describes one damaged place in the log.

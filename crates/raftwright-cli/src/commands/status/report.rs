@@ -1,14 +1,16 @@
 //! Status report of a cluster, derived from its members' answers: the problems, the reason for a missing
 //! leader, and the next step for an operator. Sends no requests.
 
+use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::{
-    KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole, SnapshotsView,
-    join_words,
+    KnownMember, LostEntries, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
+    SnapshotsView, join_words,
 };
 use raftwright_server::notice::{add_command, replace_command};
 
 use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
+use crate::commands::accept_loss::accept_loss_command;
 use crate::commands::recover;
 use crate::commands::verify::refill_command;
 use crate::errors::{Problem, how_to_join, init_or_join, other_program};
@@ -88,10 +90,13 @@ impl StatusReport {
             member_answers(&seen, cluster).find(own).map(|status| status.commit_index.0)
         });
         let mut rows: Vec<ServerRow> = Vec::new();
-        for member in members {
-            let place = seen.iter().position(|seen| is_answer_of(seen, &member, cluster));
-            let place =
-                place.or_else(|| seen.iter().position(|seen| is_same_address(seen, &member)));
+        for member in &members {
+            let place = seen.iter().position(|seen| is_answer_of(seen, member, cluster));
+            // Two members share an address while one replaces the other.
+            let is_free = |seen| !members.iter().any(|other| is_answer_of(seen, other, cluster));
+            let place = place.or_else(|| {
+                seen.iter().position(|seen| is_same_address(seen, member) && is_free(seen))
+            });
             let answer = match place {
                 Some(place) => seen.remove(place).answer.map(|report| report.status),
                 None => Err(NoAnswer::silence("not asked")),
@@ -110,6 +115,7 @@ impl StatusReport {
         let contact = contact.map(str::to_owned);
         for row in &mut rows {
             row.find_issues(cluster, commit, contact.as_deref());
+            row.note_replacement(&members);
         }
         let why = leader.is_none().then(|| {
             explain_missing_majority(&rows, cluster)
@@ -218,7 +224,18 @@ impl ServerRow {
 
     /// Returns `true` for a member of this cluster that answered, and takes part in consensus.
     pub(in crate::commands) fn is_available(&self, cluster: Option<u128>) -> bool {
-        self.is_member(cluster) && !self.has_diverged()
+        self.is_member(cluster) && !self.status().is_some_and(NodeStatus::is_out_of_service)
+    }
+
+    /// Explains the silence of a member whose address belongs to another id, too.
+    fn note_replacement(&mut self, members: &[KnownMember]) {
+        let other = members.iter().find(|it| it.address == self.address && it.id > self.id);
+        if let Some((old, new)) = self.id.zip(other.and_then(|it| it.id))
+            && self.answer.is_err()
+        {
+            let text = format!("{new} replaces {old} as soon as it has caught up");
+            self.issues = vec![ServerIssue::new(IssueKind::Other, "being replaced", text)];
+        }
     }
 
     /// Returns `true` for a member that answers with a new data directory, so that its stored data
@@ -258,7 +275,7 @@ impl ServerRow {
             let durable = status.durable_index.0;
             self.lag = commit.map(|commit| commit.saturating_sub(durable));
         }
-        if let Some(lag) = self.lag.filter(|lag| *lag > LAG_HIGH && !self.has_diverged()) {
+        if let Some(lag) = self.lag.filter(|lag| *lag > LAG_HIGH && self.is_available(cluster)) {
             let more = describe_incoming_snapshot(&status.snapshots)
                 .map_or_else(String::new, |text| format!("; {text}"));
             let text = format!("behind the leader by {lag} entries{more}");
@@ -402,6 +419,9 @@ pub(in crate::commands) fn explain_missing_majority(
                    contact a member";
         return Some(why.into());
     }
+    if let Some(why) = describe_wait_for_lost_entries(rows, cluster) {
+        return Some(why);
+    }
     let [old, new]: [fn(VotingRights) -> bool; 2] = [|vote| vote.old, |vote| vote.new];
     if !rows.iter().any(|row| row.voter.is_some_and(old)) {
         return describe_missing_majority("", rows, cluster, new);
@@ -409,6 +429,38 @@ pub(in crate::commands) fn explain_missing_majority(
     // Both halves of a joint configuration have to elect.
     describe_missing_majority("old ", rows, cluster, old)
         .or_else(|| describe_missing_majority("new ", rows, cluster, new))
+}
+
+/// Returns the voters whose lost entries are all that prevents an election: nobody who answers is known to have them.
+pub(in crate::commands) fn blocking_losses(
+    rows: &[ServerRow],
+    cluster: Option<u128>,
+) -> Vec<(&ServerRow, LostEntries)> {
+    let available = || rows.iter().filter(|row| row.votes() && row.is_available(cluster));
+    let candidates =
+        available().filter_map(ServerRow::status).filter(|it| it.lost_entries.is_none());
+    let best = candidates.map(|status| status.last_log_id).max().unwrap_or_default();
+    let loss = |row: &ServerRow| row.status()?.lost_entries.filter(|lost| !lost.allows(best));
+    let is_blocked = has_majority(rows, |row| row.is_available(cluster))
+        && !has_majority(rows, |row| row.is_available(cluster) && loss(row).is_none());
+    available().filter(|_| is_blocked).filter_map(|row| Some((row, loss(row)?))).collect()
+}
+
+/// Returns the voters that do not answer.
+pub(in crate::commands) fn silent_voters(rows: &[ServerRow]) -> Vec<&str> {
+    addresses(rows.iter().filter(|row| row.votes() && row.answer.is_err()))
+}
+
+fn describe_wait_for_lost_entries(rows: &[ServerRow], cluster: Option<u128>) -> Option<String> {
+    let (row, lost) = *blocking_losses(rows, cluster).first()?;
+    let wait = match silent_voters(rows).as_slice() {
+        [] => "no other member is known to have a copy".into(),
+        silent => format!("the cluster waits for {}, which may have a copy", join_words(silent)),
+    };
+    Some(format!(
+        "no leader: {} has lost {lost}, which it may have acknowledged; {wait}",
+        row.address
+    ))
 }
 
 /// Describes the voters that do not answer, if fewer answer than are needed for a majority.
@@ -423,6 +475,8 @@ fn describe_missing_majority(
     let (there, absent): (Vec<_>, Vec<_>) = voters().partition(|row| row.is_available(cluster));
     let (diverged, absent): (Vec<_>, Vec<_>) =
         absent.into_iter().partition(|row| row.is_member(cluster));
+    let (diverged, damaged): (Vec<_>, Vec<_>) =
+        diverged.into_iter().partition(|row| row.has_diverged());
     let (emptied, silent): (Vec<_>, Vec<_>) = absent.into_iter().partition(|row| row.is_emptied());
     let tell = |rows: &[&ServerRow], one: &str, many: &str| {
         let what = if rows.len() == 1 { one } else { many };
@@ -431,6 +485,7 @@ fn describe_missing_majority(
     let causes = [
         tell(&silent, "does not answer", "do not answer"),
         tell(&emptied, "has lost all data", "have lost all data"),
+        tell(&damaged, "is damaged", "are damaged"),
         tell(&diverged, "has diverged", "have diverged"),
     ];
     (there.len() < needed).then(|| {
@@ -528,6 +583,18 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if cluster.is_some() && contact.is_none() {
         return hint_without_majority(report);
     }
+    if leader.is_none()
+        && let Some((row, _)) = blocking_losses(rows, *cluster).first()
+    {
+        let command = accept_loss_command(&row.address);
+        return Some(match silent_voters(rows).as_slice() {
+            [] => format!("to go on without those entries: {command}"),
+            silent => format!(
+                "{}. Only if that data is permanently lost: {command}",
+                describe_start_servers(silent)
+            ),
+        });
+    }
     if rows.iter().any(|row| row.answer.as_ref().is_err_and(|error| error.is_wrong_address)) {
         return Some(
             "give --endpoints the addresses of --listen or --listen-peer-urls, not those for etcd clients".into(),
@@ -541,6 +608,9 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
         return Some(refill_command(&row.address, contact?));
     }
+    if let Some(hint) = rows.iter().find_map(|row| hint_out_of_service(report, row, contact?)) {
+        return Some(hint);
+    }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
     if let Some(status) = row.status().filter(|status| cluster.is_none() && status.awaits_init) {
@@ -551,14 +621,30 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?)))
 }
 
+/// Returns the next step for a member with another history, or for a damaged one that no leader repairs.
+fn hint_out_of_service(report: &StatusReport, row: &ServerRow, contact: &str) -> Option<String> {
+    let status = row.status()?;
+    let address = &row.address;
+    if status.diverged_at.is_some() {
+        return Some(format!(
+            "stop {address}, and keep its directory. To read its data, run `raft recover` on a copy of it, \
+and start that copy where no client reaches it"
+        ));
+    }
+    let is_manual = status.damage.is_some() && report.format().is_some_and(allows_first_release);
+    is_manual.then(|| format!("until the upgrade is finished, a repair takes two commands: raft member remove '{address}' \
+--endpoints '{contact}', then raft member add '{address}' --endpoints '{contact}'"))
+}
+
 /// Returns the next step if no majority of the voters answers. Voters that are only down have to be
 /// started. If their data is lost for good, the remaining member with the newest log starts a new
 /// cluster.
 fn hint_without_majority(report: &StatusReport) -> Option<String> {
     let StatusReport { rows, cluster, .. } = report;
     let voters = || rows.iter().filter(|row| row.votes());
-    let silent = addresses(voters().filter(|row| row.answer.is_err()));
-    let emptied = addresses(voters().filter(|row| row.is_emptied()));
+    let silent = silent_voters(rows);
+    let is_damaged = |row: &ServerRow| row.status().is_some_and(|it| it.damage.is_some());
+    let emptied = addresses(voters().filter(|row| row.is_emptied() || is_damaged(row)));
     let left = voters().filter(|row| row.is_available(*cluster));
     let left = left.filter_map(|row| Some((row, row.status()?)));
     let newest = left.max_by_key(|(_, status)| (status.last_log_id.term, status.last_log_id.index));

@@ -469,7 +469,9 @@ impl<'a> ClusterAnswers<'a> {
         let (leader, peer) = self.leader_view_of(row)?;
         let own = row.id.and_then(|id| self.answer_of(id))?;
         // These explain the lag, and are reported as problems of their own.
-        if row.has_diverged() || own.status.stats.problem(ProblemKind::DiskHangs).is_some() {
+        if own.status.is_out_of_service()
+            || own.status.stats.problem(ProblemKind::DiskHangs).is_some()
+        {
             return None;
         }
         let lag = row.lag.filter(|lag| *lag > 0)?;
