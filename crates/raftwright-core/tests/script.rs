@@ -27,7 +27,8 @@ macro_rules! scripts {
 }
 
 scripts! {
-    election: ambiguous_alone, ambiguous_tail, basic, candidate_yields, check_quorum,
+    damage: accepted_loss, alone, lost_entries, readmission, unknown_end;
+    election: basic, candidate_yields, check_quorum,
         cluster_of_five, cluster_of_one, cluster_of_seven, cluster_of_two, first_start,
         granting_redraws_fast_deadline, heartbeats, higher_term_deposes,
         hung_disk_does_not_campaign, late_votes, later_term_wins, learner_never_campaigns,

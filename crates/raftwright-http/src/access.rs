@@ -229,7 +229,7 @@ async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<()
     }
     let learns_changes = match status {
         Ok(status) => {
-            status.membership_state == MembershipState::Member && status.diverged_at.is_none()
+            status.membership_state == MembershipState::Member && !status.is_out_of_service()
         }
         // A flood of health checks can make the status fail, which must not open the page.
         Err(_) => etcd.is_serving(),

@@ -135,12 +135,12 @@ fn damaged_or_outdated_data_is_refused_or_harmless() {
 }
 
 #[test]
-fn the_newest_commit_is_not_damaged_if_a_quorum_needs_it() {
+fn the_newest_commit_does_not_vanish_if_a_quorum_needs_it() {
     let mut damaged = 0;
     for seed in (0..300).filter(|seed: &u64| !seed.is_multiple_of(3)) {
         let (sim_disk, _) = used(seed);
         let record = sim_disk.damage_random_place(
-            DamageKind::Rot,
+            DamageKind::Stale,
             Some(&|_, _| false),
             &mut Random::new(seed),
         );

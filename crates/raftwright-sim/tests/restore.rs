@@ -110,9 +110,8 @@ impl Process {
         let log = dir.open_log(options).expect("a log");
         let hosted = Hosted::new(Store::default);
         let view = hosted.view();
-        let machine = empty_machine(hosted, initial_membership(&me));
-        let (machine, damaged) =
-            load_state(&log.recovered, &log.snapshots, machine).expect("a snapshot");
+        let mut machine = empty_machine(hosted, initial_membership(&me));
+        let damaged = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
         assert!(damaged.is_empty(), "{damaged:?}");
         let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
         let mut replica =

@@ -6,6 +6,7 @@ pub mod as_etcd;
 mod client;
 mod cluster;
 mod company;
+pub mod damage;
 mod dice;
 pub mod documents;
 pub mod etcd;

@@ -5,6 +5,8 @@ use super::MemDisk;
 
 pub const PAGE: usize = 4096;
 pub const DATA: usize = 8192;
+/// The flag of a block whose sectors have trailers.
+const TRAILERS: u16 = 1 << 15;
 
 /// The fields of a block header: name, offset, length.
 pub const BLOCK_FIELDS: [(&str, usize, usize); 19] = [
@@ -30,7 +32,7 @@ pub const BLOCK_FIELDS: [(&str, usize, usize); 19] = [
 ];
 
 /// The fields of a segment header.
-pub const SEGMENT_FIELDS: [(&str, usize, usize); 28] = [
+pub const SEGMENT_FIELDS: [(&str, usize, usize); 29] = [
     ("magic", 0, 8),
     ("major", 8, 2),
     ("minor", 10, 2),
@@ -58,6 +60,7 @@ pub const SEGMENT_FIELDS: [(&str, usize, usize); 28] = [
     ("commit hint", 200, 8),
     ("group, peers", 208, 16),
     ("first segment seq", 224, 8),
+    ("lost through", 232, 16),
     ("table", 256, 3840),
 ];
 
@@ -102,11 +105,13 @@ pub fn blocks(segment: &[u8]) -> Vec<BlockPlace> {
         && segment[at + 24..at + 32] == segment[72..80]
     {
         let body = u32_at(segment, at + 68) as usize;
-        let length = (128 + body).next_multiple_of(PAGE);
+        let flags = u16::from_le_bytes(segment[at + 4..at + 6].try_into().unwrap());
+        let in_page = if flags & TRAILERS == 0 { PAGE } else { 8 * 504 };
+        let length = (128 + body).div_ceil(in_page) * PAGE;
         found.push(BlockPlace {
             offset: at,
             length,
-            flags: u16::from_le_bytes(segment[at + 4..at + 6].try_into().unwrap()),
+            flags: flags & !TRAILERS,
             first: u64_at(segment, at + 56),
             count: u64::from(u32_at(segment, at + 64)),
             body,

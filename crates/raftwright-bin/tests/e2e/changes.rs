@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Server, address_list, append, free_ports, messages_at_the_end, raft, run, shell,
+    Cluster, Ended, Server, address_list, append, free_ports, messages_at_the_end, raft, run,
 };
 
 /// Runs `raft member VERB ...` with all running servers as endpoints.
@@ -105,49 +105,6 @@ fn a_wiped_member_is_replaced_at_its_address() {
     cluster.start_all();
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["precious", "two-of-three"], "{all:?}");
-}
-
-/// Changes a bit of a message in the log of a stopped server.
-fn damage(server: &Server, message: &str) {
-    let files = fs::read_dir(server.dir().join("wal")).expect("a log");
-    for file in files.map(|file| file.expect("a file").path()) {
-        let mut bytes = fs::read(&file).expect("a readable file");
-        let found = bytes.windows(message.len()).position(|bytes| bytes == message.as_bytes());
-        if let Some(at) = found {
-            bytes[at] ^= 1;
-            return fs::write(&file, bytes).expect("a writable file");
-        }
-    }
-    panic!("{message} was not found in the log");
-}
-
-#[test]
-fn a_member_with_a_damaged_log_is_replaced() {
-    let mut cluster = Cluster::start(3);
-    let filling = "x".repeat(10_000);
-    for message in ["precious", "more", "most"] {
-        append(&cluster.scene, format!("{message}-{filling}"), cluster.port(0));
-    }
-    let damaged = cluster.follower();
-    let address = cluster.servers[damaged].address();
-    append(&cluster.scene, "count", cluster.port(damaged));
-    cluster.servers[damaged].kill();
-    damage(&cluster.servers[damaged], "precious-xxxx");
-    let command = format!("raft member replace '{address}' '{address}' --endpoints ");
-    let ended = run(&cluster.scene, cluster.servers[damaged].command()).exits(7);
-    let ended = ended.says(["empty directory (--data-dir)", "majority", &command]);
-
-    // Carries out both steps of the hint.
-    let dir = cluster.scene.join("empty");
-    cluster.servers[damaged] = Server::with_dir(&cluster.list, cluster.port(damaged), &dir);
-    cluster.servers[damaged].start(&cluster.scene).wait_err("waiting to be ");
-    let (_, rest) = ended.err.split_once(&command).expect("the command");
-    let endpoints = rest.lines().next().expect("the endpoints");
-    let line = command.replacen("raft", "$RAFT", 1);
-    run(&cluster.scene, shell(&format!("{line}{endpoints}"))).exits(0);
-    append(&cluster.scene, "count", cluster.port(damaged));
-    cluster.servers[damaged].wait_shown("Count 5");
-    messages_at_the_end(&cluster);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod console;
 mod copies;
 mod crash;
 mod crowd;
+mod damage;
 mod dev;
 mod directory;
 mod early;

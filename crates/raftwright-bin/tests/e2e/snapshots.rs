@@ -128,3 +128,26 @@ fn a_snapshot_that_is_due_at_a_start_waits_for_the_replay() {
     wait_until("a snapshot is written", || snapshot() > Some(0));
     assert!(snapshot() >= Some(300));
 }
+
+#[test]
+fn a_member_without_an_intact_snapshot_is_repaired() {
+    let mut cluster = cluster(3);
+    let load = load(&cluster);
+    let dir = cluster.servers[1].dir().to_owned();
+    wait_until("the log on disk is compacted", || {
+        let stat = run(&cluster.scene, raft(["log", "stat", "-o", "json", &dir.to_string_lossy()]));
+        serde_json::from_str::<Value>(&stat.out).is_ok_and(|it| it["log_start"].as_u64() > Some(0))
+    });
+    cluster.servers[1].kill();
+    for file in std::fs::read_dir(dir.join("snap")).expect("snapshots") {
+        let path = file.expect("a file").path();
+        let mut bytes = std::fs::read(&path).expect("read");
+        let middle = bytes.len() / 2;
+        bytes.iter_mut().skip(middle).take(1).for_each(|byte| *byte ^= 1);
+        std::fs::write(path, bytes).expect("written");
+    }
+    cluster.servers[1].start(&cluster.scene).wait_err("a leader repairs this member");
+    let report = load.finish();
+    wait_until("it has replaced its old id", || status(&cluster, 1)["role"] == "follower");
+    agree(&cluster, &report);
+}

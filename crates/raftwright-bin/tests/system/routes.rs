@@ -7,6 +7,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
+use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
 use raftwright_testkit::e2e::peers::Peer;
@@ -189,6 +190,11 @@ fn live_behind(gate: &'static str) {
     server.kill();
     let server = start(2, "new");
     life.shows_nothing("restarted without a leader");
+    server.kill();
+    Block::with(SECRETS[2], &life.scene.join("member-2")).flip();
+    let server = start(2, "new");
+    server.wait_err("until a leader repairs it");
+    life.shows_nothing("damaged");
 
     life.wipe(&server);
     let others = [0, 1].map(|place| start(place, "new"));

@@ -234,8 +234,8 @@ fn hint_after_damage(address: &Address, others: &[Address]) -> String {
 pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
     match error {
         OpenError::Damaged { .. } => {
-            "do not start this member again: replace it, or restore the file from the disk that it \
-             came from"
+            "check the disk; a healthy majority repairs this member when it starts. Or restore the file \
+             from the disk that it came from"
         }
         OpenError::Io { .. } => "check the disk, and the permissions of the directory",
         OpenError::NoSpace { .. } => "free some space on its disk",

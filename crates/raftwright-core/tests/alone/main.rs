@@ -178,16 +178,6 @@ fn a_single_voter_becomes_leader_at_once() {
 }
 
 #[test]
-fn a_member_with_an_ambiguous_tail_waits_longer_before_an_election() {
-    let hard_state = HardState { term: Term(1), voted_for: None };
-    let recovered = Recovered { hard_state, tail_ambiguous: true, ..Recovered::default() };
-    let mut one = One::of(3, recovered.clone());
-    assert!((2 * T..4 * T).contains(&one.wait()));
-    assert!(has(&one.time_out(), "PreVote term=2"));
-    assert_eq!(One::of(1, recovered).wait(), 0);
-}
-
-#[test]
 fn a_vote_requires_a_silent_leader_or_a_transfer() {
     let mut one = One::seasoned(3);
     one.heartbeat(N2, 1);

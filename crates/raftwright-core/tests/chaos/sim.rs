@@ -197,7 +197,6 @@ impl Sim {
             last_index: Index(disk.log.len() as u64),
             commit_index: disk.commit_index,
             memberships: vec![base],
-            tail_ambiguous: seed.is_multiple_of(7),
             ..Recovered::default()
         };
         for (i, (entry, _)) in disk.log.iter().enumerate() {

@@ -218,9 +218,7 @@ impl Cluster {
                     text.push_str(" (lost)");
                 }
             }
-            Output::Received { first, last } => {
-                return self.replace(id, first.0, last.0, baggage);
-            }
+            Output::Received { first, last } => return self.replace(id, first.0, last.0, baggage),
             Output::Persist(persist) => {
                 self.submit(id, persist).map_err(|why| format!("{text}: {why}"))?;
             }
@@ -268,6 +266,7 @@ impl Cluster {
             | Output::ChangeUnknown { .. }
             | Output::TransferEnded { .. }
             | Output::Removed { .. }
+            | Output::Contradicted { .. }
             | Output::Alarm { .. } => {}
         }
         self.say(!quiet, text);

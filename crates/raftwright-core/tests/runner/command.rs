@@ -34,7 +34,9 @@ pub(crate) enum Command {
     /// Sets the data on the disk of a stopped member: `disk n1 term=3 vote=n2 log="1 1 2x5"`.
     Disk {
         id: Id,
-        word: Option<String>,
+        /// The log may have reached this far before it was damaged.
+        #[arg(key)]
+        lost: Option<At>,
         #[arg(key)]
         term: Option<u64>,
         #[arg(key)]
@@ -224,6 +226,15 @@ pub(crate) enum Command {
         #[arg(key)]
         incarnation: Option<u128>,
     },
+    /// Requests a new id for the server of a damaged member.
+    Readmit {
+        id: Id,
+        peer: Id,
+        #[arg(key)]
+        request: u128,
+    },
+    /// Gives up the lost entries of a member.
+    AcceptLoss(Id),
     /// Requests a leadership transfer.
     Transfer(Id, Option<Id>),
     /// Delivers an invented message: `inject n2 n1 append term=2 prev=1@1 entries="2 2" commit=1`.

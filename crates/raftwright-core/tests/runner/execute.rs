@@ -44,10 +44,7 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
                 cluster.persist(id, upto, n.unwrap_or(usize::MAX))?;
             }
         }
-        Command::Stabilize(ids) => {
-            let ids = named(cluster, &ids);
-            cluster.stabilize(&ids)?;
-        }
+        Command::Stabilize(ids) => cluster.stabilize(&named(cluster, &ids))?,
         Command::Hang(ids) => cluster.hung.extend(ids.iter().map(|id| id.0)),
         Command::Unhang(ids) => cluster.hung.retain(|id| !ids.contains(&Id(*id))),
         Command::ReadLog { .. }
@@ -82,6 +79,8 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
         | Command::Add { .. }
         | Command::Remove { .. }
         | Command::Demote { .. }
+        | Command::Readmit { .. }
+        | Command::AcceptLoss(_)
         | Command::Replace { .. }
         | Command::Update { .. }
         | Command::Transfer(..) => run_input_command(cluster, command)?,
@@ -163,7 +162,7 @@ fn named(cluster: &Cluster, ids: &[Id]) -> Vec<NodeId> {
 /// Runs a command that changes a disk, or starts or stops a member.
 fn run_member_command(cluster: &mut Cluster, command: &Command) -> Done {
     match command.clone() {
-        Command::Disk { id, word, term, vote, log, commit } => {
+        Command::Disk { id, lost, term, vote, log, commit } => {
             let node = cluster.node_mut(id.0)?;
             if node.raft.is_some() {
                 return Err(format!("{} runs", id.0));
@@ -178,7 +177,7 @@ fn run_member_command(cluster: &mut Cluster, command: &Command) -> Done {
             let term = Term(term.unwrap_or(last));
             node.disk.hard_state = HardState { term, voted_for: vote.map(|id| id.0) };
             node.disk.commit_hint = commit.unwrap_or(0);
-            node.ambiguous = word.as_deref() == Some("ambiguous");
+            node.lost_through = lost.map(|at| at.0);
             Ok(())
         }
         Command::Restart(ids) if ids.is_empty() => start_all(cluster),
@@ -304,6 +303,11 @@ fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
             let change = Change::Update { id: peer.0, member };
             (id, Input::ChangeMembership { request: RequestId(request), change })
         }
+        Command::Readmit { id, peer, request } => {
+            let change = Change::Readmit(peer.0);
+            (id, Input::ChangeMembership { request: RequestId(request), change })
+        }
+        Command::AcceptLoss(id) => (id, Input::AcceptLoss),
         Command::Transfer(id, to) => (id, Input::TransferLeadership { to: to.map(|to| to.0) }),
         _ => return Ok(()),
     };

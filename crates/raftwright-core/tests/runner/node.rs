@@ -66,7 +66,7 @@ pub(crate) struct Node {
     pub(crate) last_write_id: WriteId,
     /// The last index that was written since the start.
     pub(crate) handed_over: u64,
-    pub(crate) ambiguous: bool,
+    pub(crate) lost_through: Option<LogId>,
     starts: u64,
 }
 
@@ -84,7 +84,7 @@ impl Node {
             leads: false,
             last_write_id: WriteId(0),
             handed_over: 0,
-            ambiguous: false,
+            lost_through: None,
             starts: 0,
         }
     }
@@ -134,7 +134,7 @@ impl Node {
             term_starts,
             commit_index: Index(self.disk.commit_hint.min(self.disk.log.len() as u64)),
             memberships,
-            tail_ambiguous: self.ambiguous,
+            lost_through: self.lost_through,
         }
     }
 

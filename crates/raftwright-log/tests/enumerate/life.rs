@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Kind, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark, SnapshotError,
-    SnapshotPart, Snapshots, Write, encode_entry,
+    DataDir, Kind, Layout, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
+    SnapshotError, SnapshotPart, Snapshots, Write, encode_entry,
 };
 
 use crate::disk::{Image, Kept, Moment, Recorder};
@@ -366,7 +366,9 @@ impl<'a> Life<'a> {
 
     fn write(&mut self, part: &Part) -> Write {
         let model = &mut self.attempted;
-        let mut write = Write::default();
+        // As in a new cluster, the first writes have no trailers.
+        let layout = if model.hard_state.term.0 < 2 { Layout::Plain } else { Layout::Trailers };
+        let mut write = Write { layout, ..Write::default() };
         let mut sizes: &[usize] = &[];
         match part {
             Part::Any(size_max) => return model.random_write(&mut self.random, *size_max),

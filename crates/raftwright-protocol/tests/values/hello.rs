@@ -29,6 +29,7 @@ struct Server {
 
 fn party(id: u64) -> PeerIdentity {
     PeerIdentity {
+        former_id: None,
         cluster: Some(CLUSTER),
         id: Some(NodeId(id)),
         incarnation: 100 + u128::from(id),

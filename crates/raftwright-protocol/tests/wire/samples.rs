@@ -39,6 +39,7 @@ fn party(id: u64) -> PeerIdentity {
     PeerIdentity {
         cluster: Some(0xc1),
         id: Some(NodeId(id)),
+        former_id: None,
         incarnation: 0x0011_2233 + u128::from(id),
         epoch: 3,
         nonce: 0x0123_4567_89ab_cdef,
@@ -125,12 +126,14 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
     let data = [("http".into(), ":80".into())].into();
     let from = PeerIdentity { state_machine: "counter".into(), data, ..party(1) };
+    let damaged = PeerIdentity { id: None, former_id: Some(NodeId(2)), ..party(2) };
     let named = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),
         ("hello of a client", Frame::Hello(client)),
         ("hello with a state machine", Frame::Hello(named)),
-        ("welcome", Frame::Welcome(welcome)),
+        ("welcome", Frame::Welcome(welcome.clone())),
+        ("welcome of a damaged member", Frame::Welcome(Welcome { from: damaged, ..welcome })),
     ];
     let protocols = Protocols { min: 1, max: 1 };
     let reasons = [
@@ -251,6 +254,7 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         Answer::Verified(Box::new(Verification::of(Index(7), &answers, |_| true))),
         Answer::Hash(state),
         Answer::Refilled { at: LogId::new(9, 3) },
+        Answer::LossAccepted,
     ] {
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
@@ -325,6 +329,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Verify,
         Request::Hash { at: Index(7) },
         Request::Refill { member: address.clone() },
+        Request::AcceptLoss,
         Request::Init,
         Request::Register { one_shot: true },
         write,

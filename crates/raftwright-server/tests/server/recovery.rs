@@ -120,8 +120,8 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     let NodeState::Member(me) = dir.identity().clone() else { panic!("a member") };
     assert_eq!(me, *alone().me());
     let log = dir.open_log(Options::default()).expect("a log");
-    let (mut machine, notices) =
-        load_state(&log.recovered, &log.snapshots, machine(&me)).expect("a snapshot");
+    let mut machine = machine(&me);
+    let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
     assert!(notices.is_empty(), "{notices:?}");
     assert_eq!((machine.applied(), machine.query(b"")), (Index(4), 7_u64.encode()));
     let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
@@ -168,8 +168,8 @@ fn a_new_cluster_begins_in_a_low_term() {
 
         let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
         let log = dir.open_log(Options::default()).expect("a log");
-        let (machine, notices) =
-            load_state(&log.recovered, &log.snapshots, machine(alone().me())).expect("a snapshot");
+        let mut machine = machine(alone().me());
+        let notices = load_state(&log.recovered, &log.snapshots, &mut machine).expect("a snapshot");
         assert!(notices.is_empty() && machine.query(b"") == 8_u64.encode(), "{notices:?}");
         assert_eq!(log.recovered.hard_state.term, Term(begins));
         assert_eq!(log.recovered.start, LogId::new(5, begins.min(3)));

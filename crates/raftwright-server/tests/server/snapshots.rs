@@ -64,7 +64,8 @@ fn a_start_skips_an_unreadable_snapshot() {
     let temp = tempfile::tempdir().expect("a directory");
     let (_dir, mut log, machine) = two(temp.path());
     let begins = |log: &Log| {
-        let (machine, notices) = load_state(&log.recovered, &log.snapshots, machine.fresh())?;
+        let mut machine = machine.fresh();
+        let notices = load_state(&log.recovered, &log.snapshots, &mut machine)?;
         Ok::<_, LoadError>((machine.applied(), notices.len()))
     };
     assert_eq!(begins(&log).expect("the newest snapshot is used"), (Index(2), 0));

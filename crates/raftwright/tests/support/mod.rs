@@ -154,6 +154,7 @@ impl Place {
     /// The identity of the second member in its start `epoch`.
     pub fn other(&self, epoch: u64) -> PeerIdentity {
         PeerIdentity {
+            former_id: None,
             cluster: Some(CLUSTER),
             id: Some(NodeId(2)),
             incarnation: OTHER,

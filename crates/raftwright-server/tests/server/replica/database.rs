@@ -112,8 +112,8 @@ impl Data {
     fn load(&self, log: &RecoveredLog) -> Result<Machine, LoadError> {
         let count = self.tally.last_commit().map_or(0, |(_, count)| count);
         let hosted = Hosted::on_disk(Tally { count, ..self.tally.clone() });
-        let machine = Machine::new(Box::new(hosted), Index(0), initial_members());
-        load_state(log, &self.snapshots, machine).map(|(machine, _)| machine)
+        let mut machine = Machine::new(Box::new(hosted), Index(0), initial_members());
+        load_state(log, &self.snapshots, &mut machine).map(|_| machine)
     }
 
     fn bench(&self) -> Bench {

@@ -196,14 +196,15 @@ impl Net {
             seed: Some(self.now.0 + me.id.0),
         };
         let log = dir.open_log(options).expect("a log");
-        let machine = Machine::new(machine, raftwright_core::Index(0), initial_membership(&me));
+        let mut machine = Machine::new(machine, raftwright_core::Index(0), initial_membership(&me));
+        load_state(&log.recovered, &log.snapshots, &mut machine).expect("a state");
         let start = Start {
             settings,
             config: Config::new(me.id),
             limits,
             log: &log.recovered,
             earlier_starts: log.earlier_starts.clone(),
-            machine: load_state(&log.recovered, &log.snapshots, machine).expect("a state").0,
+            machine,
             room: ROOM,
             seed: me.id.0,
             now: self.now,

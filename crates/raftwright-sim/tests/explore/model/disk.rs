@@ -69,7 +69,7 @@ impl DurableState {
             term_starts,
             commit_index: Index(self.commit_hint as u64),
             memberships,
-            tail_ambiguous: false,
+            lost_through: None,
         }
     }
 }

@@ -386,6 +386,12 @@ impl MemberState {
                     rules::check_new_leader(self)?;
                 }
             }
+            Output::Contradicted { at } => {
+                return Err(format!(
+                    "a leader contradicts entry {at}, which {} has committed",
+                    self.id
+                ));
+            }
             Output::Alarm { peer, what } => {
                 return Err(format!("false alarm: {} says that {peer} {what}", self.id));
             }

@@ -1,0 +1,252 @@
+//! Tests of one bad disk among three: nothing acknowledged is lost, and the member is repaired.
+
+use std::fs;
+
+use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::health::{get, metric};
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::{Cluster, Ended, Server, free_ports, raft, run, shell};
+
+/// The members: one has all writes, one has the bad disk, and one may have missed a write.
+const GOOD: usize = 0;
+const BAD: usize = 1;
+const BEHIND: usize = 2;
+
+struct Three {
+    cluster: Cluster,
+    http: Vec<u16>,
+}
+
+impl Three {
+    fn start() -> Self {
+        let mut cluster = Cluster::new(3);
+        let http = cluster.add_http_addresses();
+        cluster.start_all();
+        let three = Self { cluster, http };
+        three.put("first");
+        three
+    }
+
+    /// Returns stopped members, of which two have acknowledged the key `precious`.
+    fn after_a_write_to_two() -> Self {
+        let mut three = Self::start();
+        three.cluster.servers[BEHIND].kill();
+        three.put("precious");
+        for member in [BAD, GOOD] {
+            three.cluster.servers[member].kill();
+        }
+        three
+    }
+
+    /// Writes a key, and waits until each running member has applied it.
+    fn put(&self, key: &str) {
+        self.ask(self.cluster.leader(), &format!("put {key} {}", "x".repeat(2000))).exits(0);
+        for member in (0..3).filter(|member| self.cluster.servers[*member].is_running()) {
+            assert!(self.has(member, key));
+        }
+    }
+
+    fn has(&self, member: usize, key: &str) -> bool {
+        wait_until("it serves", || get(self.http[member], "/readyz").0 == 200);
+        self.ask(member, &format!("get {key}")).out.contains("xxx")
+    }
+
+    fn ask(&self, member: usize, line: &str) -> Ended {
+        let line = format!("{line} --endpoints {}", self.address(member));
+        run(&self.cluster.scene, raft(line.split(' ')))
+    }
+
+    fn wait_for_answer(&self, member: usize, line: &str, text: &str) -> String {
+        let mut all = String::new();
+        wait_until(&format!("`{line}` says `{text}`"), || {
+            let Ended { out, err, .. } = self.ask(member, line);
+            all = out + &err;
+            all.contains(text)
+        });
+        all
+    }
+
+    fn address(&self, member: usize) -> String {
+        self.cluster.servers[member].address()
+    }
+
+    fn block(&self, member: usize, key: &str) -> Block {
+        Block::with(key, self.cluster.servers[member].dir())
+    }
+
+    fn restart(&mut self, member: usize, says: &str) {
+        self.cluster.servers[member].start(&self.cluster.scene).wait_err(says);
+    }
+
+    fn wait_for_repair(&self, member: usize, count: u64) {
+        self.cluster.servers[member].process().wait_err("a leader repairs this member");
+        wait_until("the new id has replaced the old one", || {
+            let list = self.cluster.members(&[self.cluster.port(member)]);
+            list["members"].as_array().is_some_and(|members| members.len() == 3)
+        });
+        assert!(self.has(member, "first"));
+        assert_eq!(metric(self.http[member], "raft_repairs"), count);
+    }
+}
+
+/// Returns two running members without a leader. Only the stopped one has the key `precious`.
+fn waiting_for_the_good_copy() -> Three {
+    let mut three = Three::after_a_write_to_two();
+    three.block(BAD, "precious").as_last_write().flip();
+    let verify = format!("$RAFT log verify {}", three.cluster.servers[BAD].dir().display());
+    run(&three.cluster.scene, shell(&verify)).exits(7).says(["may have been acknowledged"]);
+    three.restart(BAD, "the last write of this member is damaged");
+    three.cluster.servers[BAD].kill();
+    three.restart(BAD, "the last write of this member is damaged");
+    three.restart(BEHIND, "listening at");
+    let why = three.wait_for_answer(BEHIND, "why", &format!("waits for {}", three.address(GOOD)));
+    assert!(why.contains("raft member accept-loss"), "{why}");
+    assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
+    let plan = three.ask(BEHIND, "member accept-loss --dry-run").exits(0);
+    assert!(plan.out.contains("Nothing was changed"), "{plan:?}");
+    assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
+    three
+}
+
+#[test]
+fn a_flipped_bit_in_the_last_write_loses_nothing() {
+    let mut three = waiting_for_the_good_copy();
+    three.cluster.start_all();
+    assert!((0..3).all(|member| three.has(member, "precious")));
+    three.ask(BAD, "member accept-loss").says(["not applied"]);
+}
+
+#[test]
+fn one_command_goes_on_without_the_good_copy() {
+    let three = waiting_for_the_good_copy();
+    let accepted = three.ask(BEHIND, "member accept-loss").exits(0);
+    assert!(
+        accepted.out.contains("may be lost") && accepted.out.contains("- entry "),
+        "{accepted:?}"
+    );
+    three.put("later");
+    assert!(three.has(BAD, "first") && !three.has(BAD, "precious"));
+}
+
+#[test]
+fn two_members_with_torn_writes_need_neither_the_third_nor_an_operator() {
+    let mut three = Three::start();
+    three.put("unfinished");
+    three.cluster.kill_all();
+    for member in [BAD, BEHIND] {
+        three.block(member, "unfinished").as_last_write().tear();
+        three.restart(member, "never known to be durable");
+    }
+    three.put("later");
+    assert!(three.has(BAD, "first"));
+}
+
+#[test]
+fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
+    let mut three = Three::start();
+    three.cluster.servers[BEHIND].kill();
+    three.put("precious");
+    // With this write, the disks learn that the one before it is committed.
+    three.put("more");
+    for member in [BAD, GOOD] {
+        three.cluster.servers[member].kill();
+    }
+    three.block(BAD, "precious").forget();
+    three.restart(BAD, "listening at");
+    three.restart(BEHIND, "listening at");
+    three.put("later");
+
+    three.restart(GOOD, "two histories exist");
+    for line in ["status", "why"] {
+        let text = three.wait_for_answer(BEHIND, line, "another history");
+        assert!(text.contains("raft recover"), "{text}");
+    }
+    // It remembers that without a leader.
+    three.cluster.kill_all();
+    three.restart(GOOD, "two histories exist");
+    assert_eq!(metric(three.http[GOOD], "raft_diverged"), 1);
+    for path in ["/health?serializable=true", "/readyz"] {
+        assert_eq!(get(three.http[GOOD], path).0, 503, "{path}");
+    }
+    three.cluster.servers[GOOD].kill();
+
+    let scene = &three.cluster.scene;
+    let copy = scene.join("copy");
+    let [port] = free_ports();
+    let dir = three.cluster.servers[GOOD].dir().display();
+    let line =
+        format!("cp -a {dir} {0} && $RAFT recover {0} --force-new-cluster --yes", copy.display());
+    run(scene, shell(&line)).exits(0);
+    let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
+    reader.start(scene).wait_err("leads in term");
+    run(scene, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
+
+    three.block(GOOD, "first").flip();
+    run(scene, three.cluster.servers[GOOD].command()).exits(7).says(["has contradicted"]);
+}
+
+#[test]
+fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
+    let mut three = Three::after_a_write_to_two();
+    let block = three.block(BAD, "first");
+    block.flip();
+    let damaged = fs::read(&block.file).expect("a segment");
+    three.restart(BAD, "changes nothing until a leader repairs it");
+    three.restart(BEHIND, "listening at");
+    three.wait_for_answer(BEHIND, "why", &format!("{} is damaged", three.address(BAD)));
+    assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
+    assert_eq!(get(three.http[BAD], "/readyz").0, 503);
+    assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
+    assert!(fs::read(&block.file).expect("a segment") == damaged);
+
+    three.restart(GOOD, "listening at");
+    three.wait_for_repair(BAD, 1);
+    let verify =
+        format!("$RAFT log verify {}/damaged-*", three.cluster.servers[BAD].dir().display());
+    run(&three.cluster.scene, shell(&verify)).exits(7).says(["the log is damaged"]);
+    // It votes again.
+    three.cluster.servers[GOOD].kill();
+    three.put("later");
+    assert!(three.has(BAD, "precious"));
+}
+
+#[test]
+fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
+    let mut three = Three::start();
+    for count in 1..=4 {
+        three.put("more");
+        three.cluster.servers[BAD].kill();
+        three.block(BAD, "first").flip();
+        if count < 4 {
+            three.restart(BAD, "listening at");
+            three.wait_for_repair(BAD, count);
+        }
+    }
+    let command = format!("member replace '{0}' '{0}' --endpoints ", three.address(BAD));
+    let cluster = &mut three.cluster;
+    let ended = run(&cluster.scene, cluster.servers[BAD].command()).exits(7);
+    let ended = ended.says(["3 times already", "empty directory (--data-dir)", &command]);
+
+    // Carries out both steps of the hint.
+    cluster.servers[BAD] =
+        Server::with_dir(&cluster.list, cluster.port(BAD), &cluster.scene.join("empty"));
+    cluster.servers[BAD].start(&cluster.scene).wait_err("waiting to be ");
+    let (_, rest) = ended.err.split_once(&command).expect("the command");
+    let endpoints = rest.lines().next().expect("the endpoints");
+    run(&cluster.scene, shell(&format!("$RAFT {command}{endpoints}"))).exits(0);
+    three.ask(BAD, "get first").exits(0);
+}
+
+#[test]
+fn a_leader_that_reads_damage_is_repaired_without_a_restart() {
+    let mut three = Three::after_a_write_to_two();
+    // After a restart, the entries for the member that is behind come from the disk.
+    three.restart(BAD, "listening at");
+    three.restart(GOOD, "listening at");
+    three.put("more");
+    let leader = three.cluster.leader();
+    three.block(leader, "precious").flip();
+    three.restart(BEHIND, "listening at");
+    three.wait_for_repair(leader, 1);
+    assert!((0..3).all(|member| three.has(member, "precious")));
+}

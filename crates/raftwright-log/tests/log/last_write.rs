@@ -1,0 +1,139 @@
+//! Tests of the last write, which nothing proves durable: a torn one loses nothing, and a damaged one is remembered.
+
+use std::ops::Range;
+
+use raftwright_core::{Index, LogId, NodeId};
+use raftwright_log::{Layout, OpenError, RecoveredLog, Write};
+use raftwright_testkit::log::format::{self, PAGE};
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{Crash, MemDisk, Random, open};
+
+const SECTOR: usize = 512;
+/// The payload of this entry is zeros, as an unwritten sector is.
+const LAST: LogId = LogId::new(251, 1);
+
+/// A disk right after its last write.
+struct Scene {
+    disk: MemDisk,
+    segment: String,
+    /// The segment before that write.
+    before: Vec<u8>,
+    written: Range<usize>,
+}
+
+impl Scene {
+    fn new(layout: Layout, is_reused: bool, last: Write) -> Self {
+        let disk = MemDisk::default();
+        let (_dir, mut log) = open(&disk, 1).unwrap();
+        log.writer.write(&[Write { layout, ..vote(1, Some(1)) }]).unwrap();
+        for index in 1..LAST.index.0 {
+            let size = if is_reused { 9000 } else { 10 };
+            let commit_hint = Index(index);
+            log.writer.write(&[Write { commit_hint, ..entries(index, 1, 1, size) }]).unwrap();
+            if is_reused && index % 10 == 0 {
+                let id = LogId::new(index, 1);
+                log.snapshots.write(id, b"").unwrap().finish().unwrap();
+                log.writer.compact(id, 0);
+            }
+        }
+        let segment = format::segments(&disk).pop().unwrap();
+        let before = disk.read(&segment);
+        assert_eq!(before[92] == 1, is_reused);
+        log.writer.write(&[last]).unwrap();
+        assert_eq!(format::segments(&disk).last(), Some(&segment));
+        let end =
+            |bytes: &[u8]| format::blocks(bytes).pop().map(|it| it.offset + it.length).unwrap();
+        let written = end(&before)..end(&disk.read(&segment));
+        Self { disk: disk.crash(Crash::PowerNothing, &mut Random(1)), segment, before, written }
+    }
+
+    fn with_entry(layout: Layout, is_reused: bool) -> Self {
+        Self::new(layout, is_reused, entries(LAST.index.0, 1, 1, 3800))
+    }
+
+    fn changed(&self, change: impl FnOnce(&mut [u8])) -> MemDisk {
+        let disk = self.disk.fork();
+        disk.damage(&self.segment, |bytes| change(&mut bytes[self.written.clone()]));
+        disk
+    }
+}
+
+fn start(disk: &MemDisk) -> RecoveredLog {
+    open(disk, 2).unwrap().1.recovered
+}
+
+fn has_or_misses_last_entry(log: &RecoveredLog) -> bool {
+    log.last_index == LAST.index || log.lost_through >= Some(LAST)
+}
+
+#[test]
+fn no_torn_write_counts_as_a_loss() {
+    for is_reused in [false, true] {
+        let scene = Scene::with_entry(Layout::Trailers, is_reused);
+        for missing in 1..=u8::MAX {
+            let disk = scene.changed(|page| {
+                let old = scene.before[scene.written.clone()].chunks(SECTOR);
+                for (number, (sector, old)) in page.chunks_mut(SECTOR).zip(old).enumerate() {
+                    if missing >> number & 1 == 1 {
+                        sector.copy_from_slice(old);
+                    }
+                }
+            });
+            assert_eq!(start(&disk).lost_through, None, "{is_reused} {missing:08b}");
+        }
+    }
+}
+
+#[test]
+fn no_flipped_bit_passes_for_a_torn_write() {
+    for layout in [Layout::Plain, Layout::Trailers] {
+        for is_reused in [false, true] {
+            let scene = Scene::with_entry(layout, is_reused);
+            for at in (0..160).chain((160..PAGE).step_by(23)) {
+                let log = start(&scene.changed(|page| page[at] ^= 1 << (at % 8)));
+                assert!(has_or_misses_last_entry(&log), "{layout:?} {is_reused} {at}");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_overwritten_sectors_pass_for_a_torn_write() {
+    for is_reused in [false, true] {
+        let scene = Scene::with_entry(Layout::Trailers, is_reused);
+        for first in 0..8 {
+            for end in first + 1..=8 {
+                let log =
+                    start(&scene.changed(|page| page[first * SECTOR..end * SECTOR].fill(0x5a)));
+                assert!(has_or_misses_last_entry(&log), "{is_reused} {first}..{end}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
+    let disk = Scene::with_entry(Layout::Trailers, false).changed(|page| page[300] ^= 1);
+    for (seed, writes) in [(2, 0), (3, 1), (4, 20), (5, 0)] {
+        let (_dir, mut log) = open(&disk, seed).unwrap();
+        assert_eq!(log.recovered.lost_through, Some(LAST));
+        for _ in 0..writes {
+            log.writer.write(&[vote(seed, None)]).unwrap();
+        }
+    }
+    let (dir, mut log) = open(&disk, 6).unwrap();
+    log.writer.write(&[Write { is_log_complete: true, ..vote(6, None) }]).unwrap();
+    drop((dir, log));
+    assert_eq!(start(&disk).lost_through, None);
+}
+
+#[test]
+fn a_vote_survives_one_damaged_copy_and_is_never_forgotten() {
+    let scene = Scene::new(Layout::Trailers, false, vote(2, Some(3)));
+    for copy in [0, PAGE] {
+        let log = start(&scene.changed(|pages| pages[copy + 90] ^= 1));
+        assert_eq!(log.hard_state.voted_for, Some(NodeId(3)));
+    }
+    let both = scene.changed(|pages| pages.chunks_mut(PAGE).for_each(|page| page[90] ^= 1));
+    assert!(matches!(open(&both, 2), Err(OpenError::Damaged { .. })));
+}
