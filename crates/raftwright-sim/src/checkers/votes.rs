@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raftwright_core::{HardState, LogId, Message, NodeId, Raft, Term};
+use raftwright_core::{HardState, LogId, Message, NodeId, Raft, RoleKind, Term};
 
 use super::{CheckResult, NamedCheckResult};
 
@@ -15,6 +15,8 @@ pub(super) struct VoteChecker {
     steps: BTreeMap<usize, VotingStep>,
     /// Term and vote of each server after its last step.
     given: BTreeMap<usize, HardState>,
+    /// Whether each member lacked lost entries after its last step.
+    lacks_entries: BTreeMap<NodeId, bool>,
 }
 
 /// Vote requests and refusals that a member receives in one step.
@@ -31,6 +33,16 @@ struct VotingStep {
 }
 
 impl VoteChecker {
+    /// Checks that a restart does not make a member forget that it has lost entries.
+    pub(super) fn check_loss_kept(&self, id: NodeId, lost_through: Option<LogId>) -> CheckResult {
+        if self.lacks_entries.get(&id) == Some(&true) && lost_through.is_none() {
+            return Err(format!(
+                "{id} lacked lost entries, and takes its log for whole after a restart"
+            ));
+        }
+        Ok(())
+    }
+
     /// Records the end of a member's log before a step.
     pub(super) fn step_begins(&mut self, host: usize, last_log_id: LogId) {
         self.steps.insert(host, VotingStep { last_log_id, ..VotingStep::default() });
@@ -90,6 +102,14 @@ impl VoteChecker {
             let what = format!("{me} was refused in term {taught} and stays in term {term}");
             return Err(("terms spread", what));
         }
+        self.lacks_entries.insert(me, raft.lost_through().is_some());
+        if let Some(lost) = raft.lost_through().filter(|_| raft.status().role != RoleKind::Follower)
+        {
+            return Err((
+                "votes look at logs",
+                format!("{me} campaigns, and lacks entries up to {lost}"),
+            ));
+        }
         let is_new = self.given.insert(host, hard_state) != Some(hard_state);
         match hard_state.voted_for.filter(|to| is_new && *to != me) {
             Some(to) => {
@@ -106,6 +126,7 @@ impl VoteChecker {
         let Some(step) = self.steps.get(&host) else { return Ok(()) };
         let Some(offered) = step.offered.get(&(to, term)) else { return Ok(()) };
         let held = step.last_log_id.min(raft.last_log_id());
+        let held = held.max(raft.lost_through().unwrap_or_default());
         if held > *offered {
             return Err(format!(
                 "host {host} votes for {to}, which holds {offered}, and itself holds {held}"

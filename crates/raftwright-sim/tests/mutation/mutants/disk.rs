@@ -14,10 +14,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "kept on disk",
         edits: &[Edit {
             file: WRITER,
-            find: "        self.check_not_failed()?;
-        let (segment_bytes, room)",
-            replace: "        self.check_not_failed()?;
-        let state = self.state.hard_state;
+            find: "        let (segment_bytes, room)",
+            replace: "        let state = self.state.hard_state;
         let newer = writes.iter().filter_map(|write| write.hard_state).next_back();
         if let Some(newer) = newer.filter(|newer| newer.term > state.term && MUTATED) {
             let vote = HardState { term: state.term, ..newer };
@@ -34,8 +32,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "kept on disk",
         edits: &[Edit {
             file: WRITER,
-            find: "        file.write_pages(&parts, begin)?;",
-            replace: "        file.write_pages(&parts, begin)?;
+            find: "        file.write_pages(&[&pages], begin)?;",
+            replace: "        file.write_pages(&[&pages], begin)?;
         if MUTATED {
             return Ok(());
         }",
@@ -96,9 +94,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "recovery",
         edits: &[Edit {
             file: REPLAY,
-            find: "self.is_tail_cut = flaw.ambiguous || behind.resumes_at.is_some();",
-            replace: "self.is_tail_cut = flaw.ambiguous || behind.resumes_at.is_some();
-        if MUTATED && self.is_tail_cut {
+            find: "let (file, what) = (scan.path.clone(), flaw.what);",
+            replace: "let (file, what) = (scan.path.clone(), flaw.what);
+        if MUTATED {
             return Err(scan.damaged(offset, flaw.what, Some(first), None));
         }",
         }],
@@ -109,9 +107,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "FAST'17, \"Redundancy Does Not Imply Fault Tolerance\"",
         caught_by: "recovery",
         edits: &[Edit {
-            file: "raftwright-log/src/recover/scan.rs",
-            find: "match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {",
-            replace: "match body.filter(|body| MUTATED || crc32c::crc32c(body) == header.body_crc) {",
+            file: "raftwright-log/src/format/block.rs",
+            find: "let is_intact = ",
+            replace: "let is_intact = MUTATED || ",
         }],
     },
     Mutant {

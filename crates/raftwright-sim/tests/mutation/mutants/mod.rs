@@ -6,6 +6,7 @@
 //! is true if the fault is active.
 
 mod consensus;
+mod damage;
 mod database;
 mod disk;
 mod membership;
@@ -46,6 +47,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         consensus::ALL,
         membership::ALL,
         disk::ALL,
+        damage::ALL,
         server::ALL,
         snapshots::ALL,
         state_machine::ALL,

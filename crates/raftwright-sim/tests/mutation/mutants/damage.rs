@@ -1,0 +1,138 @@
+//! Mutants in the handling of a bad disk: lost entries, contradictions and repairs.
+
+use super::{Edit, Mutant};
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "vote-ignores-the-loss",
+        what: "a member votes for a log without the entries that it has lost",
+        escaped: "release 0.3.0 of this project",
+        caught_by: "votes look at logs",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/election.rs",
+            find: "self.refusal_for_lost_entries(request.last_log_id)",
+            replace: "self.refusal_for_lost_entries(request.last_log_id).filter(|_| !MUTATED)",
+        }],
+    },
+    Mutant {
+        name: "campaign-with-a-loss",
+        what: "a member that has lost entries campaigns",
+        escaped: "release 0.3.0 of this project",
+        caught_by: "votes look at logs",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/election.rs",
+            find: "&& self.lost_through.is_none()",
+            replace: "&& (MUTATED || self.lost_through.is_none())",
+        }],
+    },
+    Mutant {
+        name: "loss-forgotten-at-start",
+        what: "a second start no longer knows that entries were lost",
+        escaped: "release 0.3.0 of this project",
+        caught_by: "damage",
+        edits: &[Edit {
+            file: "raftwright-log/src/recover/replay.rs",
+            find: "self.state.lost_through = header.lost_through;",
+            replace: "self.state.lost_through = header.lost_through.filter(|_| !MUTATED);",
+        }],
+    },
+    Mutant {
+        name: "loss-never-ends",
+        what: "a member that has got its lost entries back still does not campaign",
+        escaped: "invented for this project",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: "raftwright-core/src/raft.rs",
+            find: "self.end_loss_if_caught_up();",
+            replace: "if !MUTATED { self.end_loss_if_caught_up(); }",
+        }],
+    },
+    Mutant {
+        name: "damage-taken-for-torn",
+        what: "a damaged last write is cut off like a torn one",
+        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        caught_by: "damage",
+        edits: &[Edit {
+            file: "raftwright-log/src/recover/tail.rs",
+            find: "|pages| is_torn(",
+            replace: "|pages| MUTATED || is_torn(",
+        }],
+    },
+    Mutant {
+        name: "torn-taken-for-damage",
+        what: "a torn write counts as a loss, so a power cut can make a cluster wait",
+        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        caught_by: "torn writes",
+        edits: &[Edit {
+            file: "raftwright-log/src/recover/tail.rs",
+            find: "return sectors.contains(&Sector::Unwritten)",
+            replace: "return !MUTATED && sectors.contains(&Sector::Unwritten)",
+        }],
+    },
+    Mutant {
+        name: "contradiction-ignored",
+        what: "a member serves on after the leader has contradicted a committed entry",
+        escaped: "release 0.3.0 of this project",
+        caught_by: "contradiction",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/damage.rs",
+            find: "self.outputs.push(Output::Contradicted { at });",
+            replace: "if !MUTATED { self.outputs.push(Output::Contradicted { at }); }",
+        }],
+    },
+    Mutant {
+        name: "contradiction-forgotten-at-start",
+        what: "a contradicted member serves again after a restart",
+        escaped: "invented for this project",
+        caught_by: "contradiction",
+        edits: &[Edit {
+            file: "raftwright-log/src/dir/mod.rs",
+            find: "log.recovered.diverged_at = diverged_at;",
+            replace: "log.recovered.diverged_at = diverged_at.filter(|_| !MUTATED);",
+        }],
+    },
+    Mutant {
+        name: "repair-under-the-old-id",
+        what: "a damaged member begins an empty log under its old id",
+        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        caught_by: "panic",
+        edits: &[
+            Edit {
+                file: "raftwright-server/src/server/joining.rs",
+                find: "let is_new_id = ",
+                replace: "let is_new_id = MUTATED || ",
+            },
+            Edit {
+                file: "raftwright-server/src/server/member/admission.rs",
+                find: "if server.former_id.is_some_and(is_lost) {",
+                replace: "if !MUTATED && server.former_id.is_some_and(is_lost) {",
+            },
+        ],
+    },
+    Mutant {
+        name: "repair-without-a-majority",
+        what: "a damaged member gives up its files before a majority has added it again",
+        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        caught_by: "repair",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/joining.rs",
+            find: "joining.damage = Some(damage);",
+            replace: "let me = damage.me.clone();
+        joining.damage = Some(damage);
+        if MUTATED {
+            joining.become_member(me.cluster, NodeId(me.id.0 + 1000), me.initial_members);
+        }",
+        }],
+    },
+    Mutant {
+        name: "repair-never-ends",
+        what: "the new id of a repaired member does not replace the old one",
+        escaped: "invented for this project",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/mod.rs",
+            find: "self.continue_repair(now);",
+            replace: "if !MUTATED { self.continue_repair(now); }",
+        }],
+    },
+];
