@@ -12,7 +12,8 @@ use std::{fs, thread};
 
 use raftwright_core::NodeId;
 use raftwright_log::{
-    Disk, InspectError, Inspection, Kind, MemberIdentity, OpenError, RealDisk, Shown, inspect,
+    Disk, InspectError, Inspection, Kind, Layout, MemberIdentity, OpenError, RealDisk, Shown,
+    Write, inspect,
 };
 
 use raftwright_testkit::is_long;
@@ -196,7 +197,8 @@ fn random_directory(seed: u64) -> Image {
     for start in 0..1 + random.below(4) {
         let (_dir, mut log) = open(&disk, seed * 10 + start + 1).unwrap();
         for _ in 0..random.below(12) {
-            log.writer.write(&[model.random_write(&mut random, 4000)]).unwrap();
+            let layout = if seed % 3 <= start { Layout::Trailers } else { Layout::Plain };
+            log.writer.write(&[Write { layout, ..model.random_write(&mut random, 4000) }]).unwrap();
         }
     }
     let crash = if random.chance(2) { Crash::Process } else { Crash::PowerTorn(512) };

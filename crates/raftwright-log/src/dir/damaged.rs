@@ -6,7 +6,7 @@ use raftwright_core::NodeId;
 
 use super::node_file::{MemberIdentity, NodeFile, NodeState};
 use super::{DataDir, NODE_NAME, write_node};
-use crate::disk::write_file;
+use crate::disk::{Disk, write_file};
 use crate::error::{OpenError, damage_error, io_error};
 use crate::format::segment::WAL_DIR;
 use crate::snapshot::SNAPSHOT_DIR;
@@ -14,13 +14,6 @@ use crate::snapshot::SNAPSHOT_DIR;
 const PREFIX: &str = "damaged-";
 
 impl DataDir {
-    /// Returns the names of the directories in which repairs have kept damaged files.
-    fn damaged_copies(&self) -> io::Result<Vec<String>> {
-        let mut names = self.disk.list(".")?;
-        names.retain(|name| name.starts_with(PREFIX));
-        Ok(names)
-    }
-
     /// Moves the log and the snapshots aside, and gives the directory to the member `new`. After a crash in between,
     /// the directory is still that of the old member, and its log counts as damaged.
     ///
@@ -56,25 +49,32 @@ impl DataDir {
         Ok(())
     }
 
-    /// Refuses the log of a member whose files are partly moved aside. The rest could look like a whole, shorter log.
-    pub(super) fn refuse_interrupted_repair(&self, id: NodeId) -> Result<(), OpenError> {
-        let copies = self.damaged_copies().map_err(io_error(&*self.disk, ".", "list"))?;
-        let copy = copy_name(id);
-        if copies.contains(&copy) {
-            let what = format!("a repair has begun to move the log to {copy}");
-            return Err(damage_error(&*self.disk, WAL_DIR, what));
-        }
-        Ok(())
-    }
-
     /// Returns the number of finished repairs whose damaged files are still there.
     pub fn repairs(&self) -> io::Result<usize> {
-        let mut copies = self.damaged_copies()?;
+        let mut copies = damaged_copies(&*self.disk)?;
         if let NodeState::Member(me) = &self.node.state {
             copies.retain(|copy| *copy != copy_name(me.id));
         }
         Ok(copies.len())
     }
+}
+
+/// Refuses the log of a member whose files are partly moved aside. The rest could look like a whole, shorter log.
+pub(crate) fn refuse_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(), OpenError> {
+    let copies = damaged_copies(disk).map_err(io_error(disk, ".", "list"))?;
+    let copy = copy_name(id);
+    if copies.contains(&copy) {
+        let what = format!("a repair has begun to move the log to {copy}");
+        return Err(damage_error(disk, WAL_DIR, what));
+    }
+    Ok(())
+}
+
+/// Returns the names of the directories in which repairs have kept damaged files.
+fn damaged_copies(disk: &dyn Disk) -> io::Result<Vec<String>> {
+    let mut names = disk.list(".")?;
+    names.retain(|name| name.starts_with(PREFIX));
+    Ok(names)
 }
 
 fn copy_name(id: NodeId) -> String {

@@ -1,6 +1,6 @@
 //! The data directory: its owner, the lock against other processes, and its files.
 
-mod damaged;
+pub(crate) mod damaged;
 pub(crate) mod node_file;
 pub(crate) mod shown;
 
@@ -160,6 +160,12 @@ impl DataDir {
         Ok(())
     }
 
+    /// Returns `true` if the state machine has a database.
+    #[must_use]
+    pub const fn has_database(&self) -> bool {
+        self.node.has_database
+    }
+
     /// Says if the state machine has a database. The log may then begin after an entry that no snapshot covers, and
     /// the caller must check that the database does. The next write of the file NODE records this for tools.
     pub const fn set_has_database(&mut self, has_database: bool) {
@@ -234,7 +240,7 @@ impl DataDir {
             epoch: self.node.epoch,
             has_database: self.node.has_database,
         };
-        self.refuse_interrupted_repair(identity.id)?;
+        damaged::refuse_interrupted_repair(&*self.disk, identity.id)?;
         let diverged_at =
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;

@@ -26,7 +26,7 @@ pub(crate) enum Sector {
 
 impl Sector {
     /// Classifies the sector that was read at `offset` of a segment with this salt.
-    pub(crate) fn of(bytes: &[u8], offset: u64, salt: u64) -> Self {
+    fn of(bytes: &[u8], offset: u64, salt: u64) -> Self {
         if is_zero(bytes) {
             Self::Unwritten
         } else if le::u32_at(bytes, CRC_AT) != checksum(bytes, offset) {
@@ -37,6 +37,12 @@ impl Sector {
             Self::Unwritten
         }
     }
+}
+
+/// Classifies all sectors that were read at `offset`.
+pub(crate) fn classify_sectors(pages: &[u8], offset: u64, salt: u64) -> Vec<Sector> {
+    let sectors = pages.chunks_exact(SECTOR_BYTES).zip((offset..).step_by(SECTOR_BYTES));
+    sectors.map(|(sector, offset)| Sector::of(sector, offset, salt)).collect()
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, Term};
 use thiserror::Error;
 
+use crate::dir::damaged::refuse_interrupted_repair;
 use crate::dir::node_file::{MemberIdentity, NodeFile, NodeState};
 use crate::dir::read_node_file;
 use crate::dir::shown::{SHOWN_NAME, Shown, ShownMark};
@@ -191,6 +192,7 @@ fn inspect_once(
     // Read before the segments, so that its count of starts is never ahead of theirs.
     let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
         read_identity(&**disk)?;
+    refuse_interrupted_repair(&**disk, identity.id)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
     let (cluster, incarnation) = (identity.cluster, identity.incarnation);

@@ -8,7 +8,7 @@ use raftwright_core::Index;
 
 use crate::error::OpenError;
 use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, Layout};
-use crate::format::sector::{SECTOR_BYTES, Sector, is_zero};
+use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors, is_zero};
 use crate::format::segment::PAGE_BYTES;
 use crate::recover::scan::{BlocksBehind, SegmentScan};
 
@@ -123,9 +123,4 @@ fn classify_page(
     } else {
         Page::Damaged
     })
-}
-
-fn classify_sectors(pages: &[u8], offset: u64, salt: u64) -> Vec<Sector> {
-    let sectors = pages.chunks_exact(SECTOR_BYTES).zip((offset..).step_by(SECTOR_BYTES));
-    sectors.map(|(sector, offset)| Sector::of(sector, offset, salt)).collect()
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::{SpareSegmentError, is_full};
+use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors};
 use crate::format::segment::{
     DATA_OFFSET, HeaderCopy, PAGE_BYTES, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SegmentFile,
     SegmentHeader, WAL_DIR, segment_name,
@@ -18,6 +19,8 @@ mod tests;
 
 /// Space at a segment's end that only an ATTEST and a SEAL block may use, in bytes.
 pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
+/// Bytes of a reused segment that a start examines at once.
+const ERASE_BYTES: u64 = 1024 * 1024;
 
 /// Options for opening a log.
 #[derive(Clone, Copy, Debug)]
@@ -152,6 +155,28 @@ impl SpareSegment {
             }
         }
         file.sync_data()
+    }
+
+    /// Erases old pages that would pass for a damaged last write if the log ended before them: those without
+    /// trailers, and damaged ones. A start needs that, because it often reuses a segment that had nearly the same end.
+    pub(crate) fn erase_unknown_sectors(&self) -> io::Result<()> {
+        if !self.recycled {
+            return Ok(());
+        }
+        let file = &self.file.file;
+        let mut has_erased = false;
+        for offset in (DATA_OFFSET..self.file.bytes).step_by(ERASE_BYTES as usize) {
+            let mut chunk = vec![0; ERASE_BYTES.min(self.file.bytes - offset) as usize];
+            file.read_at(&mut chunk, offset)?;
+            // The salt decides only between the other two classes.
+            let sectors = classify_sectors(&chunk, offset, 0);
+            if let Some(last) = sectors.iter().rposition(|sector| *sector == Sector::Unknown) {
+                let zeros = vec![0; ((last + 1) * SECTOR_BYTES).next_multiple_of(PAGE_BYTES)];
+                file.write_at(&[&zeros], offset)?;
+                has_erased = true;
+            }
+        }
+        if has_erased { file.sync_data() } else { Ok(()) }
     }
 }
 

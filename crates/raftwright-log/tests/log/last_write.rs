@@ -128,6 +128,20 @@ fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
 }
 
 #[test]
+fn old_damage_in_a_reused_segment_is_no_new_loss() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = open(&disk, 1).unwrap();
+    log.writer.write(&[Write { layout: Layout::Trailers, ..vote(1, Some(1)) }]).unwrap();
+    drop((dir, log));
+    for seed in 2..8 {
+        let old = format::segments(&disk).pop().unwrap();
+        assert_eq!(open(&disk, seed).unwrap().1.recovered.lost_through, None);
+        let end = format::blocks(&disk.read(&old)).pop().map(|it| it.offset + it.length).unwrap();
+        disk.damage(&old, |bytes| bytes[end..].fill(0x5a));
+    }
+}
+
+#[test]
 fn a_vote_survives_one_damaged_copy_and_is_never_forgotten() {
     let scene = Scene::new(Layout::Trailers, false, vote(2, Some(3)));
     for copy in [0, PAGE] {

@@ -1,7 +1,7 @@
 //! Tests of the step of a repair that moves the damaged files aside.
 
 use raftwright_core::{Index, NodeId};
-use raftwright_log::{DataDir, MemberIdentity, NodeState, OpenError};
+use raftwright_log::{DataDir, MemberIdentity, NodeState, OpenError, inspect};
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{
     CloneDisk, Crash, MemDisk, Random, format, holder, identity, open, small,
@@ -31,6 +31,9 @@ fn after_a_crash_the_old_id_never_gets_a_shorter_log_and_no_file_is_lost() {
             let mut dir = enter(&disk);
             if matches!(dir.identity(), NodeState::Member(me) if me.id != NEW) {
                 assert!(!is_done);
+                if let Ok(found) = inspect(&disk.shared(), &mut |_| {}) {
+                    assert_eq!(found.log.last_index, Index(30));
+                }
                 match open(&disk.fork(), 2) {
                     Ok((_, log)) => assert_eq!(log.recovered.last_index, Index(30)),
                     Err(error) => assert!(matches!(error, OpenError::Damaged { .. }), "{error}"),
