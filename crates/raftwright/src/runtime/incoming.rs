@@ -50,6 +50,8 @@ pub(crate) enum ReactorEvent {
     Unresolved { host: String, error: String },
     /// Entries that were read back from the log.
     LogRead { request: u64, chunk: Option<Chunk> },
+    /// Entries could not be read back, because they are damaged; the text says where.
+    LogDamaged(String),
     /// A thread could not do its work, such as reading entries back or writing a snapshot.
     WorkFailed { failure: Failure },
     /// Result of creating a spare segment, if the log needed one.

@@ -44,7 +44,7 @@ use crate::workers::helper::HelperJob;
 use crate::workers::output::OutputThread;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
-use crate::{Failure, FailureClass, Leadership, Membership};
+use crate::{Failure, Leadership, Membership};
 
 /// Number of times, at most, that the sockets are read before a cycle.
 const TURNS_MAX: u32 = 32;
@@ -364,7 +364,8 @@ impl<'a> Reactor<'a> {
                     member.log_read(now, request, chunk);
                 }
             }
-            ReactorEvent::WorkFailed { failure } => self.handle_failed_work(failure),
+            ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
+            ReactorEvent::LogDamaged(what) => self.handle_log_damage(what),
             ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
@@ -384,12 +385,9 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    fn handle_failed_work(&mut self, failure: Failure) {
-        match self.server.member_mut() {
-            Some(member) if failure.class == FailureClass::Damaged => {
-                member.log_damaged(failure.what)
-            }
-            _ => self.failure = Some(failure),
+    fn handle_log_damage(&mut self, what: String) {
+        if let Some(member) = self.server.member_mut() {
+            member.log_damaged(what);
         }
     }
 

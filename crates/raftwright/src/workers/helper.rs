@@ -59,16 +59,15 @@ impl Helper {
     /// Reads log entries back from disk.
     fn read(&self, read: &LogRead) -> ReactorEvent {
         let LogRead { request, first, last, bytes_max } = *read;
-        let failed = |class, error: ReadError| ReactorEvent::WorkFailed {
-            failure: Failure::new(class, error.to_string()),
-        };
         match self.reader.read(first, last, bytes_max) {
             Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read) },
             // The entries were removed after they were requested. The requester then asks for what
             // is there.
             Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
-            Err(error @ ReadError::Io { .. }) => failed(FailureClass::Disk, error),
-            Err(error @ ReadError::Corrupt { .. }) => failed(FailureClass::Damaged, error),
+            Err(error @ ReadError::Io { .. }) => ReactorEvent::WorkFailed {
+                failure: Failure::new(FailureClass::Disk, error.to_string()),
+            },
+            Err(error @ ReadError::Corrupt { .. }) => ReactorEvent::LogDamaged(error.to_string()),
         }
     }
 
