@@ -57,6 +57,7 @@ impl RecoverArgs {
         confirm_recovery(&self, output)?;
 
         let (old_id, committed) = (format!("{:032x}", recovery.old_id), recovery.committed);
+        let has_diverged = recovery.has_diverged;
         let kept = recovery.confirm(&old_id)?;
         let object = json!({
             "directory": new.dir.display().to_string(),
@@ -75,6 +76,13 @@ impl RecoverArgs {
             .write_line(&format!("recovered {} in {}: {new}", new.at, new.dir.display()), object)?;
         output.write_note(&format!("the old directory is now {}", kept.display()));
         let (address, dir) = (&new.address, new.dir.display());
+        if has_diverged {
+            output.write_note(&format!(
+                "next, with a port that no client or member knows: raft server --listen ':PORT' \
+                 --data-dir '{dir}'"
+            ));
+            return Ok(());
+        }
         output.write_note(&format!("next: raft server --listen '{address}' --data-dir '{dir}'"));
         for other in others {
             output.write_note(&format!(

@@ -35,6 +35,8 @@ pub struct Recovery {
     pub other_voters: Vec<String>,
     /// Index up to which the entries are known to be committed.
     pub committed: Index,
+    /// The other members have contradicted a committed entry of this one, so their cluster may still run.
+    pub has_diverged: bool,
     /// What an operator must know before the confirmation: whose data this is, what is lost, and what must not be done.
     pub warnings: Vec<String>,
     initial_members: InitialMembers,
@@ -111,6 +113,7 @@ impl Builder {
             old_id: old.cluster,
             other_voters: others.map(|(_, member)| member.address.clone()).collect(),
             committed: inspection.log.commit_hint,
+            has_diverged: inspection.log.diverged_at.is_some(),
             warnings: warnings(&inspection, &machine, &notices),
             initial_members,
             machine,
@@ -175,7 +178,10 @@ fn inspect_survivor(
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, Failure> {
     let mut inspection = inspect(locked.disk(), progress)?;
-    if let Some(at) = inspection.removed_at {
+    inspection.log.diverged_at =
+        locked.diverged_at().map_err(|error| Failure::of_directory("read", dir, &error))?;
+    // A contradicted member may have the only copy of some writes, also after its removal.
+    if let (Some(at), None) = (inspection.removed_at, inspection.log.diverged_at) {
         let what = format!(
             "{}: was removed from its cluster at index {at}, and lacks all later entries",
             dir.display()
@@ -207,12 +213,16 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
         );
     }
     facts.extend(notices.iter().map(Notice::to_string));
-    facts.push(
-        "continue only if a majority of the members is permanently lost. Never start the other \
-         members again with their old data directories: a majority of them would continue the old \
-         cluster"
+    facts.push(match inspection.log.diverged_at {
+        Some(at) => format!(
+            "the other members have another history since entry {at}, and may run on. Recover only a \
+             copy of this directory, to read its data"
+        ),
+        None => "continue only if a majority of the members is permanently lost. Never start the other \
+                 members again with their old data directories: a majority of them would continue the \
+                 old cluster"
             .into(),
-    );
+    });
     facts
 }
 
