@@ -312,6 +312,10 @@ impl Joining {
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let reason = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
+            // The status lists the members, and a damaged server does not know who may see them.
+            (Request::Report(_), _) if self.damage.is_some() && !origin.user.is_root() => {
+                Reason::NotReady
+            }
             (Request::Report(sections), _) => {
                 // A removed server still has keys, but cannot tell who is an administrator.
                 let sections = fill!(Sections { top_seconds: 0, inspection: false, ..*sections });

@@ -14,7 +14,7 @@ use raftwright_log::{DataDir, Log, MemberIdentity, SnapshotError, Write, inspect
 use raftwright_protocol::wire::decode_membership;
 use thiserror::Error;
 
-use crate::replica::{Machine, initial_membership};
+use crate::replica::{Machine, initial_membership, outvoted_at};
 use crate::storage::database::LoadError;
 use crate::storage::snapshots;
 
@@ -39,6 +39,11 @@ pub enum NoRepair {
     /// Its files may have the only copy of acknowledged writes.
     #[error("it is not repaired, because a leader has contradicted its committed entry {0}")]
     Diverged(Index),
+    /// A repair would keep its database, and forget that it is wrong.
+    #[error(
+        "it is not repaired, because a majority had another state than its database at index {0}"
+    )]
+    Outvoted(Index),
     /// Damage keeps coming.
     #[error(
         "it is not repaired, because that was done {0} times already; replace the disk, or move the \
@@ -64,6 +69,9 @@ impl Damage {
             return Err(NoRepair::TooOften(repairs));
         }
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
+        if let Some(at) = outvoted_at(me.id, &log, Index(0)).filter(|_| dir.has_database()) {
+            return Err(NoRepair::Outvoted(at));
+        }
         let newest = log.memberships.last().and_then(|(_, entry)| decode_membership(entry).ok());
         let membership = newest.unwrap_or_else(|| initial_membership(&me));
         let has_peers = !log.peers.is_empty() || membership.members.keys().any(|id| *id != me.id);
