@@ -1,10 +1,12 @@
 //! Tests of one bad disk among three: nothing acknowledged is lost, and the member is repaired.
 
 use std::fs;
+use std::io::read_to_string;
 
 use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::health::{get, metric};
 use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::logins::post;
 use raftwright_testkit::e2e::{Cluster, Ended, Server, free_ports, raft, run, shell};
 
 /// The members: one has all writes, one has the bad disk, and one may have missed a write.
@@ -64,6 +66,14 @@ impl Three {
             all.contains(text)
         });
         all
+    }
+
+    /// Returns the id in the header of an answer to an etcd client.
+    fn member_id(&self, member: usize) -> String {
+        let answer = read_to_string(post(self.http[member], "", "maintenance/status", "{}"));
+        let answer = answer.expect("an answer");
+        let (_, rest) = answer.split_once("member_id").expect("a header");
+        rest.split(',').take(1).collect()
     }
 
     fn address(&self, member: usize) -> String {
@@ -176,7 +186,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     let dir = three.cluster.servers[GOOD].dir().display();
     let line =
         format!("cp -a {dir} {0} && $RAFT recover {0} --force-new-cluster --yes", copy.display());
-    run(scene, shell(&line)).exits(0);
+    run(scene, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
     let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
     reader.start(scene).wait_err("leads in term");
     run(scene, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
@@ -197,6 +207,8 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
     assert_eq!(get(three.http[BAD], "/readyz").0, 503);
     assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
+    let list = read_to_string(post(three.http[BAD], "", "cluster/member/list", "{}"));
+    assert!(!list.expect("an answer").contains("peerURLs"));
     assert!(fs::read(&block.file).expect("a segment") == damaged);
 
     three.restart(GOOD, "listening at");
@@ -245,8 +257,10 @@ fn a_leader_that_reads_damage_is_repaired_without_a_restart() {
     three.restart(GOOD, "listening at");
     three.put("more");
     let leader = three.cluster.leader();
+    let old_id = three.member_id(leader);
     three.block(leader, "precious").flip();
     three.restart(BEHIND, "listening at");
     three.wait_for_repair(leader, 1);
+    wait_until("etcd clients see the new id", || three.member_id(leader) != old_id);
     assert!((0..3).all(|member| three.has(member, "precious")));
 }

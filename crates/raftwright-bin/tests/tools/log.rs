@@ -116,9 +116,11 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
         assert!(dump.out.lines().any(|line| line.starts_with("10\t2\tcommand")));
         assert_eq!(fs::read(Path::new(&dir).join("wal/01.seg")).expect("read"), before);
     }
-    let dir = damaged(&scene, "torn", "wal/03.seg", 6 * PAGE + 40);
+    let dir = damaged(&scene, "last", "wal/03.seg", 6 * PAGE + 40);
+    assert_eq!(scene.run(&["log", "verify", &dir]).code, Some(7));
+    let dir = text(&kept("v2-torn")).to_owned();
     let done = scene.ok(&["log", "verify", &dir]);
-    assert_eq!(done.out, "intact: 10 entries, last 10@2\n");
+    assert_eq!(done.out, "intact: 2 entries, last 2@1\n");
     assert!(done.err.contains("incomplete last write: "));
     let entries = scene.ok(&["log", "dump", &dir, "-o", "jsonl"]);
     assert!(entries.err.contains("incomplete last write: "), "{}", entries.err);

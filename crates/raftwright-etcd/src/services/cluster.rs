@@ -99,14 +99,15 @@ impl Etcd {
             return Ok(was);
         }
         let status = self.own.status().await?;
-        self.note_vote(&status);
+        self.note_membership(&status);
         Ok(last.insert((Instant::now(), is_learner(&status))).1)
     }
 
-    /// Remembers if this member has a vote, so that calls need not ask for its status.
-    pub(super) fn note_vote(&self, status: &NodeStatus) {
+    /// Remembers this member's id and if it has a vote, so that calls need not ask for its status.
+    pub(super) fn note_membership(&self, status: &NodeStatus) {
         let has_vote = status.members.iter().any(|member| member.id == status.id && member.voter);
         self.has_vote.store(has_vote, Ordering::Relaxed);
+        self.member_id.fetch_max(status.id.map_or(0, |id| id.0), Ordering::Relaxed);
     }
 
     /// Returns the URL for the address of a member. A URL needs a host.

@@ -63,7 +63,7 @@ impl Etcd {
                 }
                 status = look => if let Ok(status) = status {
                     has_obstacle = status.obstacle().is_some();
-                    self.note_vote(&status);
+                    self.note_membership(&status);
                     self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
                 }
             }

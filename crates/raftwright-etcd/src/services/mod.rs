@@ -96,8 +96,9 @@ pub struct Shared {
     pub(crate) own: Node<Store>,
     /// Creates clients for servers that are to be added.
     pub(crate) connect: Connect,
-    /// Ids of the cluster and of this member, once they are known.
-    ids: OnceCell<(u64, u64)>,
+    cluster_id: OnceCell<u64>,
+    /// A repair gives this member a new, higher id.
+    member_id: AtomicU64,
     term: AtomicU64,
     /// Highest revision in the answer to a write through this member.
     written: AtomicU64,
@@ -161,7 +162,8 @@ impl Etcd {
         let shared = Arc::new(Shared {
             own: node.urgent(),
             connect: Box::new(connect),
-            ids: OnceCell::new(),
+            cluster_id: OnceCell::new(),
+            member_id: AtomicU64::new(0),
             term: AtomicU64::new(0),
             written: AtomicU64::new(0),
             is_serving: Sender::new(false),
@@ -353,24 +355,26 @@ impl Etcd {
         }
     }
 
-    /// Returns the ids of the cluster and of this member. After the first success, this cannot fail.
-    async fn ids(&self) -> Result<(u64, u64), Status> {
-        if let Some(ids) = self.ids.get() {
-            return Ok(*ids);
+    /// Returns the id of the cluster. After the first success, this cannot fail, and the member's id is known.
+    async fn cluster_id(&self) -> Result<u64, Status> {
+        if let Some(id) = self.cluster_id.get() {
+            return Ok(*id);
         }
-        let ids = self.ids.get_or_try_init(|| async {
+        let id = self.cluster_id.get_or_try_init(|| async {
             let status = self.own.status().await?;
+            self.note_membership(&status);
             match (status.cluster, status.id) {
-                (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
+                (Some(cluster), Some(_)) => Ok(cluster as u64 | FIRST_DIGIT),
                 _ => Err(Status::starting()),
             }
         });
-        Box::pin(ids).await.copied()
+        Box::pin(id).await.copied()
     }
 
     /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
     pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
-        let (cluster_id, member_id) = self.ids().await?;
+        let cluster_id = self.cluster_id().await?;
+        let member_id = self.member_id.load(Ordering::Relaxed);
         let raft_term = self.term.load(Ordering::Relaxed);
         let revision = revision.cast_signed();
         Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
@@ -430,7 +434,7 @@ impl Etcd {
             return Ok(Message::of(&Box::pin(self.check_health(&decode(request)?)).await?));
         }
         // A write that was applied must not fail for the lack of a header.
-        self.ids().await?;
+        self.cluster_id().await?;
         match method {
             "KV/Range" => {
                 let request: RangeRequest = decode(request)?;

@@ -108,6 +108,28 @@ fn append_in(round: u64) -> Frame {
     Frame::Message(PeerMessage { free_log_bytes: 1 << 30, content, digest: None })
 }
 
+fn hello_reasons() -> Vec<HelloReason> {
+    let protocols = Protocols { min: 1, max: 1 };
+    vec![
+        HelloReason::Unsupported { ours: protocols, theirs: Protocols { min: 2, max: 3 } },
+        HelloReason::WrongCluster,
+        HelloReason::WrongNode { believed: believed() },
+        HelloReason::Itself,
+        HelloReason::Removed { at: Index(7) },
+        HelloReason::IncarnationMismatch { known: 5 },
+        HelloReason::EpochRegressed { known: 5 },
+        HelloReason::DuplicateIdentity { epoch: 3, nonce: 4 },
+        HelloReason::New,
+        HelloReason::AcceptorRemoved { at: Index(7) },
+        HelloReason::Invalid("why".into()),
+        HelloReason::Copied { start: 5 },
+        HelloReason::StartNotNamed { start: 5 },
+        HelloReason::NoKey,
+        HelloReason::OtherStateMachine,
+        HelloReason::Denied("why".into()),
+    ]
+}
+
 fn handshakes() -> Vec<(&'static str, Frame)> {
     let hello = Hello {
         protocol: Protocols { min: 1, max: 1 },
@@ -135,26 +157,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         ("welcome", Frame::Welcome(welcome.clone())),
         ("welcome of a damaged member", Frame::Welcome(Welcome { from: damaged, ..welcome })),
     ];
-    let protocols = Protocols { min: 1, max: 1 };
-    let reasons = [
-        HelloReason::Unsupported { ours: protocols, theirs: Protocols { min: 2, max: 3 } },
-        HelloReason::WrongCluster,
-        HelloReason::WrongNode { believed: believed() },
-        HelloReason::Itself,
-        HelloReason::Removed { at: Index(7) },
-        HelloReason::IncarnationMismatch { known: 5 },
-        HelloReason::EpochRegressed { known: 5 },
-        HelloReason::DuplicateIdentity { epoch: 3, nonce: 4 },
-        HelloReason::New,
-        HelloReason::AcceptorRemoved { at: Index(7) },
-        HelloReason::Invalid("why".into()),
-        HelloReason::Copied { start: 5 },
-        HelloReason::StartNotNamed { start: 5 },
-        HelloReason::NoKey,
-        HelloReason::OtherStateMachine,
-        HelloReason::Denied("why".into()),
-    ];
-    for reason in reasons {
+    for reason in hello_reasons() {
         let refused = HelloRefused { reason, refuser: party(2), refused: party(1) };
         frames.push(("refused", Frame::Refused(Box::new(refused))));
     }
