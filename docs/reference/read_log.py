@@ -20,6 +20,9 @@ from read_snapshot import Refused, crc32c, newest_snapshot, number  # noqa: E402
 PAGE = 4096
 BLOCKS_AT = 2 * PAGE
 HEADER = 128
+SECTOR, SECTOR_DATA = 512, 504
+TRAILERS = 1 << 15
+INDEX_MAX = (1 << 62) - 1
 ENTRIES, HARD_STATE, TRUNCATE, PEERS, ATTEST, SEAL, KINDS = 1, 2, 4, 8, 16, 32, 63
 ENTRY_KINDS = {0: "no-op", 1: "membership", 2: "command", 3: "session",
                4: "format", 6: "time", 7: "command", 8: "admin"}
@@ -106,20 +109,28 @@ def header_crc(head, at):
     return crc32c(head[:8] + head[12:] + struct.pack("<Q", at))
 
 
+def block_header(segment, at):
+    """The intact header of a block at an offset, of any use of the segment."""
+    head = segment["data"][at:at + HEADER]
+    intact = head[:4] == b"RBLK" and number(head, 8, 4) == header_crc(head, at)
+    return head if intact else None
+
+
 def read_block(segment, at):
     """The block at an offset, if one of this use of the segment stands there."""
-    data = segment["data"]
-    head = data[at:at + HEADER]
-    if len(head) < HEADER or head[:4] != b"RBLK":
-        return None
-    if number(head, 8, 4) != header_crc(head, at):
+    head = block_header(segment, at)
+    if not head:
         return None
     if (number(head, 16, 8), number(head, 24, 8)) != (segment["order"], segment["salt"]):
         return None
     kinds, length = number(head, 4, 2), number(head, 68, 4)
-    if kinds & ~KINDS or number(head, 48, 8) != 0:
+    if kinds & ~(KINDS | TRAILERS) or number(head, 48, 8) != 0:
         raise Refused(f"{segment['path']}: offset {at}: too new")
-    body = data[at + HEADER:at + HEADER + length]
+    room = SECTOR_DATA if kinds & TRAILERS else SECTOR
+    end = at + -(-(HEADER + length) // (room * PAGE // SECTOR)) * PAGE
+    pages = segment["data"][at:end]
+    joined = b"".join(pages[sector:sector + room] for sector in range(0, len(pages), SECTOR))
+    body = joined[HEADER:HEADER + length]
     return {"kinds": kinds, "crc": number(head, 8, 4), "chain": number(head, 12, 4),
             "number": number(head, 32, 8), "synced": number(head, 40, 8),
             "first": number(head, 56, 8), "count": number(head, 64, 4), "body": body,
@@ -127,12 +138,98 @@ def read_block(segment, at):
             "hint": number(head, 80, 8), "term": number(head, 88, 8),
             "vote": number(head, 96, 8), "voted": head[104],
             "truncate": number(head, 112, 8), "at": at,
-            "end": at + -(-(HEADER + length) // PAGE) * PAGE}
+            "body_crc": number(head, 72, 4), "end": end}
 
 
 def pages_after(segment, at):
     blocks = (read_block(segment, page) for page in range(at, len(segment["data"]), PAGE))
     return [block for block in blocks if block]
+
+
+def resembles_block(segment, at):
+    """Whether the bytes at an offset are a damaged header of this use of the segment."""
+    head = segment["data"][at:at + HEADER]
+    resembles = head[:4] == b"RBLK" and number(head, 16, 8) == segment["order"]
+    resembles |= number(head, 24, 8) == segment["salt"]
+    return resembles and not block_header(segment, at)
+
+
+def judge_sector(segment, at):
+    """Whether a sector is "written", "unwritten" or "unknown"."""
+    sector = segment["data"][at:at + SECTOR]
+    if not any(sector):
+        return "unwritten"
+    if number(sector, SECTOR - 4, 4) != crc32c(sector[:-4]) ^ at:
+        return "unknown"
+    return "written" if number(sector, SECTOR_DATA, 4) == segment["salt"] % (1 << 32) else "unwritten"
+
+
+def is_one_flipped_bit(difference, length):
+    """Whether one flipped bit in so many bytes changes their checksum by this difference."""
+    change = 1
+    for _ in range(8 * length):
+        change = (change >> 1) ^ ((change & 1) * 0x82F63B78)
+        if change == difference:
+            return True
+    return False
+
+
+def is_torn(segment, block):
+    """Whether a sector of a block was never written, and none is damaged."""
+    if block["end"] > segment["size"]:
+        return False
+    if block["kinds"] & TRAILERS:
+        sectors = {judge_sector(segment, at) for at in range(block["at"], block["end"], SECTOR)}
+        return "unwritten" in sectors and "unknown" not in sectors
+    body = block["body"]
+    has_zeros = any(not any(body[at:at + SECTOR]) for at in range(SECTOR - HEADER, len(body), SECTOR))
+    difference = crc32c(body) ^ block["body_crc"]
+    return difference != 0 and has_zeros and not is_one_flipped_bit(difference, len(body))
+
+
+def judge_page(segment, at, plain, behind):
+    """Whether a page without a block is "unwritten", "body", "damaged" or "undecided"."""
+    first, *others = (judge_sector(segment, sector) for sector in range(at, at + PAGE, SECTOR))
+    if first == "unwritten" or block_header(segment, at):
+        return "unwritten"
+    if first == "written":
+        return "body"
+    has_trace = "written" in others or resembles_block(segment, at)
+    if plain:
+        return "unwritten" if segment["used"] and not has_trace else "undecided"
+    if has_trace:
+        return "damaged"
+    if "unknown" not in others:
+        return "unwritten"
+    return "undecided" if segment["used"] and not behind else "damaged"
+
+
+def has_old_plain_blocks(segment, at):
+    """Whether an earlier use of the segment has left blocks without trailers from an offset on."""
+    pages = (page for page in range(at, segment["size"], PAGE) if not read_block(segment, page))
+    heads = (block_header(segment, page) for page in pages)
+    return any(head and not number(head, 4, 2) & TRAILERS for head in heads)
+
+
+def find_loss(segment, at, blocks, behind):
+    """The highest index that the invalid end of the log may have had in a complete write, or 0."""
+    plain = not any(block["kinds"] & TRAILERS for block in blocks) or has_old_plain_blocks(segment, at)
+    lost, previous = 0, None
+    while at < segment["size"]:
+        if block := read_block(segment, at):
+            if is_torn(segment, block):
+                break
+            if block["kinds"] & ENTRIES:
+                lost = max(lost, block["first"] + block["count"] - 1)
+            previous, at = None, block["end"]
+            continue
+        page = judge_page(segment, at, plain, behind)
+        if page == "unwritten":
+            break
+        if page == previous == "damaged":
+            raise Refused(f"{segment['path']}: offset {at - PAGE}: two pages in a row are damaged")
+        lost, previous, at = INDEX_MAX, page, at + PAGE
+    return lost
 
 
 def judge_end(segment, at, wanted, found):
@@ -146,10 +243,7 @@ def judge_end(segment, at, wanted, found):
     if found and found["whole"]:
         raise Refused(f"{where} is expected, and another one stands there")
     page = segment["data"][at:at + PAGE]
-    resembles = page[:4] == b"RBLK" and number(page, 16, 8) == segment["order"]
-    resembles |= number(page, 24, 8) == segment["salt"]
-    resembles &= number(page, 8, 4) != header_crc(page[:HEADER], at)
-    return bool(behind or resembles or any(page) and not segment["used"])
+    return bool(behind or resembles_block(segment, at) or any(page) and not segment["used"])
 
 
 def check_seal(segment, blocks):
@@ -161,7 +255,8 @@ def check_seal(segment, blocks):
 
 
 def replay(segments):
-    """All valid blocks of a chain of segments, oldest first, and whether its end is torn."""
+    """All valid blocks of a chain of segments, oldest first; whether its end is torn; the blocks
+    behind that end; and the index up to which entries may be lost."""
     blocks = []
     for place, segment in enumerate(segments):
         successor = segments[place + 1] if place + 1 < len(segments) else None
@@ -172,15 +267,17 @@ def replay(segments):
             right = right and (block["number"], block["chain"]) == (wanted, chain)
             if not right and successor is None:
                 torn = judge_end(segment, at, wanted, block)
+                behind = pages_after(segment, at)
+                lost = find_loss(segment, at, blocks, behind)
                 check_seal(segment, blocks)
-                return blocks, torn, pages_after(segment, at)
+                return blocks, torn, behind, lost
             if not right:
                 raise Refused(f"{segment['path']}: offset {at}: block {wanted} is damaged")
             blocks.append(block)
             wanted, chain, at = wanted + 1, block["crc"], block["end"]
         if (wanted, chain) != (successor["base"], successor["chain"]):
             raise Refused(f"{segment['path']}: does not end as its successor says")
-    return blocks, False, []
+    return blocks, False, [], 0
 
 
 def read_entries(block):
@@ -231,7 +328,7 @@ def read_log(directory, node):
     """Prints what the log holds."""
     segments = [read_segment(path, node) for path in segment_paths(directory)]
     chain = chain_of([segment for segment in segments if segment], node)
-    blocks, torn, behind = replay(chain)
+    blocks, torn, behind, lost = replay(chain)
     entries, start = [], chain[-1]["start"] if chain else 0
     peers = chain[-1]["peers"] if chain else []
     for block in blocks:
@@ -248,6 +345,7 @@ def read_log(directory, node):
         raise Refused("wal: entries do not follow each other")
     terms = {entry[0]: entry[1] for entry in entries}
     terms |= {start: chain[-1]["start_term"]} if start else {}
+    torn |= lost > 0 and term > 0 and (term, lost) > (terms.get(last, 0), last)
     snapshot = newest_snapshot(directory / "snap", node, terms)
     if start and not snapshot:
         raise Refused(f"snap: the log begins after entry {start}, and no snapshot goes so far")
