@@ -326,6 +326,8 @@ def segment_paths(directory):
 
 def read_log(directory, node):
     """Prints what the log holds."""
+    if (directory / f"damaged-n{node['node']}").exists():
+        raise Refused("wal: a repair has begun to move the log")
     segments = [read_segment(path, node) for path in segment_paths(directory)]
     chain = chain_of([segment for segment in segments if segment], node)
     blocks, torn, behind, lost = replay(chain)
