@@ -50,6 +50,7 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
         text += &format!("\n- {lost}, from the last write of {}", row.address);
         objects.push(json!({ "address": row.address, "lost_entries": lost }));
     }
+    text += "\nLater writes get their revisions again, so restart the clients that watch or cache keys.";
     let absent = silent_voters(&report.rows);
     if !absent.is_empty() {
         text += &format!(

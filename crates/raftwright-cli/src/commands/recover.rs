@@ -79,7 +79,7 @@ impl RecoverArgs {
         if has_diverged {
             output.write_note(&format!(
                 "next, with a port that no client or member knows: raft server --listen ':PORT' \
-                 --data-dir '{dir}'"
+                 --data-dir '{dir}' --moved"
             ));
             return Ok(());
         }
