@@ -149,7 +149,12 @@ impl Etcd {
 
     /// Returns the members that this one knows.
     async fn members(&self) -> Result<Vec<Member>, Status> {
-        Ok(self.node.status().await?.members.iter().map(|member| self.describe(member)).collect())
+        let status = self.node.status().await?;
+        if status.damage.is_some() {
+            // Its files may have only an old list, and no users.
+            return Err(Status::starting());
+        }
+        Ok(status.members.iter().map(|member| self.describe(member)).collect())
     }
 
     /// Returns the members after a change. An error must not say that the change was not applied.
