@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::log::format::blocks;
+use crate::log::format::{blocks, u64_at};
 
-/// The first block of a log that contains a text.
+/// The first block that contains a text, in the newest segment that has one.
 pub struct Block {
     pub file: PathBuf,
     bytes: Range<usize>,
@@ -19,8 +19,11 @@ pub struct Block {
 impl Block {
     pub fn with(text: &str, dir: &Path) -> Self {
         let files = fs::read_dir(dir.join("wal")).expect("a log");
-        let found = files.map(|file| file.expect("a file").path()).find_map(|file| {
-            let segment = fs::read(&file).ok()?;
+        let read = |file: PathBuf| Some((fs::read(&file).ok()?, file));
+        let mut segments = Vec::from_iter(files.filter_map(|file| read(file.ok()?.path())));
+        // A start leaves an unused copy of the blocks that it moves to the next segment.
+        segments.sort_by_key(|(bytes, _)| bytes.get(64..72).map(|number| u64_at(number, 0)));
+        let found = segments.into_iter().rev().find_map(|(segment, file)| {
             let ranges =
                 Vec::from_iter(blocks(&segment).iter().map(|it| it.offset..it.offset + it.length));
             let used = ranges.last()?.end;

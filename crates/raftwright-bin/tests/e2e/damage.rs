@@ -49,6 +49,7 @@ impl Three {
     }
 
     fn has(&self, member: usize, key: &str) -> bool {
+        self.cluster.servers[member].process().wait_err("listening at");
         wait_until("it serves", || get(self.http[member], "/readyz").0 == 200);
         self.ask(member, &format!("get {key}")).out.contains("xxx")
     }
@@ -188,6 +189,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
         format!("cp -a {dir} {0} && $RAFT recover {0} --force-new-cluster --yes", copy.display());
     run(scene, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
     let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
+    reader.add_arguments(&["--moved"]);
     reader.start(scene).wait_err("leads in term");
     run(scene, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
 

@@ -101,7 +101,7 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
                 && done.out.contains("wal/01.seg, byte 12288: log index")
         );
         assert!(
-            done.err.contains("a server does not start with it") && done.err.contains("hint: ")
+            done.err.contains("a member does not serve with it") && done.err.contains("hint: ")
         );
         let object = scene.run(&["log", "verify", &dir, "-o", "json"]);
         let object: Value = serde_json::from_str(&object.out).expect("JSON");

@@ -195,7 +195,13 @@ fn every_error_contains_a_next_step() {
         let text = verdict(&scene, state);
         let refused = ["exit 7\n", "exit 10\n", "exit 11\n"].iter().any(|exit| text.contains(exit));
         assert_eq!(!refused, text.contains("exit 0\n") || text.contains("exit 3\n"), "{text}");
-        let advice = ["replace", "remove this member", "put back", "use the newer program"];
+        let advice = [
+            "replace",
+            "remove this member",
+            "put back",
+            "use the newer program",
+            "check the disk",
+        ];
         let told = text.contains(": d/") && advice.iter().any(|advice| text.contains(advice));
         assert_eq!(refused, told, "{text}");
     }

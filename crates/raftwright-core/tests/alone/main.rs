@@ -415,7 +415,8 @@ fn invalid_messages_are_refused_without_a_panic() {
             ..request_vote(2, true)
         }),
     ] {
-        assert!(has(&one.receive(N2, nonsense.clone()), "alarm n2"), "{nonsense}");
+        let outputs = one.receive(N2, nonsense.clone());
+        assert!(has(&outputs, "alarm n2") || has(&outputs, "contradicted"), "{nonsense}");
         assert!(
             one.heartbeat(N2, 2).is_empty(),
             "messages of this peer are ignored until it connects again"

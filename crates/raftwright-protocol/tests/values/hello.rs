@@ -140,7 +140,7 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) refuses :9991 (n1): it speaks protocol 2 to 3, and :9992 (n2) speaks 1"
+        ":9992 (n2) refuses :9991 (n1): it speaks protocol 3 to 4, and :9992 (n2) speaks 1 to 2"
     );
 }
 
