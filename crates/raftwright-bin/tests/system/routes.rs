@@ -152,6 +152,8 @@ impl Life {
             // The error of a stream may be its first message.
             let is_refused =
                 status >= 400 && status != 404 || answer.contains("\r\n\r\n{\"error\":");
+            // A removed server ends its connections, also under a call that waits for long.
+            let is_refused = is_refused || state == "removed" && answer.is_empty();
             let tells = SECRETS.iter().any(|secret| answer.contains(secret));
             if tells || !(is_refused || is_public && status == 200) {
                 wrong.push(format!("{route}: {answer:.900}"));
