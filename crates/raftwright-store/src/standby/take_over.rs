@@ -215,8 +215,12 @@ async fn abort_epoch<S: Source>(
     epoch: u64,
 ) -> Result<usize, Error> {
     match apply_step(cluster, Step::Abort { epoch }).await {
-        Err(Error::OutOfTurn) => match read_state(cluster).await?.phase {
-            Phase::Promoted => Err(Error::Promoted),
+        Err(Error::OutOfTurn) => match read_state(cluster).await? {
+            Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
+            // The standby has seen the same obstacle, and was faster.
+            state @ Standby { phase: Phase::Following, .. } => {
+                lift_fences(cluster, &connect().await?, &state).await
+            }
             _ => Err(Error::OutOfTurn),
         },
         state => lift_fences(cluster, &connect().await?, &state?).await,
