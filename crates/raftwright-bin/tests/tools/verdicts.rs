@@ -201,6 +201,7 @@ fn every_error_contains_a_next_step() {
             "put back",
             "use the newer program",
             "check the disk",
+            "start the server",
         ];
         let told = text.contains(": d/") && advice.iter().any(|advice| text.contains(advice));
         assert_eq!(refused, told, "{text}");
