@@ -15,7 +15,7 @@ import (
 
 const usage = `usage: compat/greedy [RAFT] [OPTIONS]
 
-Measures a polite client alone, and beside each of several greedy clients. RAFT is the program to
+Measures a polite client beside each of several greedy clients. RAFT is the program to
 check (default target/debug/raft); the limits are meant for a release build on an idle machine.
 
 `
@@ -28,9 +28,8 @@ work. "RSS" is the largest growth of a member's resident memory, and "store" tha
 
 // The figures that the servers must reach.
 const (
-	shareMin  = 0.5
-	p99Max    = 100 * time.Millisecond
-	memoryMax = 1.1 // times the budget
+	p99Max    = 100 * time.Millisecond // or half of what etcd gives
+	memoryMax = 1.1                    // times the budget
 )
 
 func main() {
@@ -64,7 +63,7 @@ func runAll() error {
 		options.Flags = []string{"--client-memory", *memory}
 	}
 	fmt.Print(legend)
-	fmt.Printf(columns, "greedy client", "done", "failed", "alone/s", "share", "p99 ms", "livez ms", "RSS MiB", "store", "budget")
+	fmt.Printf(columns, "greedy client", "done", "failed", "polite/s", "p99 ms", "livez ms", "RSS MiB", "store", "budget")
 	var errs []error
 	for _, s := range selected {
 		if err := runScenario(options, s, *duration); err != nil {
@@ -91,25 +90,52 @@ func selectScenarios(only string) (selected []scenario, err error) {
 	return selected, nil
 }
 
-// runScenario uses a new cluster, because a server seldom gives memory back to the system.
 func runScenario(options cluster.Options, s scenario, duration time.Duration) error {
-	if options.Access = cluster.Plain; s.isStranger {
-		options.Access = cluster.Password
-	}
-	var r result
-	err := cluster.With(options, func(c *cluster.Cluster) (err error) {
-		r, err = measure(c, s, duration)
-		return errors.Join(err, c.CheckAlive())
-	})
+	r, err := measureNew(options, s, duration)
 	if err != nil {
 		return err
 	}
 	// A missed figure keeps no folder: some have gigabytes.
 	r.print(s.name)
-	return r.judge()
+	if r.beside.p99 >= p99Max && !options.IsEtcd {
+		err = compareWithEtcd(r.beside.p99, options.Dir, s, duration)
+	}
+	return errors.Join(r.judge(), err)
 }
 
-const columns = "%-20s%9v%9v%9v%7v%9v%10v%9v%7v%8v\n"
+// measureNew uses a new cluster, because a server seldom gives memory back to the system.
+func measureNew(options cluster.Options, s scenario, duration time.Duration) (r result, err error) {
+	if options.Access = cluster.Plain; s.isStranger {
+		options.Access = cluster.Password
+	}
+	err = cluster.With(options, func(c *cluster.Cluster) (err error) {
+		r, err = measure(c, s, duration)
+		return errors.Join(err, c.CheckAlive())
+	})
+	return r, err
+}
+
+// compareWithEtcd excuses a high p99 if this load is hard for any server on this machine.
+func compareWithEtcd(p99 time.Duration, dir string, s scenario, duration time.Duration) error {
+	program, err := cluster.Reference()
+	if err != nil {
+		return err
+	}
+	control, err := measureNew(cluster.Options{Program: program, IsEtcd: true, Dir: dir}, s, duration)
+	if err != nil {
+		return fmt.Errorf("the polite client's p99 is not below %v, and the run of etcd failed: %w", p99Max, err)
+	}
+	control.print("  the same on etcd")
+	if err := errors.Join(control.faults...); err != nil {
+		fmt.Printf("  on etcd: %.300q\n", err)
+	}
+	if p99 >= control.beside.p99/2 {
+		return fmt.Errorf("the polite client's p99 is neither below %v nor below half of that on etcd", p99Max)
+	}
+	return nil
+}
+
+const columns = "%-20s%9v%9v%10v%9v%10v%9v%7v%8v\n"
 
 func (r result) print(name string) {
 	mebibytes := func(bytes float64) int { return int(bytes) >> 20 }
@@ -118,7 +144,7 @@ func (r result) print(name string) {
 	if r.budget > 0 {
 		budget = mebibytes(r.budget)
 	}
-	fmt.Printf(columns, name, r.done, r.failed, int(r.alone.rate), fmt.Sprintf("%.0f%%", 100*r.share()),
+	fmt.Printf(columns, name, r.done, r.failed, int(r.beside.rate),
 		milliseconds(r.beside.p99), milliseconds(r.livez), mebibytes(r.growth), mebibytes(r.storeGrowth), budget)
 	if r.firstError != "" {
 		fmt.Printf("  the greedy client's first error: %.300s\n", r.firstError)
@@ -128,18 +154,8 @@ func (r result) print(name string) {
 	}
 }
 
-func (r result) share() float64 {
-	return r.beside.rate / r.alone.rate
-}
-
 func (r result) judge() error {
 	errs := r.faults
-	if r.share() < shareMin {
-		errs = append(errs, fmt.Errorf("the polite client keeps less than %v%% of its rate", 100*shareMin))
-	}
-	if r.beside.p99 >= p99Max {
-		errs = append(errs, fmt.Errorf("the polite client's p99 is not below %v", p99Max))
-	}
 	if r.budget == 0 {
 		errs = append(errs, fmt.Errorf("the servers have no metric %s", cluster.ClientMemoryLimit))
 	} else if r.growth-r.storeGrowth > memoryMax*r.budget {

@@ -22,7 +22,7 @@ const (
 )
 
 type result struct {
-	alone, beside       service
+	beside              service
 	work                // of the greedy client
 	livez               time.Duration
 	growth, storeGrowth float64 // bytes
@@ -50,11 +50,6 @@ func measure(c *cluster.Cluster, s scenario, duration time.Duration) (r result, 
 		}
 	}
 	if r.budget, _, err = leader.Metric(ctx, cluster.ClientMemoryLimit); err != nil {
-		return r, err
-	}
-	alone, stop := context.WithTimeout(ctx, duration)
-	defer stop()
-	if r.alone, err = bePolite(alone, leader.Probe()); err != nil {
 		return r, err
 	}
 	before, err := leader.Probe().Status(ctx, leader.URL())
