@@ -4,6 +4,7 @@ import atexit
 import ctypes
 import json
 import os
+import platform
 import re
 import resource
 import shutil
@@ -20,7 +21,6 @@ ROOT = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 TICKS = os.sysconf("SC_CLK_TCK")
 PARENT_DEATH_SIGNAL = 1
-SYNCS = "fdatasync,fsync,sync_file_range,msync,pwritev2"
 
 _kernel = ctypes.CDLL(None)
 _running = []
@@ -147,43 +147,15 @@ class Processor(threading.Thread):
             pass
 
 
-class Syncs:
-    """Counts what processes make durable, by looking at their system calls from outside."""
-
-    def __init__(self, processes, home):
-        self.files = [home / f"strace.{process.pid}" for process in processes]
-        self.tracers = [
-            start(["strace", "-f", "-q", "-e", f"trace={SYNCS}", "-o", file, "-p", process.pid],
-                  home / "strace.log")
-            for file, process in zip(self.files, processes)
-        ]
-        for process in processes:
-            wait(lambda: all(is_traced(task) for task in tasks(process.pid)), 10, "strace")
-
-    def count(self):
-        """How many there were in each process until now."""
-        stop(self.tracers, signal.SIGINT)
-        return [sum(map(is_sync, file.read_text().splitlines())) for file in self.files]
-
-
-def tasks(pid):
-    """The threads of a process."""
-    return list(Path(f"/proc/{pid}/task").iterdir())
-
-
-def is_traced(task):
-    """Whether something looks at a thread's system calls."""
-    try:
-        return re.search(r"^TracerPid:\s+0$", (task / "status").read_text(), re.M) is None
-    except FileNotFoundError:
-        return True
-
-
-def is_sync(line):
-    """Whether a line of strace is a call that ends when data is on the disk."""
-    if re.search(r"\b(fdatasync|fsync)\(", line):
-        return True
-    return "pwritev2(" in line and "SYNC" in line
+def description():
+    """On what and when something is measured."""
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory = re.search(r"MemTotal:\s*(\d+)", Path("/proc/meminfo").read_text())
+    return {
+        "cores": os.cpu_count(), "processor": cpu[1] if cpu else platform.machine(),
+        "gib": round(int(memory[1]) / (1 << 20)), "system": f"Linux {platform.release()}",
+        "filesystem": filesystem(TARGET), "date": time.strftime("%Y-%m-%d"),
+    }
 
 
 def wait(ready, seconds, what):

@@ -49,15 +49,10 @@ class Cluster:
         failed = sum(found.get(name, 0) for name in ("refused", "not_sent", "unknown"))
         if failed:
             raise machine.Failed(f"{self.name}: {failed} requests failed: {found['first_failure']}")
-        log = [server["counts"] for server in found["servers"]]
         return {
             "per_second": found["per_second"],
             "p50_us": found["latency_us"]["p50"],
             "p99_us": found["latency_us"]["p99"],
             "server_us": watch.cores * 1e6 / found["per_second"],
             "load_us": found["load_processor_us"] / found["operations"],
-            "operations": found["operations"],
-            "log_bytes": sum(counts["log_bytes"] for counts in log),
-            "log_syncs": sum(counts["syncs"] for counts in log),
-            "seconds": found["seconds"],
         }

@@ -3,16 +3,11 @@
 import machine
 from peers.cluster import Cluster
 
-# So often a log is tried until it goes round.
-ROUNDS_MAX = 20
-
 
 class Ours(Cluster):
     """Three of them."""
 
-    name, key = "raft", "raft"
-    durable = "log synced on a majority"
-    at_once = "exactly once, linearizable"
+    name = "raft"
 
     def command(self, at):
         return [
@@ -28,21 +23,6 @@ class Ours(Cluster):
             "--warm-up", f"{int(warm_up * 1000)}ms", "--duration", f"{int(seconds * 1000)}ms",
         ]
 
-    def go_round(self, shape, seconds):
-        """Writes until snapshots give back as many segments of the logs as are needed. A segment's first
-        use costs its bytes twice: it is filled with zeros before. Tells whether it came to that."""
-        for _ in range(ROUNDS_MAX):
-            before = self.segments()
-            self.bench(shape, 0.001, seconds)
-            if self.segments() == before:
-                return True
-        return False
-
-    def segments(self):
-        """How many files each log has."""
-        homes = [self.home / str(at) for at in range(len(self.servers))]
-        return [len(list(home.glob("wal/*.seg"))) for home in homes]
-
     def leader(self):
         try:
             found = machine.run_json(
@@ -55,8 +35,3 @@ class Ours(Cluster):
             if found.get("leader") and row["id"] == found["leader"]:
                 return self.endpoints.index(row["address"])
         return None
-
-    @staticmethod
-    def version(raft):
-        """What the program says that it is."""
-        return machine.run([raft, "--version"]).split()[-1]
