@@ -1,0 +1,118 @@
+// The side of hashicorp/raft in bench/library. Ours is crates/raftwright/examples/throughput.rs.
+//
+// Usage: hashicorp DIRECTORY ADDRESS,... CALLERS SECONDS
+package main
+
+import (
+	"encoding/binary"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+	wal "github.com/hashicorp/raft-wal"
+)
+
+const (
+	commandBytes = 256
+	warmUp       = 500 * time.Millisecond
+)
+
+// total is the state: the bytes of all commands. A copy of it is a snapshot.
+type total uint64
+
+func (t *total) Apply(entry *raft.Log) any {
+	*t += total(len(entry.Data))
+	return *t
+}
+
+func (t *total) Restore(from io.ReadCloser) error   { return binary.Read(from, binary.BigEndian, t) }
+func (t total) Snapshot() (raft.FSMSnapshot, error) { return t, nil }
+func (t total) Release()                            {}
+
+func (t total) Persist(to raft.SnapshotSink) error {
+	check(binary.Write(to, binary.BigEndian, t))
+	return to.Close()
+}
+
+func main() {
+	if len(os.Args) != 5 {
+		log.Fatal("bench/library runs this program")
+	}
+	callers, err := strconv.Atoi(os.Args[3])
+	check(err)
+	duration, err := time.ParseDuration(os.Args[4] + "s")
+	check(err)
+
+	var servers []raft.Server
+	for at, address := range strings.Split(os.Args[2], ",") {
+		servers = append(servers, raft.Server{ID: raft.ServerID(strconv.Itoa(at)), Address: raft.ServerAddress(address)})
+	}
+	elected := make(chan *raft.Raft)
+	for _, server := range servers {
+		member := start(filepath.Join(os.Args[1], string(server.ID)), server)
+		check(member.BootstrapCluster(raft.Configuration{Servers: servers}).Error())
+		go func() {
+			<-member.LeaderCh()
+			elected <- member
+		}()
+	}
+	leader := <-elected
+	early := write(leader, callers, warmUp)
+	begun := time.Now()
+	latencies := write(leader, callers, duration)
+	rate := float64(len(latencies)) / time.Since(begun).Seconds()
+	slices.Sort(latencies)
+	fmt.Printf(`{"writes": %d, "per_second": %f, "p99_us": %d}`+"\n",
+		len(early)+len(latencies), rate, latencies[len(latencies)*99/100].Microseconds())
+}
+
+func start(home string, server raft.Server) *raft.Raft {
+	config := raft.DefaultConfig()
+	config.LocalID = server.ID
+	config.LogLevel = "error"
+	// By default, fewer commands share a sync, which would flatter our side.
+	config.BatchApplyCh = true
+	config.MaxAppendEntries = 1024
+	snapshots, err := raft.NewFileSnapshotStore(home, 1, os.Stderr)
+	check(err)
+	store, err := wal.Open(home)
+	check(err)
+	cached, err := raft.NewLogCache(4*config.MaxAppendEntries, store)
+	check(err)
+	transport, err := raft.NewTCPTransport(string(server.Address), nil, 3, 10*time.Second, os.Stderr)
+	check(err)
+	member, err := raft.NewRaft(config, new(total), cached, store, snapshots, transport)
+	check(err)
+	return member
+}
+
+// write returns the latency of each write.
+func write(leader *raft.Raft, callers int, duration time.Duration) []time.Duration {
+	begun, latencies := time.Now(), make([][]time.Duration, callers)
+	var group sync.WaitGroup
+	for at := range latencies {
+		group.Go(func() {
+			for time.Since(begun) < duration {
+				sent := time.Now()
+				check(leader.Apply(make([]byte, commandBytes), 0).Error())
+				latencies[at] = append(latencies[at], time.Since(sent))
+			}
+		})
+	}
+	group.Wait()
+	return slices.Concat(latencies...)
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
