@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::mem;
+use std::time::Instant;
 
 use crate::hpack::{self, Decoder, Encoder};
 use crate::protobuf::take;
@@ -84,8 +85,14 @@ pub struct Connection {
 
 /// Sends what can be sent, waits for the server, and reads what has arrived.
 pub fn exchange(connections: &mut [Connection]) -> Result<()> {
+    exchange_until(connections, None)
+}
+
+/// Like [`exchange`], but waits no longer than until this time.
+pub fn exchange_until(connections: &mut [Connection], until: Option<Instant>) -> Result<()> {
     connections.iter_mut().try_for_each(Connection::send)?;
-    socket::wait(&mut connections.iter_mut().map(|each| &mut each.socket).collect::<Vec<_>>())?;
+    let mut sockets: Vec<_> = connections.iter_mut().map(|each| &mut each.socket).collect();
+    socket::wait(&mut sockets, until)?;
     connections.iter_mut().try_for_each(Connection::receive)
 }
 

@@ -7,6 +7,7 @@ mod protobuf;
 mod socket;
 mod work;
 
+use std::collections::VecDeque;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,7 @@ Work:
 Options:
   --connections N     [default: 8]
   --calls N           concurrent calls on each connection [default: 32]
+  --rate N            begin so many calls a second; a latency counts from when its call was due
   --watchers N        for watch, on up to 16 connections of their own [default: 3]
   --value-size BYTES  [default: 1024]
   --keys N            a multiple of 500; they are put first if they are missing [default: 10000]
@@ -48,6 +50,8 @@ struct Options {
     server: String,
     connections: usize,
     calls: usize,
+    /// Between two calls, if there is a rate.
+    interval: Option<Duration>,
     watchers: usize,
     value_size: usize,
     keys: usize,
@@ -90,6 +94,9 @@ impl Options {
         match name {
             "--connections" => self.connections = value.parse()?,
             "--calls" => self.calls = value.parse()?,
+            "--rate" => {
+                self.interval = Some(Duration::try_from_secs_f64(value.parse::<f64>()?.recip())?)
+            }
             "--watchers" => self.watchers = value.parse()?,
             "--value-size" => self.value_size = value.parse()?,
             "--keys" => self.keys = value.parse()?,
@@ -206,16 +213,33 @@ impl<'a> Load<'a> {
 
     /// Begins calls for so long, and waits for all answers and events. Returns the latencies.
     fn run(&mut self, time: Duration) -> Result<Vec<Duration>> {
-        let (begun, mut open) = (Instant::now(), self.callers.len());
-        let (mut latencies, mut events) = (Vec::new(), 0);
-        (0..open).for_each(|caller| self.start(caller, begun));
-        while open > 0 || events < latencies.len() * self.watchers {
-            grpc::exchange(&mut self.connections)?;
-            let now = Instant::now();
-            for at in 0..self.options.connections {
+        let Options { connections, calls, interval, .. } = *self.options;
+        // In this order, calls at a rate go to the connections in turn.
+        let mut idle: VecDeque<usize> =
+            (0..self.callers.len()).map(|at| at % connections * calls + at / connections).collect();
+        let (mut latencies, mut events) = (Vec::<Duration>::new(), 0);
+        let mut due = Instant::now();
+        let (mut now, end) = (due, due + time);
+        loop {
+            if interval.is_none() {
+                due = now;
+            }
+            while due <= now.min(end) {
+                let Some(caller) = idle.pop_front() else { break };
+                self.start(caller, due);
+                due += interval.unwrap_or_default();
+            }
+            let is_answered = idle.len() == self.callers.len();
+            if due > end && is_answered && events >= latencies.len() * self.watchers {
+                break;
+            }
+            let next = (due <= end && !idle.is_empty()).then_some(due);
+            grpc::exchange_until(&mut self.connections, next)?;
+            now = Instant::now();
+            for at in 0..connections {
                 while let Some(caller) = self.finish(at)? {
                     latencies.push(now - self.callers[caller].begun);
-                    if now < begun + time { self.start(caller, now) } else { open -= 1 }
+                    idle.push_back(caller);
                 }
             }
             events += self.events()?;

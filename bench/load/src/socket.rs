@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -12,7 +13,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use crate::{Options, Result};
 
 const READ_BYTES: usize = 256 << 10;
-const PATIENCE_MS: i32 = 30_000;
+const PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Socket {
     tcp: TcpStream,
@@ -75,17 +76,22 @@ impl Socket {
     }
 }
 
-/// Waits until one of the sockets can go on.
-pub fn wait(sockets: &mut [&mut Socket]) -> Result<()> {
+/// Waits until one of the sockets can go on, or until this time.
+pub fn wait(sockets: &mut [&mut Socket], until: Option<Instant>) -> Result<()> {
     let interest = |socket: &&mut Socket| libc::pollfd {
         fd: socket.tcp.as_raw_fd(),
         events: libc::POLLIN | if socket.unwritten.is_empty() { 0 } else { libc::POLLOUT },
         revents: 0,
     };
     let mut polled: Vec<_> = sockets.iter().map(interest).collect();
-    // SAFETY: the pointer and the length are those of a vector that outlives the call.
-    match unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, PATIENCE_MS) } {
-        0 => return Err(format!("the server sent nothing for {PATIENCE_MS} ms").into()),
+    let left = until.map_or(PATIENCE, |until| until.saturating_duration_since(Instant::now()));
+    let left = libc::timespec { tv_sec: left.as_secs() as _, tv_nsec: left.subsec_nanos().into() };
+    let count = polled.len() as libc::nfds_t;
+    // SAFETY: the vector has this length, it and the time outlive the call, and no mask is needed.
+    match unsafe { libc::ppoll(polled.as_mut_ptr(), count, &raw const left, std::ptr::null()) } {
+        0 if until.is_none() => {
+            return Err(format!("the server sent nothing for {PATIENCE:?}").into());
+        }
         ..0 => return Err(io::Error::last_os_error().into()),
         _ => {}
     }
