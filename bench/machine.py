@@ -1,6 +1,7 @@
 """Processes that are started, watched from outside and ended, and where their data is."""
 
 import atexit
+import contextlib
 import ctypes
 import json
 import os
@@ -145,6 +146,16 @@ class Processor(threading.Thread):
         except FileNotFoundError:
             # A server is gone: whoever asks it fails, and says why.
             pass
+
+
+@contextlib.contextmanager
+def busy_cores():
+    """Other work wants every core meanwhile."""
+    loops = [start(["sh", "-c", "while :; do :; done"], os.devnull) for _ in os.sched_getaffinity(0)]
+    try:
+        yield
+    finally:
+        stop(loops)
 
 
 def description():

@@ -21,3 +21,10 @@ def made(folder, verb, *words, target=machine.TARGET):
     if not found:
         raise machine.Failed(f"{' '.join(command)} made no program")
     return found[-1]
+
+
+def of_compat(name):
+    """Builds one Go program of compat/cmd; where it is."""
+    program = machine.TARGET / "compat/bin" / name
+    machine.run(["go", "build", "-o", program, f"./cmd/{name}"], 1800, cwd=machine.ROOT / "compat")
+    return program

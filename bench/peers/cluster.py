@@ -22,7 +22,6 @@ class Cluster:
             for at in range(self.size):
                 self.servers.append(machine.start(self.command(at), self.home / f"{at}.log"))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
-            self.prepare()
         except BaseException:
             self.__exit__()
             raise
@@ -31,9 +30,6 @@ class Cluster:
     def __exit__(self, *_):
         machine.stop(self.servers)
         machine.remove(self.home)
-
-    def prepare(self):
-        """Does what the servers need before the first load."""
 
     def bench(self, shape, warm_up, seconds):
         """The load, and what the servers worked meanwhile, seen from outside."""

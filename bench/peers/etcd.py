@@ -1,9 +1,10 @@
-"""Servers with etcd's API: etcd with its default settings, and ours."""
+"""Servers with etcd's API: etcd, and ours."""
 
 import base64
 import json
 import os
 import queue
+import ssl
 import threading
 import time
 import urllib.request
@@ -42,11 +43,18 @@ class Api(Cluster):
         super().__init__(programs)
         self.tls = tls
         self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size:2 * self.size]]
+        self.spare_addresses = [f"127.0.0.1:{port}" for port in self.ports[2 * self.size:]]
 
     def generate(self, work, at, flags):
         """Runs the load generator against one member."""
-        processes = ",".join(str(server.pid) for server in self.servers)
-        command = [self.programs.load, work, self.addresses[at], "--processes", processes]
+        return self.run_load([self.programs.load, work, self.addresses[at]], flags)
+
+    def call_all(self, work, flags):
+        """Runs etcd's Go client against all members."""
+        return self.run_load([self.programs.go_load, "--work", work, "--endpoints", ",".join(self.addresses)], flags)
+
+    def run_load(self, command, flags):
+        command += ["--processes", ",".join(str(server.pid) for server in self.servers)]
         for name, value in {**flags, **self.tls}.items():
             command += [f"--{name}", value]
         return machine.run_json(command, 120 + flags.get("seconds", 0))
@@ -77,32 +85,29 @@ class Api(Cluster):
 
 
 class Raft(Api, Ours):
-    """Three of ours."""
+    """Three of `raft server`."""
 
     def command(self, at):
-        command = [*super().command(at), "--http", self.addresses[at]]
-        if self.tls:
-            command += ["--cert", self.tls["cert"], "--key", self.tls["key"], "--client-ca", self.tls["cacert"]]
-        return command
-
-    def prepare(self):
-        if self.tls:
-            machine.run([self.programs.raft, "user", "set", f"cert:{USER}", "--role", "root",
-                         "--endpoints", ",".join(self.endpoints)])
+        return [*super().command(at), "--http", self.addresses[at]]
 
 
 class Etcd(Api):
-    """Three of etcd."""
+    """Three servers with etcd's flags: of etcd if the programs have one, else of `raft etcd`."""
 
-    name = "etcd"
+    name = "the cluster"
+    quota = 4 << 30
+
+    def advertised(self):
+        return self.endpoints
 
     def command(self, at):
-        peers = [f"http://{endpoint}" for endpoint in self.endpoints]
+        program = [self.programs.etcd] if self.programs.etcd else [self.programs.raft, "etcd"]
+        peers = [f"http://{address}" for address in self.advertised()]
         client = f"{'https' if self.tls else 'http'}://{self.addresses[at]}"
         command = [
-            self.programs.etcd, "--name", f"n{at}", "--data-dir", self.home / str(at),
+            *program, "--name", f"n{at}", "--data-dir", self.home / str(at), "--quota-backend-bytes", self.quota,
             "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peers[at], "--initial-advertise-peer-urls", peers[at],
+            "--listen-peer-urls", f"http://{self.endpoints[at]}", "--initial-advertise-peer-urls", peers[at],
             "--initial-cluster", ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
         ]
         if self.tls:
@@ -110,15 +115,45 @@ class Etcd(Api):
                 "--cert-file", self.tls["cert"], "--key-file", self.tls["key"],
                 "--client-cert-auth", "--trusted-ca-file", self.tls["cacert"],
                 # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
-                "--listen-client-http-urls", f"https://127.0.0.1:{self.ports[2 * self.size + at]}",
+                "--listen-client-http-urls", f"https://{self.spare_addresses[at]}",
             ]
         return command
 
     def leader(self):
-        for at in range(self.size):
+        urls, context = [f"http://{address}" for address in self.addresses], None
+        if self.tls:
+            urls = [f"https://{address}" for address in self.spare_addresses]
+            context = ssl.create_default_context(cafile=self.tls["cacert"])
+            context.load_cert_chain(self.tls["cert"], self.tls["key"])
+        for at, url in enumerate(urls):
             try:
-                if self.generate("leader", at, {}):
-                    return at
-            except machine.Failed:
+                with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", 10, context=context) as answer:
+                    status = json.load(answer)
+            except OSError:
                 continue
+            if "leader" in status and status["leader"] == status["header"].get("member_id"):
+                return at
         return None
+
+
+class SlowSyncs(Etcd):
+    """Both systems make their data durable with the calls that this delays, and neither with O_DSYNC."""
+
+    def command(self, at):
+        return [self.programs.slow, "syncs", "5ms", *super().command(at)]
+
+
+class FarApart(Etcd):
+    """Members reach each other through relays, with a round trip of 20 ms."""
+
+    def advertised(self):
+        return self.spare_addresses
+
+    def __enter__(self):
+        self.relays = [machine.start([self.programs.slow, "link", "10ms", *ends], self.home / "relays.log")
+                       for ends in zip(self.advertised(), self.endpoints)]
+        return super().__enter__()
+
+    def __exit__(self, *_):
+        machine.stop(self.relays)
+        super().__exit__()
