@@ -125,6 +125,7 @@ impl Raft {
     fn dispatch_input(&mut self, input: Input) {
         match input {
             Input::Timer => self.on_timer(),
+            Input::Resumed => self.on_resumed(),
             Input::Receive { from, message } => self.on_message(from, message),
             Input::Arriving { from } => self.on_partial_message(from),
             Input::Persisted(write_id) => self.pending_writes.confirm_writes(write_id),
@@ -324,14 +325,16 @@ impl Raft {
             term_start,
             since: self.now,
             progressed: self.now,
+            excused: self.now,
             announce: None,
             transfer: None,
             slow_write: None,
+            next_disk_check: self.now,
             tried_transfer: false,
             catch_up: None,
             waiting: Vec::new(),
         }));
-        self.forget_lost_leader();
+        self.election.end_rounds();
         self.report_role();
         self.append_core_entry(EntryKind::Noop);
     }
@@ -343,6 +346,7 @@ impl Raft {
         self.hard_state = HardState { term, voted_for };
         self.pending_writes.record_hard_state_change();
         self.pending_replies.clear();
+        self.election.count_term();
     }
 
     pub(crate) fn report_role(&mut self) {

@@ -51,6 +51,7 @@ scripts! {
         follower_commits_what_it_verified, leader_counts_itself_late, majority_of_five,
         never_backwards, no_op_commits_the_past, one_round, restart_knows_a_bound,
         without_the_leaders_disk;
+    slowness: alone, equal_disks, one_fast_follower, stall, starved_voter, unreached_voter;
     durability: ack_in_parts, ack_never_beyond_verified, ack_waits_for_disk, alone_on_its_disk,
         confirmed_and_lost, held_before_is_no_progress, answer_dies_with_its_connection,
         bytes_are_progress, candidate_waits_for_its_tail, candidate_waits_for_its_vote,
@@ -72,7 +73,8 @@ scripts! {
         replace_in_place, replace_refused, replace_resumed, replace_the_leader, replace_undone,
         rolled_back, single_server_bug, undone, undone_learner, update, update_refused, update_rolled_back,
         vote_for_an_unknown_peer;
-    reads: asked_on_another_connection, blocked_socket, cluster_of_one, deposed, dies_with_its_connection, follower, joint,
+    reads: follower_of_a_deposed_leader,
+        asked_on_another_connection, blocked_socket, cluster_of_one, deposed, dies_with_its_connection, follower, joint,
         joint_old_half, learner, never_asked, old_answer, old_term_question, one_round,
         own_term_first, reconnected, reconnected_without_log, refused, rides_with_entries,
         stale_leader;

@@ -3,21 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftwright::Node;
 use raftwright::budget::{Account, Charge};
-use raftwright_store::Store;
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::task::yield_now;
+use tokio::time::sleep;
 
 use crate::message::{Kind, Message};
 use crate::services::Etcd;
 use crate::status::{Code, Status};
 
-/// Work for which a connection takes a turn. Work is counted as the bytes whose copy takes as long.
+/// Work after which the other connections of a thread have their turns. Work is counted as the bytes whose copy takes as long.
 const TURN_BYTES: usize = 256 * 1024;
-
-/// Time after which less work than that is forgotten.
-const WORK_WINDOW: Duration = Duration::from_millis(100);
 
 /// Work of a call below which the call itself is enough of a turn.
 const METERED_BYTES_MIN: usize = 32 * 1024;
@@ -48,13 +44,13 @@ pub(crate) struct Caller {
     pub(crate) renewals: Semaphore,
 }
 
-/// Counts work, and takes a turn when it adds up.
+/// Counts work, and lets the other tasks of the thread run when it adds up.
 #[derive(Debug)]
-pub(crate) struct Meter(Mutex<(Instant, usize)>);
+pub(crate) struct Meter(Mutex<usize>);
 
 impl Caller {
     pub(crate) fn new(account: Arc<Account>) -> Self {
-        let meter = || Meter(Mutex::new((Instant::now(), 0)));
+        let meter = || Meter(Mutex::new(0));
         let renewals = Semaphore::new(RENEWALS_MAX);
         let (watcher_account, renewal_account) =
             (account.budget().account(), account.budget().account());
@@ -70,19 +66,13 @@ impl Caller {
 }
 
 impl Meter {
-    pub(crate) async fn spend(&self, node: &Node<Store>, bytes: usize) {
+    pub(crate) async fn spend(&self, bytes: usize) {
         // Other calls of the connection wait here during the turn.
-        let (since, spent) = &mut *self.0.lock().await;
-        if since.elapsed() > WORK_WINDOW {
-            (*since, *spent) = (Instant::now(), 0);
-        }
+        let mut spent = self.0.lock().await;
         *spent = spent.saturating_add(bytes);
         while *spent >= TURN_BYTES {
             *spent -= TURN_BYTES;
-            // A server that gives no turns has no other clients to protect.
-            if node.take_turn(TURN_BYTES).await.is_err() {
-                *spent = 0;
-            }
+            yield_now().await;
         }
     }
 }
@@ -92,7 +82,7 @@ impl Etcd {
     /// run meanwhile, so long work must be done in slices.
     pub(crate) async fn spend(&self, bytes: usize) {
         if bytes >= METERED_BYTES_MIN {
-            Box::pin(self.caller.work.spend(&self.node, bytes)).await;
+            Box::pin(self.caller.work.spend(bytes)).await;
         }
     }
 

@@ -940,3 +940,11 @@ pub struct Users {
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub token_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DialBack {
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DialledBack {
+    #[prost(uint64, tag = "1")]
+    pub from: u64,
+}

@@ -339,8 +339,14 @@ impl Cluster {
         let answers = |host: &usize| !self.hosts[*host].dark && !is_cut(Participant::Host(*host));
         let (delay, result) = match self.host_at(wanted).filter(answers) {
             Some(host) => {
-                let delay = delay + 2 * self.world.network.latency(from, Participant::Host(host));
-                if self.hosts[host].process.is_some() {
+                let to = Participant::Host(host);
+                // TCP and the handshakes take three round trips over a link that is delayed.
+                let delay = delay
+                    + 2 * self.world.network.latency(from, to)
+                    + 6 * link_faults.delay((from, to));
+                if let Some(time) = link_faults.dial_fails_after((from, to)) {
+                    (time, Err(NoConnection::Failed("a wrong name".into())))
+                } else if self.hosts[host].process.is_some() {
                     let wire = self.world.network.connect(from, Participant::Host(host));
                     self.deliver_input(host, Incoming::Accepted(wire));
                     (delay, Ok(wire))

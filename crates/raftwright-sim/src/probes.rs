@@ -340,6 +340,7 @@ probes! {
     RepairKeepsState "repair keeps the state" "the new log began after the state that was left",
     Contradicted "committed entry contradicted" "a member stopped serving, because a leader lacked it",
     DiskForgets "disk forgets" "a disk lost confirmed writes without a trace",
+    DialledBack "dialled back" "a member opened a connection for one that could not dial it",
     TailCut "tail cut" "a start removed an incomplete write",
     LeaderDiskHung "leader with a hung disk" "a write to the log of a leader took too long",
     WriteWithoutEnd "write without end" "a disk hung until its machine was switched off",

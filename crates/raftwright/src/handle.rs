@@ -9,7 +9,6 @@ use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
 use raftwright_server::replica::URGENT;
-use raftwright_server::server::UNIT_BYTES;
 use raftwright_server::users::Users;
 use raftwright_server::{Codec, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
@@ -131,13 +130,6 @@ impl<M: StateMachine> Node<M> {
             node,
             batch::carry(calls, move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox))),
         )
-    }
-
-    /// Waits for this client's turn to do work outside of the server that costs as much as copying `bytes`, such as
-    /// a slice of a long answer. A client that takes many turns counts as busy.
-    pub fn take_turn(&self, bytes: usize) -> Pending<()> {
-        let units = u32::try_from(1 + bytes / UNIT_BYTES).unwrap_or(u32::MAX);
-        self.submit_work(Op::Send(barrier(Consistency::Local)), units, |_| Some(()))
     }
 
     /// Returns a handle that acts for this user: its operations need the user's permissions.

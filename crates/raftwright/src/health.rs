@@ -13,8 +13,11 @@ use tokio::time::timeout;
 use crate::metrics::MetricsPage;
 use crate::{ClientError, Node, Pending, StateMachine};
 
-/// Maximum time for a step of a health check. It is short, because health checks are repeated anyway.
+/// Maximum time for the event loop to answer. It is short, because health checks are repeated anyway.
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum time for a read. It waits for round trips and syncs, and a slow cluster must keep its clients.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of requests of one kind that have no answer yet.
 const UNANSWERED_MAX: usize = 64;
@@ -48,8 +51,8 @@ impl<M: StateMachine> Node<M> {
         self.checked_status().await.map(drop)
     }
 
-    /// Checks that this node can serve: it is a member, its disk works, and a linearizable read succeeds within a
-    /// second. A node that was away is therefore not ready before it has caught up.
+    /// Checks that this node can serve: it is a member, its disk works, and a linearizable read succeeds within five
+    /// seconds. A node that was away is therefore not ready before it has caught up.
     ///
     /// # Errors
     /// The reason, for people.
@@ -57,8 +60,9 @@ impl<M: StateMachine> Node<M> {
         let status = self.checked_status().await?;
         status.obstacle().map_or(Ok(()), Err)?;
         status.leader.ok_or("this server knows no leader")?;
-        let read =
-            self.check(&self.checks().reads, |node| node.reach(Consistency::Linearizable)).await;
+        let read = self
+            .check(&self.checks().reads, READ_TIMEOUT, |node| node.reach(Consistency::Linearizable))
+            .await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 
@@ -79,17 +83,18 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The same as for [`Node::liveness`].
     pub async fn checked_status(&self) -> Result<NodeStatus, String> {
-        let status = self.check(&self.checks().questions, |node| node.status()).await;
+        let status = self.check(&self.checks().questions, TIMEOUT, |node| node.status()).await;
         status.map_err(|why| format!("this server does not answer: {why}"))
     }
 
     async fn check<T: Send + 'static>(
         &self,
         permits: &Arc<Semaphore>,
+        limit: Duration,
         ask: fn(&Self) -> Pending<T>,
     ) -> Result<T, String> {
-        let (node, permits) = (self.urgent().with_timeout(TIMEOUT), Arc::clone(permits));
-        let answer = answer_with_permit(permits, TIMEOUT, move || ask(&node));
+        let (node, permits) = (self.urgent().with_timeout(limit), Arc::clone(permits));
+        let answer = answer_with_permit(permits, limit, move || ask(&node));
         let answer = self.checks().runtime.spawn(answer).await.or(Err("the node has ended"))?;
         answer.map_err(|error| error.what)
     }

@@ -37,6 +37,7 @@ mod map;
 mod member;
 mod membership;
 mod mistakes;
+mod one_way;
 mod peers;
 mod readme;
 mod reads;

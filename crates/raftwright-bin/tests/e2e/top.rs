@@ -254,8 +254,8 @@ fn why_names_the_client_that_is_throttled() {
     etcd::ask(port, "kv/put", r#"{"key":"polite"}"#);
     let address = server.address();
     let mut load =
-        raft(["bench", "put", "--clients", "4", "--connections", "1", "--in-flight", "100"]);
-    load.args(["--value-size", "65536", "--keys", "10", "--duration", "60s"]);
+        raft(["bench", "put", "--clients", "16", "--connections", "16", "--in-flight", "1000"]);
+    load.args(["--value-size", "16", "--keys", "10", "--duration", "60s"]);
     load.args(["--timeout", "30s", "--endpoints", &address]);
     let _load = Process::spawn(load, "bench", &scene.record("bench"));
     wait_until("raft why names the client", || {

@@ -81,10 +81,11 @@ fn slow_disks_cause_no_election() {
     let load = Load::start(&cluster.running(), 4);
     load.wait_for_more(20);
     let before = term(&cluster);
-    let slow = "fdatasync:delay_enter=200ms";
+    // A write that waits for the one before it takes longer than the election timeout.
+    let slow = "fdatasync:delay_enter=1700ms";
     let tracers: Vec<_> =
         cluster.servers.iter().map(|server| Tracer::attach(&cluster.scene, server, slow)).collect();
-    load.wait_for_more(60);
+    load.wait_for_more(12);
     assert_eq!(term(&cluster), before, "a slow disk caused an election");
     tracers.into_iter().for_each(Tracer::detach);
     load.wait_for_more(20);

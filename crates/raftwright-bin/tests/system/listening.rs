@@ -123,13 +123,13 @@ fn servers_wait_for_host_names_that_do_not_resolve_yet() {
     one.wait_err("waiting for the host name a.invalid to resolve");
     names.add("a.invalid", "127.0.0.1");
     one.wait_err(&format!("listening at {first}"));
-    one.wait_err("waiting for the host name b.invalid to resolve");
+    let unreached = format!("cannot reach {second}: its host name does not resolve");
+    one.wait_err(&unreached);
     names.add("b.invalid", "127.0.0.1");
     let _other = start(&scene, &list, &second);
     append(&scene, "beer", first_port);
-    for name in ["a.invalid", "b.invalid"] {
-        let said = format!("waiting for the host name {name} to resolve");
-        let count = one.seen().err.iter().filter(|line| line.contains(&said)).count();
+    for said in ["waiting for the host name a.invalid", &unreached] {
+        let count = one.seen().err.iter().filter(|line| line.contains(said)).count();
         assert_eq!(count, 1, "{}", one.seen().story());
     }
 }

@@ -60,8 +60,8 @@ impl Config {
             election_timeout: 1000,
             heartbeat_interval: 100,
             append_bytes_max: 256 * 1024,
-            inflight_bytes_max: 4 * 1024 * 1024,
-            inflight_appends_max: 64,
+            inflight_bytes_max: 16 * 1024 * 1024,
+            inflight_appends_max: 512,
             tail_bytes_max: 8 * 1024 * 1024,
             join_timeout: 30_000,
         }

@@ -50,6 +50,7 @@ impl fmt::Display for Input {
             Self::Propose { sizes } => write!(f, "propose {}", sizes.len()),
             Self::Read { requests } => write!(f, "read {}", requests.len()),
             Self::ChangeMembership { request, change } => write!(f, "change {change} {request}"),
+            Self::Resumed => f.write_str("resumed"),
             Self::AcceptLoss => f.write_str("accept loss"),
             Self::TransferLeadership { to } => write!(f, "transfer to {}", or_none(*to)),
             Self::Link { peer, direction, up } => {

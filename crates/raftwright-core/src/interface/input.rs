@@ -62,6 +62,8 @@ pub enum Input {
         /// Target; `None` selects the best one.
         to: Option<NodeId>,
     },
+    /// The process has stood still, and missed a deadline by far. This comes before the late [`Self::Timer`].
+    Resumed,
     /// An operator gives up the entries that this member has lost: see [`crate::Raft::lost_through`].
     AcceptLoss,
     /// A connection to `peer` came up or went down: the one that this member dialled (`Outbound`)

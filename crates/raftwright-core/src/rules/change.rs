@@ -373,7 +373,8 @@ impl Raft {
         if match_index < catch_up.round_end {
             return;
         }
-        let quick = now - catch_up.round_started <= timeout;
+        // If all disks are slow, no round is quick. A learner that keeps up with the commits delays nothing.
+        let quick = now - catch_up.round_started <= timeout || match_index >= self.commit_index;
         (catch_up.round_end, catch_up.round_started) = (last_index, now);
         let promoted = membership.joint_with_caught_up(id);
         let silent = self.silent_voters(&promoted.voters);

@@ -11,6 +11,9 @@ use crate::state::role::{Campaign, RoleState};
 /// Number of quick election rounds after a leader was lost.
 const QUICK_ROUNDS: u32 = 5;
 
+/// Number of failed elections after which the timeout grows no more.
+const BACKOFF_MAX: u64 = 8;
+
 /// Election deadline of this member, and the time when it last heard from its leader.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct ElectionTimer {
@@ -20,6 +23,10 @@ pub(crate) struct ElectionTimer {
     /// Time when this term's leader last sent something.
     heard: Time,
     lost: Option<LostLeader>,
+    /// Terms that have begun since this member last knew a leader.
+    terms_without_leader: u64,
+    /// The deadline was postponed since then.
+    was_postponed: bool,
 }
 
 /// A leader whose process has ended: its connection broke and nothing listens at its address.
@@ -30,6 +37,17 @@ struct LostLeader {
 }
 
 impl ElectionTimer {
+    pub(crate) const fn count_term(&mut self) {
+        self.terms_without_leader += 1;
+    }
+
+    /// Records that there is a leader.
+    pub(crate) const fn end_rounds(&mut self) {
+        self.lost = None;
+        self.terms_without_leader = 0;
+        self.was_postponed = false;
+    }
+
     /// Returns `true` if `peer` was the leader and its process is gone.
     pub(crate) fn has_lost_leader(&self, peer: NodeId) -> bool {
         self.lost.is_some_and(|lost| lost.peer == peer)
@@ -52,6 +70,12 @@ impl Raft {
     pub(crate) fn on_election_timeout(&mut self) {
         if self.removed.is_some() || self.now < self.election.deadline {
             return;
+        }
+        if self.leader().is_none()
+            && !self.pending_writes.is_durable(self.pending_writes.hard_state())
+        {
+            // This round has not failed: it waits for the own disk, as the next one would.
+            return self.draw_election_deadline();
         }
         if let (RoleState::PreCandidate(_) | RoleState::Candidate(_), Some(lost)) =
             (&self.role, &mut self.election.lost)
@@ -306,10 +330,15 @@ impl Raft {
 
     /// Draws a new election deadline: "Election timeouts are chosen randomly from a fixed
     /// interval", here T to 2 T, so that split votes are rare and resolved quickly (paper, section
-    /// 5.2).
+    /// 5.2). Each failed election adds T, because its two syncs in a row may take longer than that.
     pub(crate) fn draw_election_deadline(&mut self) {
         let timeout = self.config.election_timeout;
-        let wait = timeout + self.random.below(timeout);
+        let failed = match self.role {
+            // A pre-vote needs no disk.
+            RoleState::PreCandidate(_) => 0,
+            _ => self.election.terms_without_leader.saturating_sub(1).min(BACKOFF_MAX),
+        };
+        let wait = (1 + failed) * timeout + self.random.below(timeout);
         self.election.deadline = self.now + wait.max(1);
         self.election.quick = false;
     }
@@ -317,8 +346,17 @@ impl Raft {
     /// Restarts the election timeout after a message from the leader of this term.
     pub(crate) fn restart_election_timeout(&mut self) {
         self.election.heard = self.now;
-        self.election.lost = None;
+        self.election.end_rounds();
         self.draw_election_deadline();
+    }
+
+    /// Lets a follower wait for its leader until this time, once for each silence.
+    pub(crate) fn postpone_election_once(&mut self, until: Time) {
+        if self.leader().is_some() && self.election.deadline < until && !self.election.was_postponed
+        {
+            self.election.deadline = until;
+            self.election.was_postponed = true;
+        }
     }
 
     /// Draws the first election deadline after a start. It is short in a new cluster and for a

@@ -173,6 +173,8 @@ impl Raft {
         if response.round <= progress.round_sent {
             progress.round = progress.round.max(response.round);
         }
+        progress.is_writing =
+            matches!(response.result, AppendResult::Match(index) if index < response.last_index);
         match response.result {
             AppendResult::Match(index) if index > last_index => {
                 return self
@@ -245,12 +247,13 @@ impl Raft {
     /// Ends this member's leadership if it has lost its quorum or makes no progress, and sends the
     /// heartbeats that are due.
     pub(crate) fn on_leader_timer(&mut self) {
+        self.excuse_slow_disks();
         let RoleState::Leader(leader) = &self.role else { return };
         let (now, interval) = (self.now, self.config.heartbeat_interval);
         if self.step_down_deadline(leader).is_some_and(|end| end <= now) {
             return self.become_follower(self.term(), None);
         }
-        self.transfer_from_slow_disk();
+        self.yield_to_faster_disks();
         self.end_expired_transfer();
         let RoleState::Leader(leader) = &mut self.role else { return };
         leader.progress.retain(|_, p| p.removal.is_none_or(|removal| removal.until > now));
@@ -271,34 +274,19 @@ impl Raft {
 
     /// Returns the time at which this leader steps down if nothing changes: after T without answers
     /// from a quorum (check-quorum, thesis 6.2); after 3 T without progress while entries wait to
-    /// be committed; after 2 T with an unfinished write to the own disk (rule R15: leadership needs
-    /// progress, not only heartbeats).
-    fn step_down_deadline(&self, leader: &Leader) -> Option<Time> {
+    /// be committed (rule R15: leadership needs progress, not only heartbeats).
+    pub(crate) fn step_down_deadline(&self, leader: &Leader) -> Option<Time> {
         let timeout = self.config.election_timeout;
         let heard = self.membership().highest_quorum_value(|id| {
             if id == self.id { Time(u64::MAX) } else { leader.last_heard_from(id) }
         });
         let quorum = heard.map(|time| time + timeout);
         let pending = self.log.last_index() > self.commit_index;
-        let stuck = pending.then_some(leader.progressed + 3 * timeout);
-        let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);
-        quorum.into_iter().chain(stuck).chain(disk).min().filter(|&end| end < Time(u64::MAX))
-    }
-
-    /// Transfers leadership if an own write has been unfinished for T, because another member may
-    /// have a better disk.
-    fn transfer_from_slow_disk(&mut self) {
-        let timeout = self.config.election_timeout;
-        let since = self.pending_writes.oldest_write_time();
-        let RoleState::Leader(leader) = &mut self.role else { return };
-        if since.is_some_and(|since| since + timeout <= self.now) && leader.slow_write != since {
-            leader.slow_write = since;
-            self.start_transfer(None);
-        }
+        let stuck = pending.then_some(leader.progressed.max(leader.excused) + 3 * timeout);
+        quorum.into_iter().chain(stuck).min().filter(|&end| end < Time(u64::MAX))
     }
 
     pub(crate) fn leader_deadline(&self, leader: &Leader) -> Option<Time> {
-        let timeout = self.config.election_timeout;
         let may_send_to = |peer: NodeId| {
             self.membership().added_at(peer) <= self.commit_index && self.can_send_to(peer)
         };
@@ -310,16 +298,12 @@ impl Raft {
         let announce = leader
             .announce
             .filter(|_| peers().any(|progress| progress.lacks_commit(self.commit_index)));
-        let since = self
-            .pending_writes
-            .oldest_write_time()
-            .filter(|&since| leader.slow_write != Some(since));
         let removals = leader.progress.values().filter_map(|progress| progress.removal);
         [
             self.step_down_deadline(leader),
             heartbeat,
             announce,
-            since.map(|since| since + timeout),
+            self.disk_check_deadline(leader),
             leader.transfer.map(|transfer| transfer.deadline),
             removals.map(|removal| removal.until).min(),
             self.catch_up_deadline(leader),

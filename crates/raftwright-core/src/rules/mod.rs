@@ -8,5 +8,6 @@ pub(crate) mod invariants;
 pub(crate) mod leading;
 pub(crate) mod reads;
 pub(crate) mod replication;
+pub(crate) mod slowness;
 pub(crate) mod snapshots;
 pub(crate) mod transfer;

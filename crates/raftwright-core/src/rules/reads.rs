@@ -105,9 +105,20 @@ impl Raft {
         let origin = ReadRequester::Peer(from, asked.request);
         match self.handing_over() {
             Some(to) => self.refuse_read(origin, ReadRefused::HandingOver { to }),
+            None if self.is_confirmed_by_request(from) => {
+                self.answer_read(from, asked.request, Ok(self.commit_index));
+            }
             None if self.is_leader() => self.reads.waiting.push(origin),
             None => self.refuse_read(origin, ReadRefused::NotLeader { leader: self.leader() }),
         }
+    }
+
+    /// Returns `true` if this leader needs no round for the reads of a peer, because the two are a quorum. The peer
+    /// has sent its request in this term after those reads began, which proves as much as its answer to a round would.
+    fn is_confirmed_by_request(&self, from: NodeId) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        self.commit_index >= leader.term_start
+            && self.membership().is_quorum(|id| id == self.id || id == from)
     }
 
     /// Handles the leader's answer to a follower's [`ReadIndex`]. The returned commit index also

@@ -39,6 +39,7 @@ impl Raft {
         let soon = self.now + ANNOUNCE_AFTER_MS.min(self.config.heartbeat_interval / 2);
         if let RoleState::Leader(leader) = &mut self.role {
             leader.progressed = self.now;
+            self.pending_writes.record_commit(index, self.now);
             leader.announce = leader.announce.or(Some(soon));
         }
     }

@@ -185,6 +185,8 @@ fn rename_role(role: &mut RoleState, names: Names<'_>) {
                 announce: _,
                 transfer,
                 slow_write: _,
+                excused: _,
+                next_disk_check: _,
                 tried_transfer: _,
                 catch_up,
                 waiting: _,
@@ -207,7 +209,7 @@ fn rename_role(role: &mut RoleState, names: Names<'_>) {
 
 impl Message {
     /// Drops what the receiver does not use: the reason for refusing a vote, the last index of a
-    /// follower, and a commit index beyond what the message verifies. A search that relies on this
+    /// follower, which only postpones a timeout, and a commit index beyond what the message verifies. A search that relies on this
     /// should be run once without it, to confirm that it is true.
     pub fn normalize(&mut self) {
         match self {
@@ -308,11 +310,15 @@ fn normalize_leader(leader: &mut Leader, timeout: u64) {
         announce,
         transfer,
         slow_write,
+        excused,
+        next_disk_check,
         tried_transfer: _,
         catch_up,
         waiting: _,
     } = leader;
     (*since, *progressed, *announce, *slow_write) = (Time(0), Time(0), None, None);
+    *next_disk_check = Time(0);
+    *excused = Time(0);
     if let Some(transfer) = transfer {
         // Not zero: at that time the transfer is still under way.
         transfer.deadline = Time(1);
@@ -338,6 +344,7 @@ fn normalize_progress(progress: &mut PeerProgress, timeout: u64) {
         state: _,
         pause: _,
         inflight,
+        is_writing,
         answered,
         received_part_at,
         sent,
@@ -350,6 +357,7 @@ fn normalize_progress(progress: &mut PeerProgress, timeout: u64) {
         removal,
     } = progress;
     inflight.clear();
+    *is_writing = false;
     (*answered, *received_part_at, *sent, *commit_sent) = (Some(Time(0)), None, None, Index(0));
     match removal {
         Some(PeerRemoval { at: _, until }) => *until = Time(10 * timeout),

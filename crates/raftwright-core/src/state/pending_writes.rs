@@ -33,6 +33,8 @@ struct PendingWrite {
     last_index: Index,
     term: Term,
     since: Time,
+    /// Time at which a quorum had its entries, if this member leads.
+    committed_at: Option<Time>,
 }
 
 impl PendingWrites {
@@ -71,6 +73,21 @@ impl PendingWrites {
     /// Returns the time when the oldest disk write that is not yet durable was requested.
     pub(crate) fn oldest_write_time(&self) -> Option<Time> {
         self.pending.front().map(|operation| operation.since)
+    }
+
+    /// Records that the entries up to `index` are committed.
+    pub(crate) fn record_commit(&mut self, index: Index, now: Time) {
+        let known = self.pending.partition_point(|write| write.committed_at.is_some());
+        for write in self.pending.range_mut(known..).take_while(|write| write.last_index <= index) {
+            write.committed_at = Some(now);
+        }
+    }
+
+    /// Returns the most milliseconds for which an unfinished write has waited for its commit, or still waits.
+    pub(crate) fn longest_wait_for_commit(&self, now: Time) -> u64 {
+        let waits =
+            self.pending.iter().map(|write| write.committed_at.unwrap_or(now) - write.since);
+        waits.max().unwrap_or(0)
     }
 
     pub(crate) const fn record_hard_state_change(&mut self) {
@@ -136,6 +153,7 @@ impl PendingWrites {
             last_index: last,
             term,
             since: now,
+            committed_at: None,
         });
         self.handed_over = last;
         self.hard_state_changed = false;
@@ -164,6 +182,7 @@ impl PendingWrites {
         for operation in &mut self.pending {
             operation.write_id = operation.write_id.counted_from(durable);
             operation.since = Time(0);
+            operation.committed_at = None;
         }
         durable
     }

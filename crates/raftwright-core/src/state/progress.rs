@@ -27,6 +27,8 @@ pub(crate) struct PeerProgress {
     pub(crate) state: ProgressState,
     pub(crate) pause: Option<SendPause>,
     pub(crate) inflight: Inflight,
+    /// By its last answer on this connection, it has entries that wait for its disk.
+    pub(crate) is_writing: bool,
     /// Time of its last answer in this term.
     pub(crate) answered: Option<Time>,
     /// Time when it last received a part of an entry that the commit waits for, because the answer
@@ -129,6 +131,7 @@ impl PeerProgress {
         let guess = self.next_index.min(term_start);
         let next = if self.confirmed > Index(0) { self.confirmed.next() } else { guess };
         self.match_index = Index(0);
+        self.is_writing = false;
         self.probe_from(next);
         self.commit_sent = Index(0);
         (self.round_sent, self.round) = (0, 0);

@@ -59,15 +59,20 @@ pub(crate) struct Leader {
     pub(crate) progress: BTreeMap<NodeId, PeerProgress>,
     /// Index of the no-op that began the term.
     pub(crate) term_start: Index,
+    /// Time from which the silence of peers counts: the election, or the end of a suspension.
     pub(crate) since: Time,
     /// Time of the last progress of this leadership (rule R15).
     pub(crate) progressed: Time,
+    /// Last time at which no other leader would have made progress either.
+    pub(crate) excused: Time,
     /// Time at which followers are sent a new commit index, unless another message carries it
     /// before.
     pub(crate) announce: Option<Time>,
     pub(crate) transfer: Option<Transfer>,
     /// Start time of the stalled write that already caused an attempt to transfer leadership.
     pub(crate) slow_write: Option<Time>,
+    /// Earliest time at which the own disk is compared with the others again.
+    pub(crate) next_disk_check: Time,
     /// `true` if this leader has no vote in the next configuration and already tried to hand over.
     pub(crate) tried_transfer: bool,
     pub(crate) catch_up: Option<CatchUp>,

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftwright_core::{
-    AppendEntries, Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Member,
-    Membership, Message, NodeId, Output, Persist, RoleKind, Term, Time,
+    AppendEntries, AppendResult, Config, Direction, EntryKind, EntryMeta, Index, Input, LogId,
+    Member, Membership, Message, NodeId, Output, Persist, RoleKind, Term, Time,
 };
 
 use super::format;
@@ -32,6 +32,8 @@ pub(crate) struct Cluster {
     pub(crate) applies_itself: bool,
     /// Members whose writes end only with the command `persist`.
     pub(crate) hung: BTreeSet<NodeId>,
+    /// Members whose answers hide their unwritten entries.
+    pub(crate) starved: BTreeSet<NodeId>,
     payloads: u64,
     /// The number of the last read.
     reads: u64,
@@ -212,7 +214,8 @@ impl Cluster {
                 | Output::ReadLog { .. }
         );
         match output {
-            Output::Send { to, message } => {
+            Output::Send { to, mut message } => {
+                self.hide_unwritten_entries(id, &mut message);
                 let envelope = self.envelope(id, to, message, baggage)?;
                 if !self.network.send(envelope) {
                     text.push_str(" (lost)");
@@ -373,6 +376,15 @@ impl Cluster {
             }
         }
         Err("the members exchange messages without end".to_owned())
+    }
+
+    fn hide_unwritten_entries(&self, from: NodeId, message: &mut Message) {
+        if let Message::AppendEntriesResponse(response) = message
+            && let AppendResult::Match(index) = response.result
+            && self.starved.contains(&from)
+        {
+            response.last_index = index;
+        }
     }
 
     /// Advances the time and fires every deadline on the way. If `lively` is true, messages and

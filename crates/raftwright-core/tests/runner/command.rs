@@ -108,6 +108,10 @@ pub(crate) enum Command {
     },
     /// The writes of these members end only with `persist` and their name.
     Hang(Vec<Id>),
+    /// Like `hang`, and their answers do not show the unwritten entries, as if those had not arrived.
+    Starve(Vec<Id>),
+    /// The process of a member continues after all have stood still for this time.
+    Resume(Id, u64),
     /// The disks of these members work again.
     Unhang(Vec<Id>),
     /// Delivers messages and completes writes and reads until none are left, for these members or

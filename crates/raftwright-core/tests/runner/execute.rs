@@ -46,6 +46,14 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
         }
         Command::Stabilize(ids) => cluster.stabilize(&named(cluster, &ids))?,
         Command::Hang(ids) => cluster.hung.extend(ids.iter().map(|id| id.0)),
+        Command::Starve(ids) => {
+            cluster.hung.extend(ids.iter().map(|id| id.0));
+            cluster.starved.extend(ids.iter().map(|id| id.0));
+        }
+        Command::Resume(id, time) => {
+            cluster.now = cluster.now + time;
+            cluster.step(id.0, Input::Resumed)?;
+        }
         Command::Unhang(ids) => cluster.hung.retain(|id| !ids.contains(&Id(*id))),
         Command::ReadLog { .. }
         | Command::Propose { .. }

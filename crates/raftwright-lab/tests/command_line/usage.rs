@@ -75,7 +75,7 @@ const MISTAKES: &[(&[&str], &str)] = &[
         &["sim", "--schedule", "randon"],
         "invalid value 'randon' for '--schedule <NAME>' -> did you mean random? possible \
              values: random, isolate-one, bridge, ring, flap, chase-the-leader, crash-all, \
-             churn-while-transferring, pause-the-leader, slow-leader-disk, full-window",
+             churn-while-transferring, pause-the-leader, slow-leader-disk, full-window, slow-not-down",
     ),
     (
         &["sim", "--seeds", "7"],

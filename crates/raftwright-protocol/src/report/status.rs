@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
 use crate::stats::Stats;
 
+/// Milliseconds of one write to the log from which a member sends its clients away.
+const HUNG_DISK_MS: u64 = 5000;
+
 /// List of the cluster's members, as one of them sees it, with the leader and any membership
 /// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,12 +186,11 @@ impl NodeStatus {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
             MembershipState::Member => {
-                let kinds = [
-                    crate::ProblemKind::Damaged,
-                    crate::ProblemKind::Diverged,
-                    crate::ProblemKind::DiskHangs,
-                ];
-                kinds.into_iter().find_map(|kind| self.stats.problem(kind)).map(ToString::to_string)
+                use crate::ProblemKind::{Damaged, DiskHangs, Diverged};
+                // A slow disk is a problem, but the clients may find no better one.
+                let hangs = (self.stats.log_write_ms > HUNG_DISK_MS).then_some(DiskHangs);
+                let mut kinds = [Damaged, Diverged].into_iter().chain(hangs);
+                kinds.find_map(|kind| self.stats.problem(kind)).map(ToString::to_string)
             }
         }
     }

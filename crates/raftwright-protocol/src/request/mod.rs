@@ -461,7 +461,7 @@ pub enum Reason {
     #[error("another membership change is under way, and only one is possible at a time")]
     ChangeInProgress,
     /// No entry of the leader's own term is committed yet (thesis 4.1, as amended in 2015).
-    #[error("the leader is new and cannot begin a membership change yet")]
+    #[error("the leader is new, and has not committed its first entry yet")]
     LeaderNotReady,
     /// Leadership is being transferred.
     #[error("leadership is being handed over to {to}")]

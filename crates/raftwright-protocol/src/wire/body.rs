@@ -156,6 +156,10 @@ impl RawFrame {
             Kind::Message => Frame::Message(message::decode(fields, body, trailer)?),
             Kind::Request | Kind::Forward => client::decode_request(fields, body, trailer)?,
             Kind::Reply | Kind::ForwardReply => client::decode_reply(fields, body, trailer)?,
+            Kind::DialBack => fields.decode::<pb::DialBack>(body).map(|_| Frame::DialBack)?,
+            Kind::DialledBack => Frame::DialledBack {
+                from: fields.node_id(fields.decode::<pb::DialledBack>(body)?.from)?,
+            },
             Kind::Ping => Frame::Ping { nonce: fields.decode::<pb::Ping>(body)?.nonce },
             Kind::Pong => Frame::Pong { nonce: fields.decode::<pb::Ping>(body)?.nonce },
             Kind::SnapshotOffer => snapshot::decode_offer(fields, body)?,
@@ -183,6 +187,8 @@ impl Frame {
             Self::Reply { .. } => Kind::Reply,
             Self::Forward { .. } => Kind::Forward,
             Self::ForwardReply { .. } => Kind::ForwardReply,
+            Self::DialBack => Kind::DialBack,
+            Self::DialledBack { .. } => Kind::DialledBack,
             Self::Ping { .. } => Kind::Ping,
             Self::Pong { .. } => Kind::Pong,
             Self::SnapshotOffer { .. } => Kind::SnapshotOffer,
@@ -216,6 +222,8 @@ impl Frame {
             Self::Reply { id, reply } | Self::ForwardReply { id, reply } => {
                 client::encode_reply(kind, *id, reply)
             }
+            Self::DialBack => seal(kind, &pb::DialBack {}),
+            Self::DialledBack { from } => seal(kind, &pb::DialledBack { from: from.0 }),
             Self::Ping { nonce } | Self::Pong { nonce } => seal(kind, &pb::Ping { nonce: *nonce }),
             Self::SnapshotOffer { term, info } => seal(kind, &pb::SnapshotOffer::of(*term, info)),
             Self::SnapshotWant { offset } => seal(kind, &pb::SnapshotWant { offset: *offset }),

@@ -72,6 +72,10 @@ pub enum Kind {
     SnapshotChunk = 15,
     /// The receiver's answer to a snapshot.
     SnapshotAnswer = 16,
+    /// Request for a connection, by a member that cannot dial.
+    DialBack = 17,
+    /// First frame on that connection.
+    DialledBack = 18,
 }
 
 /// A received frame with a verified checksum, whose body is not decoded yet. Both parts are slices

@@ -162,6 +162,13 @@ pub enum Frame {
     },
     /// The receiver's answer to a snapshot.
     SnapshotAnswer(SnapshotAnswer),
+    /// Asks a member to open a connection for the sender, which cannot dial it.
+    DialBack,
+    /// Begins that connection in place of a hello. From here on, the receiver acts as the dialler.
+    DialledBack {
+        /// The sender.
+        from: NodeId,
+    },
     /// Checks that the other end responds.
     Ping {
         /// Value that the pong repeats.

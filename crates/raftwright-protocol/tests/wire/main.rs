@@ -57,6 +57,10 @@ fn the_frames_of_each_release_keep_their_meaning() {
         // A report is JSON, and may gain fields.
         if bytes.windows(2).any(|pair| pair == b"{\"") {
             assert!(matches!(decode(&bytes), Ok(Some(_))), "no longer understood: {line}");
+        } else if String::from_utf8_lossy(&bytes).contains("cannot begin a membership change") {
+            // This refusal has other words today.
+            let decoded = format!("{:?}", decode(&bytes));
+            assert!(decoded.contains("LeaderNotReady"), "{decoded}");
         } else {
             assert!(today.lines().any(|same| same == line), "no sample has these bytes: {line}");
         }

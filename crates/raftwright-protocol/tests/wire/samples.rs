@@ -183,6 +183,8 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         at: Index(7),
     };
     frames.push(("admit", Frame::Admit(admit)));
+    frames.push(("dial back", Frame::DialBack));
+    frames.push(("dialled back", Frame::DialledBack { from: NodeId(2) }));
     frames
 }
 

@@ -114,7 +114,7 @@ fn a_changed_bit_of_a_command_is_found() {
 #[test]
 fn input_of_a_newer_version_is_distinguished_from_damage() {
     let unsupported = |what, value| Err(WireError::Frame(FrameError::Unsupported { what, value }));
-    assert_eq!(decode(&forged(17, 0, 0, &[], &[])), unsupported("kind", 17));
+    assert_eq!(decode(&forged(99, 0, 0, &[], &[])), unsupported("kind", 99));
     assert_eq!(decode(&forged(11, 1, 0, &[], &[])), unsupported("flags", 1));
     assert_eq!(decode(&forged(11, 0, 7, &[], &[])), unsupported("group", 7));
     // An empty body stands for a variant that only a newer version knows.

@@ -9,29 +9,18 @@ use super::SnapshotLimits;
 /// [cost](crate::StateMachine::cost) of its command.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Units up to which a client never waits for other clients.
-    pub light_max: u64,
-    /// Units that all clients above that limit may start in one round while other clients are
-    /// active. They pause after each round.
-    pub busy_max: u64,
-    /// Units that they may have in progress while no other client is active: a quarter of what may
-    /// be uncommitted.
-    pub busy_alone_max: u64,
-    /// Maximum number of units of one client.
-    pub client_max: u64,
+    /// Units that a client gets in each turn, and that it may have in progress whatever the others do; not zero.
+    pub quantum: u32,
+    /// Units that all clients together may have in progress beyond that. The default is a quarter of what may be
+    /// uncommitted. If a commit takes 100 ms, it allows 40,000 requests or 160 MiB a second.
+    pub shared_max: u32,
     /// Bytes of answers that clients have not read yet, for all clients together.
     pub unread_bytes_max: usize,
 }
 
 impl Default for ClientLimits {
     fn default() -> Self {
-        Self {
-            light_max: 64,
-            busy_max: 128,
-            busy_alone_max: 4096,
-            client_max: 1024,
-            unread_bytes_max: 256 * 1024 * 1024,
-        }
+        Self { quantum: 16, shared_max: 4096, unread_bytes_max: 256 * 1024 * 1024 }
     }
 }
 

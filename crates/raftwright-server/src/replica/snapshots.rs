@@ -43,7 +43,7 @@ pub struct SnapshotLimits {
     /// Size of the log in bytes above which entries are removed even if a peer still needs them. What the last
     /// snapshot has above 1 GiB is added.
     pub log_bytes_max: u64,
-    /// Approximate limit for sending snapshots, in bytes per second.
+    /// Approximate limit for sending snapshots, in bytes per second. There is none by default.
     pub rate: u64,
 }
 
@@ -58,7 +58,7 @@ impl SnapshotLimits {
             // Twice the most log between two snapshots, as room for entries that arrive while one
             // is written and sent.
             log_bytes_max: bytes.saturating_mul(2 * STRETCH_MAX).max(1024 * 1024 * 1024),
-            rate: 64 * 1024 * 1024,
+            rate: u64::MAX,
         }
     }
 

@@ -1,5 +1,7 @@
 //! Actions that a server requests from its runtime, which handles sockets, files and time.
 
+use std::fmt;
+
 use raftwright_core::{Index, NodeId, Term, WriteId};
 use raftwright_log::{MemberIdentity, NodeState, Write};
 use raftwright_protocol::Reply;
@@ -170,3 +172,13 @@ impl Action {
 
 /// Connection number of all clients inside the process of the server.
 pub const LOCAL: u64 = 0;
+
+impl fmt::Display for NoConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Refused => "nobody listens there",
+            Self::Denied { .. } => "it has another secret",
+            Self::Failed(error) => error,
+        })
+    }
+}

@@ -3,7 +3,7 @@
 //!
 //! Sans-I/O: results of dials and received frames go in, actions and outcomes come out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{NodeId, Random, Time};
 use raftwright_protocol::Reason;
@@ -14,11 +14,21 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, Frame};
 
 use super::action::{Action, DialId, DialResult, NoConnection};
+use crate::notice::Notice;
 use crate::server::binding::ConnectionId;
 
 /// The first and the longest pause between two dials, in milliseconds.
 const PAUSE_MIN: u64 = 50;
 const PAUSE_MAX: u64 = 1000;
+
+/// Milliseconds for the name lookup, TCP and TLS of a dial. A resolver waits 5 s for each silent name server. The
+/// runtime gives up on a silent machine after an election timeout, so a new attempt soon follows a partition.
+const DIAL_MAX: u64 = 30_000;
+
+/// Milliseconds of failed dials after which the operator is told why. Shorter gaps are part of each restart.
+const TELL_AFTER: u64 = 3000;
+/// Number of reasons that are told, at most. The other end can invent them.
+const TOLD_MAX: usize = 8;
 
 /// Returns the milliseconds within which a running member dials a peer again: one attempt that
 /// times out, the longest pause, and time for the handshake.
@@ -34,14 +44,24 @@ pub(super) struct Dials {
     pub(super) formats: Protocols,
     /// Latest earlier starts of this server.
     starts: Vec<raftwright_log::Boot>,
-    /// Milliseconds from the dial to the welcome, at most.
-    time_limit: u64,
+    election_timeout: u64,
     random: Random,
     last: u64,
     /// Peers to stay connected to, by the number that the caller gives them.
     kept: BTreeMap<u64, PersistentPeer>,
-    under_way: BTreeMap<DialId, (DialPurpose, Time)>,
+    under_way: BTreeMap<DialId, Attempt>,
     talks: BTreeMap<ConnectionId, DialHandshake>,
+    /// Connections that peers have opened for this server. Each replaces the next dial, unless the peer closes it before.
+    spares: BTreeMap<NodeId, (ConnectionId, Credential)>,
+}
+
+/// A dial that has no result yet.
+#[derive(Debug)]
+struct Attempt {
+    purpose: DialPurpose,
+    deadline: Time,
+    /// Time of the next [`DialOutcome::Slow`].
+    slow_at: Time,
 }
 
 /// Purpose of a connection to another server, which decides the hello that is sent.
@@ -55,6 +75,19 @@ pub(super) enum DialPurpose {
     Admit(NodeId, Box<Admit>),
     /// Send a snapshot to a member.
     SendSnapshot(NodeId, Box<ExpectedIdentity>),
+    /// Open a connection for a peer that cannot dial this server.
+    DialBack(NodeId),
+}
+
+impl DialPurpose {
+    /// Returns the member that could open this connection from its side.
+    const fn peer(&self) -> Option<NodeId> {
+        match self {
+            Self::Keep(number) => Some(NodeId(*number)),
+            Self::SendSnapshot(peer, _) => Some(*peer),
+            Self::Meet { .. } | Self::Admit(..) | Self::DialBack(_) => None,
+        }
+    }
 }
 
 /// Another server to which this one stays connected.
@@ -64,6 +97,9 @@ struct PersistentPeer {
     to: ExpectedIdentity,
     pause: u64,
     state: DialState,
+    /// Time since which there is no connection, and the reasons that the operator was told since then.
+    missed_since: Time,
+    told: BTreeSet<String>,
 }
 
 /// State of the connection to a server to which this one stays connected.
@@ -106,11 +142,26 @@ pub(super) enum DialOutcome {
     NoSnapshotPath { peer: NodeId },
     /// Answer of a server that was asked for its identity. The caller must close the connection.
     Met { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
+    /// A dial to a member takes long, and goes on.
+    Slow { peer: NodeId },
+    /// The connection that a peer has asked for, which belongs to the caller from now on.
+    DialledBack { peer: NodeId, connection: ConnectionId, credential: Credential },
+}
+
+impl DialOutcome {
+    /// Returns the member that a dial has not reached. A stale name may lead to another server, which refuses.
+    pub(super) const fn unreached_peer(&self) -> Option<NodeId> {
+        match self {
+            Self::Failed { number, .. } | Self::Unwelcome { number, .. } => Some(NodeId(*number)),
+            Self::NoSnapshotPath { peer } | Self::Slow { peer } => Some(*peer),
+            _ => None,
+        }
+    }
 }
 
 impl Dials {
     /// Creates the state of outgoing connections. Each hello will contain `own` and the earlier
-    /// `starts`. An attempt is given up after one election timeout.
+    /// `starts`.
     pub(super) const fn new(
         own: PeerIdentity,
         starts: Vec<raftwright_log::Boot>,
@@ -122,12 +173,13 @@ impl Dials {
             own,
             formats,
             starts,
-            time_limit: election_timeout,
+            election_timeout,
             random: Random::new(seed),
             last: 0,
             kept: BTreeMap::new(),
             under_way: BTreeMap::new(),
             talks: BTreeMap::new(),
+            spares: BTreeMap::new(),
         }
     }
 
@@ -150,7 +202,14 @@ impl Dials {
             return;
         }
         self.stop_dialling(number, out);
-        let peer = PersistentPeer { role, to, pause: PAUSE_MIN, state: DialState::Dialling };
+        let peer = PersistentPeer {
+            role,
+            to,
+            pause: PAUSE_MIN,
+            state: DialState::Dialling,
+            missed_since: now,
+            told: BTreeSet::new(),
+        };
         self.kept.insert(number, peer);
         self.dial(now, DialPurpose::Keep(number), out);
     }
@@ -183,7 +242,7 @@ impl Dials {
 
     /// Cancels the attempts to connect that have such a purpose.
     fn cancel_dials(&mut self, is_its: impl Fn(&DialPurpose) -> bool, out: &mut Vec<Action>) {
-        let dials = self.under_way.extract_if(.., |_, (purpose, _)| is_its(purpose));
+        let dials = self.under_way.extract_if(.., |_, attempt| is_its(&attempt.purpose));
         out.extend(dials.map(|(dial, _)| Action::CancelDial(dial)));
         let talks = self.talks.extract_if(.., |_, talk| is_its(&talk.purpose));
         out.extend(talks.map(|(connection, _)| Action::Close(connection)));
@@ -195,12 +254,51 @@ impl Dials {
             let Some(kept) = self.kept.get_mut(number) else { return };
             kept.state = DialState::Dialling;
         }
+        if let Some((connection, credential)) =
+            purpose.peer().and_then(|peer| self.spares.remove(&peer))
+        {
+            return self.send_hello(now, purpose, connection, credential, out);
+        }
         let ExpectedIdentity { address, incarnation, .. } = self.create_hello(&purpose).to;
         self.last += 1;
         let dial = DialId(self.last);
-        self.under_way.insert(dial, (purpose, now + self.time_limit));
+        self.under_way.insert(
+            dial,
+            Attempt { purpose, deadline: now + DIAL_MAX, slow_at: now + self.election_timeout / 2 },
+        );
         let with_keys = has_key(self.own.incarnation) || incarnation.is_none_or(has_key);
         out.push(Action::Dial { dial, address, with_keys });
+    }
+
+    /// Opens a connection for a peer, unless that is under way.
+    pub(super) fn dial_back(&mut self, now: Time, peer: NodeId, out: &mut Vec<Action>) {
+        let is_same = |it: &Attempt| matches!(it.purpose, DialPurpose::DialBack(to) if to == peer);
+        if self.kept.contains_key(&peer.0) && !self.under_way.values().any(is_same) {
+            self.dial(now, DialPurpose::DialBack(peer), out);
+        }
+    }
+
+    /// Takes a connection that a peer has opened for this server. It replaces a dial under way, or the next one.
+    pub(super) fn add_spare(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        connection: ConnectionId,
+        credential: Credential,
+        out: &mut Vec<Action>,
+    ) {
+        let waiting = self.under_way.extract_if(.., |_, it| it.purpose.peer() == Some(peer)).next();
+        if let Some((dial, attempt)) = waiting {
+            out.push(Action::CancelDial(dial));
+            self.send_hello(now, attempt.purpose, connection, credential, out);
+        } else if let Some((older, _)) = self.spares.insert(peer, (connection, credential)) {
+            out.push(Action::Close(older));
+        }
+    }
+
+    fn close_if_spare(&mut self, connection: ConnectionId, out: &mut Vec<Action>) {
+        let found = self.spares.extract_if(.., |_, (spare, _)| *spare == connection);
+        out.extend(found.map(|_| Action::Close(connection)));
     }
 
     /// Handles the result of an attempt to connect to another server. Sends the hello if there is a
@@ -212,20 +310,36 @@ impl Dials {
         result: DialResult,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
-        let Some((purpose, deadline)) = self.under_way.remove(&dial) else {
+        let Some(Attempt { purpose, .. }) = self.under_way.remove(&dial) else {
             out.extend(result.ok().map(|(connection, _)| Action::Close(connection)));
             return None;
         };
-        match result {
-            Ok((connection, credential)) => {
-                let hello = Box::new(self.create_hello(&purpose));
-                out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
-                let talk = DialHandshake { purpose, credential, hello, admitted: false, deadline };
-                self.talks.insert(connection, talk);
+        match (purpose, result) {
+            (DialPurpose::DialBack(peer), Ok((connection, credential))) => {
+                Some(DialOutcome::DialledBack { peer, connection, credential })
+            }
+            (purpose, Ok((connection, credential))) => {
+                self.send_hello(now, purpose, connection, credential, out);
                 None
             }
-            Err(why) => self.handle_failed_dial(now, purpose, why),
+            (purpose, Err(why)) => self.handle_failed_dial(now, purpose, why, out),
         }
+    }
+
+    fn send_hello(
+        &mut self,
+        now: Time,
+        purpose: DialPurpose,
+        connection: ConnectionId,
+        credential: Credential,
+        out: &mut Vec<Action>,
+    ) {
+        let hello = Box::new(self.create_hello(&purpose));
+        out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
+        // A round trip takes up to T, and the other end may wait T/2 for an earlier start of this server.
+        let deadline = now + self.election_timeout * 3 / 2;
+        let talk = DialHandshake { purpose, credential, hello, admitted: false, deadline };
+        self.talks.insert(connection, talk);
     }
 
     /// Creates the hello for a new connection to another server.
@@ -235,10 +349,12 @@ impl Dials {
             (Role::Admission, ExpectedIdentity { incarnation, address, ..Default::default() })
         };
         let (role, to) = match purpose {
-            DialPurpose::Keep(number) => match self.kept.get(number) {
-                Some(kept) => (kept.role, kept.to.clone()),
-                None => (Role::Peer, ExpectedIdentity::default()),
-            },
+            DialPurpose::Keep(number) | DialPurpose::DialBack(NodeId(number)) => {
+                match self.kept.get(number) {
+                    Some(kept) => (kept.role, kept.to.clone()),
+                    None => (Role::Peer, ExpectedIdentity::default()),
+                }
+            }
             DialPurpose::Meet { address, .. } => admission(None, address),
             DialPurpose::Admit(_, admit) => admission(Some(admit.incarnation), &admit.address),
             DialPurpose::SendSnapshot(_, to) => (Role::Snapshot, ExpectedIdentity::clone(to)),
@@ -251,6 +367,7 @@ impl Dials {
     /// handshake.
     pub(super) fn is_in_handshake(&self, connection: ConnectionId) -> bool {
         self.talks.contains_key(&connection)
+            || self.spares.values().any(|(spare, _)| *spare == connection)
     }
 
     /// Handles the first frame from a server to which this one has connected.
@@ -261,6 +378,7 @@ impl Dials {
         frame: Frame,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
+        self.close_if_spare(connection, out);
         if self.talks.get(&connection)?.admitted {
             // The other end closes the connection once its identity is durable.
             return None;
@@ -291,7 +409,7 @@ impl Dials {
             }
             (DialPurpose::Admit(peer, admit), Frame::Welcome(_)) => {
                 out.push(Action::push(connection, &Frame::Admit(Admit::clone(&admit))));
-                let deadline = now + self.time_limit;
+                let deadline = now + self.election_timeout;
                 let purpose = DialPurpose::Admit(peer, admit);
                 let talk = DialHandshake { purpose, credential, hello, admitted: true, deadline };
                 self.talks.insert(connection, talk);
@@ -313,9 +431,12 @@ impl Dials {
                 let answer = Err(Reason::Invalid(refused.to_string()));
                 Some(DialOutcome::Met { request, address, answer })
             }
-            (purpose, _) => {
-                self.handle_failed_dial(now, purpose, NoConnection::Failed("no welcome".into()))
-            }
+            (purpose, _) => self.handle_failed_dial(
+                now,
+                purpose,
+                NoConnection::Failed("no welcome".into()),
+                out,
+            ),
         }
     }
 
@@ -326,23 +447,35 @@ impl Dials {
         now: Time,
         purpose: DialPurpose,
         why: NoConnection,
+        out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         match (purpose, why) {
             (DialPurpose::Keep(number), why) => {
                 self.pause_before_dial(now, number);
+                self.tell_failure(now, number, &why, out);
                 Some(DialOutcome::Failed { number, why })
             }
             (DialPurpose::Meet { request, address }, why) => {
-                let error = match why {
-                    NoConnection::Refused => "nobody listens there".into(),
-                    NoConnection::Denied { .. } => "it has another secret".into(),
-                    NoConnection::Failed(error) => error,
-                };
+                let error = why.to_string();
                 let answer = Err(Reason::Unreachable { address: address.clone(), error });
                 Some(DialOutcome::Met { request, address, answer })
             }
-            (DialPurpose::Admit(..), _) => None,
+            (DialPurpose::Admit(..) | DialPurpose::DialBack(_), _) => None,
             (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::NoSnapshotPath { peer }),
+        }
+    }
+
+    /// Tells the operator why a peer cannot be dialled, once for each reason until it can.
+    fn tell_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
+        let Some(kept) = self.kept.get_mut(&number) else { return };
+        if now - kept.missed_since >= TELL_AFTER
+            && kept.told.len() < TOLD_MAX
+            && kept.told.insert(why.to_string())
+        {
+            out.push(Action::Tell(Notice::Warning(format!(
+                "cannot reach {}: {why}",
+                kept.to.address
+            ))));
         }
     }
 
@@ -353,6 +486,7 @@ impl Dials {
         connection: ConnectionId,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
+        self.close_if_spare(connection, out);
         let DialHandshake { purpose, admitted, .. } = self.talks.remove(&connection)?;
         out.push(Action::Close(connection));
         match purpose {
@@ -362,7 +496,7 @@ impl Dials {
             }
             purpose => {
                 let why = NoConnection::Failed("the other end closed it".into());
-                self.handle_failed_dial(now, purpose, why)
+                self.handle_failed_dial(now, purpose, why, out)
             }
         }
     }
@@ -378,6 +512,8 @@ impl Dials {
     ) {
         let Some(kept) = self.kept.get_mut(&number) else { return };
         let DialState::Connected { since } = kept.state else { return };
+        kept.missed_since = now;
+        kept.told.clear();
         // A server that says welcome and then hangs up must not be dialled without a pause.
         if now - since >= PAUSE_MAX {
             kept.pause = PAUSE_MIN;
@@ -415,7 +551,7 @@ impl Dials {
             DialState::Pausing { until } => Some(until),
             DialState::Dialling | DialState::Connected { .. } => None,
         });
-        let dials = self.under_way.values().map(|(_, deadline)| *deadline);
+        let dials = self.under_way.values().map(|attempt| attempt.deadline.min(attempt.slow_at));
         let talks = self.talks.values().map(|talk| talk.deadline);
         pauses.chain(dials).chain(talks).min()
     }
@@ -423,19 +559,24 @@ impl Dials {
     /// Gives up attempts to connect that took too long, and starts those that are due.
     pub(super) fn handle_timeouts(&mut self, now: Time, out: &mut Vec<Action>) -> Vec<DialOutcome> {
         let mut late = Vec::new();
-        for (dial, (purpose, _)) in
-            self.under_way.extract_if(.., |_, (_, deadline)| *deadline <= now)
+        for (dial, Attempt { purpose, .. }) in
+            self.under_way.extract_if(.., |_, attempt| attempt.deadline <= now)
         {
             out.push(Action::CancelDial(dial));
-            late.push(purpose);
+            late.push((purpose, "the name lookup or the handshake timed out"));
         }
         for (connection, talk) in self.talks.extract_if(.., |_, talk| talk.deadline <= now) {
             out.push(Action::Close(connection));
-            late.push(talk.purpose);
+            late.push((talk.purpose, "timed out"));
         }
-        let timed_out = || NoConnection::Failed("timed out".into());
-        let fail = |purpose| self.handle_failed_dial(now, purpose, timed_out());
-        let outcomes = late.into_iter().filter_map(fail).collect();
+        let fail = |(purpose, why): (_, &str)| {
+            self.handle_failed_dial(now, purpose, NoConnection::Failed(why.into()), out)
+        };
+        let mut outcomes: Vec<_> = late.into_iter().filter_map(fail).collect();
+        for attempt in self.under_way.values_mut().filter(|attempt| attempt.slow_at <= now) {
+            attempt.slow_at = now + self.election_timeout;
+            outcomes.extend(attempt.purpose.peer().map(|peer| DialOutcome::Slow { peer }));
+        }
         let is_due = |state| matches!(state, DialState::Pausing { until } if until <= now);
         let due =
             self.kept.iter().filter(|(_, kept)| is_due(kept.state)).map(|(number, _)| *number);

@@ -237,7 +237,9 @@ impl Joining {
                     bootstrap.handle_report(id, report, out)
                 });
             }
-            (RemoteRole::Admission, Frame::Admit(admit)) => self.handle_admission(admit),
+            (RemoteRole::Admission | RemoteRole::InitialMember(Some(_)), Frame::Admit(admit)) => {
+                self.handle_admission(admit)
+            }
             (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce }),
             _ => self.close(now, id),
         }

@@ -44,8 +44,6 @@ pub struct Operation {
     pub user: UserId,
     /// Time limit in milliseconds.
     pub timeout: u64,
-    /// Units of work that the client is going to do outside of the server, when this operation is answered.
-    pub units: u32,
     /// `true` if the client may ask for the result of a write after an unknown outcome.
     pub wants_token: bool,
     /// Number of further reads of the client that share this one.
@@ -99,13 +97,13 @@ impl<T> LocalClients<T> {
 
     /// Begins an operation.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, units, wants_token, sharers } = operation;
+        let Operation { id, op, client, user, timeout, wants_token, sharers } = operation;
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
             Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
             _ => READ_LANE,
         };
-        let origin = Origin { client, user, units, sharers, ..self.origin() };
+        let origin = Origin { client, user, sharers, ..self.origin() };
         self.open.insert(id, Open { token, lane, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
         if !wants_token {
@@ -164,7 +162,7 @@ impl<T> LocalClients<T> {
         });
         for (origin, request) in self.requests.drain(..) {
             match request {
-                Some(request) => server.handle_request(now, Origin { since_us, ..origin }, request),
+                Some(request) => server.handle_request(Origin { since_us, ..origin }, request),
                 None => server.withdraw_request(origin),
             }
         }
@@ -285,16 +283,7 @@ mod tests {
             self.1 += 1;
             let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
             let (user, wants_token) = (UserId::ROOT, true);
-            let write = Operation {
-                id,
-                op,
-                client,
-                user,
-                timeout: 5000,
-                units: 0,
-                wants_token,
-                sharers: 0,
-            };
+            let write = Operation { id, op, client, user, timeout: 5000, wants_token, sharers: 0 };
             self.0.submit(Time(0), write, ());
             id
         }

@@ -304,10 +304,10 @@ impl Server {
     }
 
     /// Handles a request of a client inside this process. Its origin has the connection [`LOCAL`].
-    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
+    pub fn handle_request(&mut self, origin: Origin, request: Request) {
         match self {
             Self::Joining(joining) => joining.handle_request(origin, &request),
-            Self::Member(member) => member.handle_request(now, origin, request),
+            Self::Member(member) => member.handle_request(origin, request),
         }
     }
 

@@ -4,9 +4,6 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
-/// Number of attempts to read a state that is being changed. Most commands take microseconds.
-const TRIES_MAX: u32 = 10;
-
 /// A state with any number of readers, and one writer: the job of the state machine.
 pub(super) struct StateLock<M> {
     state: RwLock<M>,
@@ -61,14 +58,10 @@ impl<M> StateLock<M> {
 
     /// Reads for the program or for consensus, unless the state is being changed, or a writer waits.
     pub(super) fn try_read(&self) -> Option<RwLockReadGuard<'_, M>> {
-        for _ in 0..TRIES_MAX {
-            match (!self.is_wanted.load(Ordering::Relaxed)).then(|| self.state.try_read()) {
-                Some(Ok(state)) => return Some(state),
-                // A command that panicked may have left half of its changes.
-                Some(Err(TryLockError::Poisoned(_))) => return None,
-                Some(Err(TryLockError::WouldBlock)) | None => std::thread::yield_now(),
-            }
+        if self.is_wanted.load(Ordering::Relaxed) {
+            return None;
         }
-        None
+        // A poisoned lock is refused, too: a command that panicked may have left half of its changes.
+        self.state.try_read().ok()
     }
 }

@@ -4,13 +4,18 @@
 //! does the simulator: both take a [`Task`], execute it, and report the result.
 
 use raftwright_core::{LogId, Time, WriteId};
-use raftwright_log::{Write, WriteError};
+use raftwright_log::{Layout, Write, WriteError};
 
 use crate::replica::Compaction;
 
-/// Milliseconds without a write after which the last commit is attested. From then on, damage to it
-/// can be told from a torn write.
-const ATTEST_AFTER: u64 = 100;
+/// Returns the milliseconds without a write after which the last commit is attested. The next write would do that for
+/// free. Only without trailers is there a hurry, because nothing else tells damage from a torn write.
+const fn attest_after(layout: Layout) -> u64 {
+    match layout {
+        Layout::Plain => 100,
+        Layout::Trailers => 1000,
+    }
+}
 
 /// Milliseconds after which a commit that found no room on the disk is tried again.
 const NO_SPACE_RETRY: u64 = 500;
@@ -28,6 +33,7 @@ pub struct GroupCommit {
     retry_at: Option<Time>,
     /// Time at which the last commit is attested; `None` if that is done.
     attest_at: Option<Time>,
+    layout: Layout,
     is_stopping: bool,
     has_failed: bool,
     report: CommitReport,
@@ -67,6 +73,7 @@ impl GroupCommit {
     /// Queues a log write for the next group commit. Without a write id, nothing waits for it to be
     /// durable.
     pub fn submit(&mut self, write_id: Option<WriteId>, write: Write) {
+        self.layout = self.layout.max(write.layout);
         self.queued.push(write);
         self.queued_write_id = write_id.unwrap_or(self.queued_write_id);
         // Retry at once: a new segment may exist by now, and a vote must not be delayed.
@@ -115,7 +122,7 @@ impl GroupCommit {
     /// are not.
     pub fn written(&mut self, now: Time) {
         self.report.durable = Some(self.writing);
-        (self.retry_at, self.attest_at) = (None, Some(now + ATTEST_AFTER));
+        (self.retry_at, self.attest_at) = (None, Some(now + attest_after(self.layout)));
     }
 
     /// Records that a compaction has ended: the log now begins after the entry `start`.

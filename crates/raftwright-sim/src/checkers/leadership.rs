@@ -1,11 +1,11 @@
 //! Checks that leadership ends by itself. A leader steps down if no quorum answers it for an
-//! election timeout (thesis 6.2), if its disk hangs (rule R15), or if it was removed (thesis
+//! election timeout (thesis 6.2), if its disk hangs while the others commit (rule R15), or if it was removed (thesis
 //! 4.2.2). Otherwise a cluster that could work does not, because no other member is elected while
 //! the leader sends messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raftwright_core::{Message, NodeId, Raft, Term, Time};
+use raftwright_core::{Index, Message, NodeId, Raft, Term, Time};
 use raftwright_log::Write;
 
 use super::CheckResult;
@@ -22,11 +22,35 @@ pub(super) struct LeadershipChecker {
 }
 
 /// A member that leads, and the last answer that it got from each peer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CurrentLeader {
     term: Term,
     since: Time,
     answered: BTreeMap<NodeId, Time>,
+    /// Last index after each step that has appended entries, until it is committed.
+    uncommitted: VecDeque<(Index, Time)>,
+    /// Last time at which an entry had waited long for its commit.
+    slow_commit_at: Time,
+    stepped_at: Time,
+    /// End of the last gap between two steps that may have been a suspension.
+    resumed_at: Time,
+}
+
+impl CurrentLeader {
+    fn record_step(&mut self, raft: &Raft, now: Time, t: u64) {
+        if now - self.stepped_at > t / 5 {
+            self.resumed_at = now;
+        }
+        self.stepped_at = now;
+        if self.uncommitted.front().is_some_and(|(_, since)| now - *since > t / 4) {
+            self.slow_commit_at = now;
+        }
+        let last = raft.last_log_id().index;
+        if self.uncommitted.back().is_none_or(|(index, _)| *index < last) {
+            self.uncommitted.push_back((last, now));
+        }
+        while self.uncommitted.pop_front_if(|(index, _)| *index <= raft.commit_index()).is_some() {}
+    }
 }
 
 impl LeadershipChecker {
@@ -38,7 +62,7 @@ impl LeadershipChecker {
 
     /// Records a new leader and the time of its election.
     pub(super) fn leader_elected(&mut self, host: usize, term: Term, now: Time) {
-        self.leaders.insert(host, CurrentLeader { term, since: now, answered: BTreeMap::new() });
+        self.leaders.insert(host, CurrentLeader { term, since: now, ..CurrentLeader::default() });
     }
 
     /// Records the time at which a server submitted a write to its log.
@@ -88,13 +112,21 @@ impl LeadershipChecker {
         if left_out {
             return Err(format!("{me} leads, and is no voter of {}", raft.membership()));
         }
-        // Maximum time for which a leader's write may be unconfirmed.
-        let write_max = 3 * self.t;
+        let Some(leading) = self.leaders.get_mut(&host) else { return Ok(()) };
+        leading.record_step(raft, now, self.t);
         let since = self.writes.get(&host).and_then(VecDeque::front).copied();
-        if let Some(since) = since.filter(|since| now - *since > write_max) {
-            return Err(format!("{me} leads, and its disk hangs since {} ms", now - since));
+        if let Some(since) = since.filter(|_| raft.commit_index() > raft.durable_index()) {
+            let limit = match leading.slow_commit_at < since {
+                true => since + 3 * self.t,
+                false => leading.slow_commit_at + 12 * self.t,
+            };
+            if now > limit.max(leading.resumed_at + 2 * self.t) {
+                return Err(format!(
+                    "{me} leads, and only its disk hangs since {} ms",
+                    now - since
+                ));
+            }
         }
-        let Some(leading) = self.leaders.get(&host) else { return Ok(()) };
         // Maximum time without answers from a quorum: T, and as much again for differences between
         // clocks.
         let silence_max = 2 * self.t;
@@ -102,7 +134,7 @@ impl LeadershipChecker {
             let answered = leading.answered.get(&id).copied().unwrap_or(leading.since);
             id == me || now - answered <= silence_max
         };
-        if !is_quorum(raft.membership(), heard) {
+        if !is_quorum(raft.membership(), heard) && now > leading.resumed_at + self.t {
             return Err(format!("{me} leads, and no quorum has answered for {silence_max} ms"));
         }
         Ok(())

@@ -40,15 +40,9 @@ const USER: &str = "alice";
 /// Number of reads that the greedy client submits at once.
 const GREEDY_READS: usize = 200;
 
-/// Limits for the requests of clients. One greedy client is enough to reach the limit for busy
-/// clients.
-pub(crate) const CLIENT_LIMITS: ClientLimits = ClientLimits {
-    light_max: 64,
-    busy_max: 64,
-    busy_alone_max: 128,
-    client_max: 1024,
-    unread_bytes_max: 256 << 20,
-};
+/// Limits for the requests of clients. One greedy client is enough to reach them.
+pub(crate) const CLIENT_LIMITS: ClientLimits =
+    ClientLimits { quantum: 64, shared_max: 64, unread_bytes_max: 256 << 20 };
 
 impl Cluster {
     /// Creates all simulated clients, and schedules their first operations. The last ones change
@@ -86,7 +80,9 @@ impl Cluster {
         self.messages += 1;
         // Some messages take several pages on the disk, so that more of them can be torn.
         let large = self.world.random.below(10) == 0;
-        let padding = if large { self.world.random.below(9000) } else { 0 };
+        // A write within one sector cannot be torn.
+        let least = if self.world.settings.schedule == Schedule::CrashAll { 1500 } else { 0 };
+        let padding = if large { self.world.random.below(9000) } else { least };
         let padding = " beer".repeat(padding as usize / 5);
         message(format!("message {}{padding}", self.messages).as_bytes())
     }

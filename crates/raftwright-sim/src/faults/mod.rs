@@ -93,6 +93,8 @@ pub(crate) enum FaultKind {
     HalfOpen(PartitionShape),
     /// Some connections are slow.
     SlowLink(PartitionShape),
+    /// A server cannot be dialled for a while, and restarts.
+    WrongName,
     /// Single consensus messages are lost, duplicated or reordered.
     Loose,
     /// A bit flips in a frame on its way.
@@ -131,7 +133,7 @@ const DAMAGE_KINDS: [FaultKind; 3] = [FaultKind::Rot, FaultKind::Stale, FaultKin
 const SEGMENT_DAMAGE_KINDS: [FaultKind; 2] = [FaultKind::SegmentGone, FaultKind::SegmentReplaced];
 
 /// Faults from which [`Schedule::Random`] draws. One that is listed twice is more frequent.
-const FAULTS: [FaultKind; 34] = [
+const FAULTS: [FaultKind; 35] = [
     FaultKind::Kill,
     FaultKind::Retire,
     FaultKind::PowerCut,
@@ -161,6 +163,7 @@ const FAULTS: [FaultKind; 34] = [
     FaultKind::HalfOpen(PartitionShape::OneWay),
     FaultKind::HalfOpen(PartitionShape::Alone),
     FaultKind::SlowLink(PartitionShape::Alone),
+    FaultKind::WrongName,
     FaultKind::Loose,
     FaultKind::Corrupt,
     FaultKind::Snap,
@@ -205,6 +208,7 @@ impl FaultKind {
             Self::Flap(_) => "flap",
             Self::HalfOpen(_) => "half-open",
             Self::SlowLink(_) => "slow link",
+            Self::WrongName => "wrong name",
             Self::Loose => "loose messages",
             Self::Corrupt => "corruption",
             Self::Snap => "connection breaks",
@@ -272,6 +276,10 @@ pub(crate) struct RunSettings {
     pub dial_timeout: u64,
     /// Longest duration of a usual sync, in milliseconds.
     pub sync: u64,
+    /// Milliseconds that every sync takes in addition.
+    pub sync_min: u64,
+    /// Milliseconds that each name lookup of a server takes.
+    pub lookup_time: u64,
     /// One sync in this many takes up to three election timeouts; none if zero.
     pub sync_hangs_one_in: u64,
     /// Heartbeat interval, in milliseconds.
@@ -466,7 +474,8 @@ impl RunSettings {
     /// that some hit a member that installs a snapshot.
     fn draw_database(&mut self, plan: &Plan) {
         let random = &mut random_stream(plan.seed, "database", 0);
-        if random.below(5) > 0 {
+        // Servers with a database are killed while they fill it, whatever the schedule says.
+        if random.below(5) > 0 || self.schedule == Schedule::SlowNotDown {
             return;
         }
         self.commit_interval = Some(pick(random, [30, 200, 1000]));

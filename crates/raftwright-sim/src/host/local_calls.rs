@@ -79,8 +79,7 @@ impl Process {
         let key = OpId(local.last_id);
         local.open.insert(key, OpenCall { caller, id, query });
         let (client, wants_token) = (number, number.is_multiple_of(2));
-        let operation =
-            Operation { id: key, op, client, user, timeout, units: 0, wants_token, sharers: 0 };
+        let operation = Operation { id: key, op, client, user, timeout, wants_token, sharers: 0 };
         local.clients.submit(world.now(), operation, key);
         self.due = Some(world.now());
     }

@@ -447,7 +447,7 @@ impl Process {
             }
             Incoming::Readable(connection) => read.push(connection),
             Incoming::Stalled(connection, stalled) => self.sockets.set_stalled(connection, stalled),
-            Incoming::Request(request) => self.server.handle_request(now, request.0, request.1),
+            Incoming::Request(request) => self.server.handle_request(request.0, request.1),
             Incoming::HandOver => {
                 self.is_stopping = true;
                 self.server.stop(now);

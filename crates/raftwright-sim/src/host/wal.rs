@@ -11,6 +11,7 @@ use super::{Incoming, Process};
 use crate::disk::FailureMode;
 use crate::faults::disk::record_misdirected_write;
 use crate::probes::Probe;
+use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::Work;
 
@@ -185,11 +186,16 @@ impl Process {
     /// effect.
     pub(super) fn interrupt_log_write(&mut self, world: &mut World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
-        if wal.batch.is_empty() || self.sim_disk.has_stopped() || world.random.below(2) == 0 {
+        let is_in_sync = world.settings.schedule == Schedule::CrashAll && world.random.below(3) > 0;
+        if wal.batch.is_empty()
+            || self.sim_disk.has_stopped()
+            || !is_in_sync && world.random.below(2) == 0
+        {
             return;
         }
+        let operations = if is_in_sync { 1 } else { world.random.below(3) };
         world.checkers.writes_interrupted(self.index, &wal.batch);
-        self.sim_disk.set_crash_point(world.random.below(3), FailureMode::Stop);
+        self.sim_disk.set_crash_point(operations, FailureMode::Stop);
         // The disk stops during this write, or just after.
         let _ended = wal.writer.write(&wal.batch);
     }

@@ -20,6 +20,8 @@ pub(crate) enum LinkFault {
     Slow(u64),
     /// All data takes this many milliseconds longer.
     Delay(u64),
+    /// Dials fail after this many milliseconds, as with a missing or stale name. Open connections work.
+    NoDial(u64),
 }
 
 /// Frequency of lost, duplicated and reordered consensus messages: one in this many each, none if
@@ -113,9 +115,15 @@ impl LinkFaults {
     }
 
     /// Returns the additional delay of a network link in milliseconds.
-    pub(super) fn delay(&self, link: Link) -> u64 {
+    pub(crate) fn delay(&self, link: Link) -> u64 {
         let delay = |fault| if let LinkFault::Delay(delay) = fault { delay } else { 0 };
         self.faults_between(link).map(delay).sum()
+    }
+
+    /// Returns the milliseconds after which a dial over this link fails, if it does.
+    pub(crate) fn dial_fails_after(&self, link: Link) -> Option<u64> {
+        self.faults_between(link)
+            .find_map(|it| if let LinkFault::NoDial(time) = it { Some(time) } else { None })
     }
 
     /// Decides at random if the next consensus message is delivered, lost, duplicated or reordered.

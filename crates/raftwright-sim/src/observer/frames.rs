@@ -37,7 +37,8 @@ impl Observer {
             Frame::Refused(refused) => self.count_refused_hello(&refused.reason),
             Frame::Bootstrap(_) => self.probe(Probe::BootstrapReport),
             Frame::Admit(_) => self.probe(Probe::Admitted),
-            Frame::Message(_) => {}
+            Frame::DialledBack { .. } => self.probe(Probe::DialledBack),
+            Frame::Message(_) | Frame::DialBack => {}
             Frame::Request { request, .. } => self.count_request(request),
             Frame::Reply { reply, .. } => self.count_answer(&reply.answer),
             Frame::Forward { .. } => self.probe(Probe::Forwarded),
@@ -218,6 +219,7 @@ fn describe_frame(frame: &Frame) -> FrameDescription {
         Frame::SnapshotWant { offset } => (format!("SnapshotWant {offset}"), true),
         Frame::SnapshotChunk { offset, .. } => (format!("SnapshotChunk {offset}"), true),
         Frame::SnapshotAnswer(answer) => (format!("SnapshotAnswer {answer:?}"), false),
+        Frame::DialBack | Frame::DialledBack { .. } => (frame.kind().to_string(), true),
         Frame::Ping { .. } => ("Ping".into(), true),
         Frame::Pong { .. } => ("Pong".into(), true),
     };

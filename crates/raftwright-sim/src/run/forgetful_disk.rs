@@ -80,12 +80,12 @@ impl Cluster {
         self.clients[client].take_ended().iter().all(|(_, result)| result.is_ok())
     }
 
-    fn switch_off(&mut self, host: usize) {
+    pub(super) fn switch_off(&mut self, host: usize) {
         self.dead.insert(host);
         self.stop_server(host, false);
     }
 
-    fn switch_on(&mut self, host: usize) {
+    pub(super) fn switch_on(&mut self, host: usize) {
         self.dead.remove(&host);
         self.start_server(host);
     }

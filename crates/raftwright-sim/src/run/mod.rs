@@ -3,6 +3,7 @@
 mod forgetful_disk;
 pub(crate) mod recovery;
 pub(crate) mod shrink;
+mod slow_not_down;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{any::Any, collections::BTreeMap};
@@ -140,7 +141,12 @@ fn run_with_faults(cluster: &mut Cluster) {
 /// Runs the cluster first with faults, then without. Returns the milliseconds that it needed to
 /// recover.
 fn run_cluster(cluster: &mut Cluster) -> u64 {
-    run_with_faults(cluster);
+    match cluster.world.settings.schedule {
+        Schedule::SlowNotDown if cluster.world.settings.storage == Storage::Tolerated => {
+            cluster.run_slowly()
+        }
+        _ => run_with_faults(cluster),
+    }
     cluster.end_all_faults();
     if cluster.world.settings.storage == Storage::Exceeded {
         cluster.run_without_recovery_check();

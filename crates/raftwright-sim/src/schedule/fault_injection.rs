@@ -119,6 +119,7 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<String> {
         let trigger = match fault {
+            FaultKind::WrongName => return self.restart_with_wrong_name(number, victim, random),
             FaultKind::WrongState => return self.make_state_wrong(number, victim),
             FaultKind::UnknownPeer => return self.connect_unknown_peer(number, victim, random),
             FaultKind::NewerSnapshot | FaultKind::OldLeaderRead
@@ -134,6 +135,18 @@ impl Cluster {
             disk => return self.cause_disk_fault(disk, victim, random),
         };
         Some(self.wait_for_trigger(number, trigger, random))
+    }
+
+    fn restart_with_wrong_name(
+        &mut self,
+        number: u32,
+        victim: usize,
+        random: &mut Random,
+    ) -> Option<String> {
+        self.stop_server(victim, false);
+        self.start_soon(victim, random);
+        let fault = LinkFault::NoDial(pick(random, [1, self.world.settings.t]));
+        self.add_link_faults(number, PartitionShape::Deaf, victim, fault, random)
     }
 
     /// Removes the network faults that the injected fault with this number caused.
@@ -166,7 +179,7 @@ impl Cluster {
     }
 
     /// Suspends the process of a simulated server, which does not notice it.
-    pub(super) fn pause_process(&mut self, host: usize, pause: u64) {
+    pub(crate) fn pause_process(&mut self, host: usize, pause: u64) {
         let until = self.world.clock.now() + pause;
         let paused = &mut self.hosts[host].paused_until;
         *paused = until.max(*paused);
@@ -269,7 +282,7 @@ impl Cluster {
     }
 
     /// Disturbs the links between a host and all other hosts.
-    pub(super) fn disturb_all_links(&mut self, number: u32, host: usize, fault: LinkFault) {
+    pub(crate) fn disturb_all_links(&mut self, number: u32, host: usize, fault: LinkFault) {
         for other in 0..self.hosts.len() {
             self.world.network.link_faults.add_between_hosts(number, host, other, fault);
         }

@@ -47,6 +47,9 @@ named_enum! {
         /// The disks of a few followers hang until nothing more can be sent to them: a healthy
         /// leader must stay.
         FullWindow = "full-window",
+        /// All disks, links or name lookups are slow, or a member cannot be dialled: the cluster must form, keep its
+        /// leader, and take a member back.
+        SlowNotDown = "slow-not-down",
     }
 }
 

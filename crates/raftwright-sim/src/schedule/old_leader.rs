@@ -42,6 +42,13 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<TriggerResult> {
         let target = self.transfer_target(old)?;
+        // The order to campaign is on its way only when the target has the whole log.
+        let (leader, id) = (self.hosts[old].raft()?, self.hosts[target].raft()?.id());
+        leader
+            .status()
+            .peers
+            .iter()
+            .find(|it| it.id == id && it.match_index == leader.last_log_id().index)?;
         let t = self.world.settings.t;
         let pause = t + t / 10 + random.below(t / 10);
         self.pause_process(target, pause);

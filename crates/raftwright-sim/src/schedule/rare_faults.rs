@@ -38,7 +38,10 @@ impl RunSettings {
     /// Draws if states become wrong. That is mostly in runs whose leaders compare them while other faults go on.
     pub(crate) fn draw_wrong_states(&mut self, seed: u64) {
         // These schedules define what must happen to leaders.
-        let is_exact = matches!(self.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
+        let is_exact = matches!(
+            self.schedule,
+            Schedule::SlowLeaderDisk | Schedule::FullWindow | Schedule::SlowNotDown
+        );
         let one_in = if self.verify_interval.is_some() { 3 } else { 24 };
         self.has_wrong_states =
             !is_exact && random_stream(seed, "wrong states", 0).below(one_in) == 0;

@@ -66,6 +66,16 @@ impl RunSettings {
                 self.faults = vec![FaultKind::Pause];
                 self.fault_every = pick(random, [2 * t, 4 * t]);
             }
+            Schedule::SlowNotDown => {
+                self.hang_disks(Victims::Any);
+                // The run brings its own faults.
+                self.faults.clear();
+                self.initial_members = pick(random, [1, 2, 3, 3, 3, 5]);
+                self.tight = false;
+                self.think_every = t;
+                self.sync_min = pick(random, [0, 0, t / 2, t, 2 * t]);
+                self.lookup_time = pick(random, [0, 0, 5000]);
+            }
             Schedule::SlowLeaderDisk => self.hang_disks(Victims::Leader),
             Schedule::FullWindow => {
                 self.hang_disks(Victims::Follower);

@@ -251,7 +251,10 @@ impl World {
         if !self.faults_ended && hangs > 0 && self.random.below(hangs) == 0 {
             return self.random.below(3 * self.settings.t);
         }
-        1 + self.random.below(if self.faults_ended { 3 } else { self.settings.sync })
+        if self.faults_ended {
+            return 1 + self.random.below(3);
+        }
+        1 + self.settings.sync_min + self.random.below(self.settings.sync)
     }
 
     /// Records the end of a simulated log write, which is complete or was abandoned.
@@ -358,6 +361,8 @@ impl World {
     /// delay.
     pub(crate) fn start_dial(&mut self, from: Participant, address: String, dial: u64) {
         let delay = self.network.delays.draw(&mut self.random);
+        let looks_up = matches!(from, Participant::Host(_)) && !self.faults_ended;
+        let delay = delay + if looks_up { self.settings.lookup_time } else { 0 };
         self.schedule_after(delay, ScheduledEvent::Knock { from, address, dial });
     }
 }

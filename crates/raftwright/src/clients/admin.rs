@@ -256,22 +256,12 @@ impl Admin {
 
     /// Begins an operation. `take` extracts the result from the answer.
     pub(crate) fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
-        self.submit_work(op, 0, take)
-    }
-
-    /// Begins an operation after which the caller does some units of work.
-    pub(crate) fn submit_work<T>(
-        &self,
-        op: Op,
-        units: u32,
-        take: fn(Success) -> Option<T>,
-    ) -> Pending<T> {
         let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
         let Self { client, user, wants_token, .. } = *self;
         let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
-        let operation = Operation { id, op, client, user, timeout, units, wants_token, sharers: 0 };
+        let operation = Operation { id, op, client, user, timeout, wants_token, sharers: 0 };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);

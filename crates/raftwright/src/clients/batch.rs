@@ -18,7 +18,7 @@ use crate::threads::lock;
 /// Maximum number of operations in one batch.
 const BATCH_MAX: usize = 4096;
 
-/// Maximum number of reads that join another one. Together they are less than a turn.
+/// Maximum number of reads that join another one.
 const SHARERS_MAX: usize = 31;
 
 type Outcome = Result<Success, ClientError>;
@@ -118,10 +118,8 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
 }
 
 fn may_share(first: &Operation, next: &Operation) -> bool {
-    let terms = |of: &Operation| (of.client, of.user, of.timeout, of.units);
-    // An operation with units is a turn.
+    let terms = |of: &Operation| (of.client, of.user, of.timeout);
     matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
-        && first.units == 0
         && terms(first) == terms(next)
         && first.op == next.op
 }
@@ -136,8 +134,7 @@ mod tests {
         let (query, consistency) = (bytes::Bytes::new(), Consistency::Linearizable);
         let (id, op) = (next_id(), Op::Send(Request::Read { query, consistency, wait: None }));
         let (client, user, timeout, wants_token) = (2, UserId::ROOT, 5000, true);
-        let mut operation =
-            Operation { id, op, client, user, timeout, units: 0, wants_token, sharers: 0 };
+        let mut operation = Operation { id, op, client, user, timeout, wants_token, sharers: 0 };
         change(&mut operation);
         Call::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
     }
@@ -150,6 +147,5 @@ mod tests {
         for change in changes {
             assert_eq!(share_barriers([read(|_| {}), read(change)].into_iter()).len(), 2);
         }
-        assert_eq!(share_barriers((0..2).map(|_| read(|turn| turn.units = 1))).len(), 2);
     }
 }

@@ -9,11 +9,15 @@ use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{Address, Reason};
 use raftwright_server::server::NoConnection;
 use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, Security};
+
+/// Time after which the next address of a host is tried, too.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Reason why connecting to a server did not lead to a welcome.
 #[derive(Debug)]
@@ -45,7 +49,7 @@ pub(crate) async fn dial_and_handshake(
     time_limit: Duration,
 ) -> Result<(HandshakeSocket, Welcome), DialError> {
     let conversation = async {
-        let stream = connect(address).await?;
+        let stream = connect(address, time_limit).await?;
         let connection = match &security.login {
             Some(certificate) => {
                 Security::log_in_with(certificate, stream, &parse(address)?).await?
@@ -72,9 +76,36 @@ pub(crate) async fn dial_and_handshake(
     timeout(time_limit, conversation).await.map_err(io::Error::from)?
 }
 
-/// Connects to an address. Host names are resolved at every attempt, because a member may move.
-pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
-    TcpStream::connect(&*resolve(&parse(address)?).await?).await
+/// Connects to an address, whose machine must answer within `time_limit`. Host names are resolved at every attempt,
+/// because a member may move.
+pub(crate) async fn connect(address: &str, time_limit: Duration) -> io::Result<TcpStream> {
+    let unresolved = |error| io::Error::other(format!("its host name does not resolve ({error})"));
+    let found = resolve(&parse(address)?).await.map_err(unresolved)?;
+    connect_to_any(found, time_limit).await
+}
+
+/// Returns the first connection to one of these addresses. A silent one does not hold up the others (RFC 8305).
+async fn connect_to_any(addresses: Vec<SocketAddr>, time_limit: Duration) -> io::Result<TcpStream> {
+    let mut addresses = addresses.into_iter();
+    let mut attempts = JoinSet::new();
+    let mut last_error = io::Error::other("its host name has no address");
+    loop {
+        if let Some(to) = addresses.next() {
+            let silent =
+                move |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer from {to}"));
+            attempts.spawn(async move {
+                timeout(time_limit, TcpStream::connect(to)).await.map_err(silent)?
+            });
+        }
+        let Ok(ended) = timeout(HEAD_START, attempts.join_next()).await else { continue };
+        match ended.transpose()? {
+            Some(Ok(stream)) => return Ok(stream),
+            // A refusal says the most: the machine runs, and the process does not.
+            Some(Err(_)) if last_error.kind() == io::ErrorKind::ConnectionRefused => {}
+            Some(Err(error)) => last_error = error,
+            None => return Err(last_error),
+        }
+    }
 }
 
 pub(crate) fn parse(address: &str) -> io::Result<Address> {
@@ -97,5 +128,30 @@ pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
         (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
         (_, Some(DeniedMember { cluster, .. })) => NoConnection::Denied { cluster },
         _ => NoConnection::Failed(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hold_up_the_next() {
+        // A listener with a full queue answers nothing.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let full = socket.listen(0).unwrap();
+        let silent = full.local_addr().unwrap();
+        let _queued = TcpStream::connect(silent).await.unwrap();
+        let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let good = open.local_addr().unwrap();
+
+        let connected = connect_to_any(vec![silent, good], Duration::from_secs(3600));
+        let stream = timeout(Duration::from_secs(30), connected).await.unwrap().unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), good);
+        let error = connect_to_any(vec![silent], Duration::from_millis(1)).await.unwrap_err();
+        assert_eq!(error.to_string(), format!("no answer from {silent}"));
     }
 }

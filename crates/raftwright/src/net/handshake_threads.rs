@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener};
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftwright_server::server::DialId;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -22,11 +24,13 @@ use crate::net::transport::NewConnection;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
 use crate::security::handshake::explain_answer;
-use crate::security::policy::{DeniedMember, Security};
+use crate::security::policy::{DeniedMember, PeerTrust, Security};
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// Time for the handshake of an inbound connection, at most.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// More time if the names in a certificate are resolved, which takes 5 s for each silent name server.
+const LOOKUPS_MAX: Duration = Duration::from_secs(25);
 
 /// Handshakes under way at the same time with one other machine, at most. Further ones wait.
 const HANDSHAKES_MAX: usize = 32;
@@ -133,38 +137,28 @@ impl HandshakeThreads {
         Ok(())
     }
 
-    /// Connects to the address of another server. The lookup of its host name continues if the
-    /// attempt is cancelled, because it may take long to find out that a name does not resolve.
+    /// Connects to the address of another server. Its machine must answer within `time_limit`.
     pub(crate) fn dial(
         &self,
         dial: DialId,
         address: String,
         with_keys: bool,
+        time_limit: Duration,
         events: UnboundedSender<ReactorEvent>,
     ) -> AbortHandle {
-        let (security, failed) = (Arc::clone(&self.security), events.clone());
-        let place = address.clone();
+        let security = Arc::clone(&self.security);
         let task = async move {
-            let look_up = tokio::spawn(async move {
-                let address = dial::parse(&address)?;
-                let found = dial::resolve(&address).await;
-                if let (Err(error), Some(host)) = (&found, address.host()) {
-                    let (host, error) = (host.to_owned(), error.to_string());
-                    // The server may have restarted since the dial.
-                    let _sent = failed.send(ReactorEvent::Unresolved { host, error });
-                }
-                found
-            });
             let connect = async {
-                let found = look_up.await??;
-                let stream = TcpStream::connect(&*found).await?;
-                security.secure_dialled(stream, &place, with_keys).await.map_err(explain_answer)
+                let stream = dial::connect(&address, time_limit).await?;
+                // A partition may begin during the handshake.
+                SockRef::from(&stream).set_tcp_user_timeout(Some(2 * time_limit))?;
+                security.secure_dialled(stream, &address, with_keys).await.map_err(explain_answer)
             };
             let result = connect.await;
             if let Err(error) = &result
                 && error.kind() == ErrorKind::PermissionDenied
             {
-                let text = format!("cannot connect to {place}: {error}");
+                let text = format!("cannot connect to {address}: {error}");
                 let _sent = events.send(ReactorEvent::Denied { text });
             }
             // The server may have restarted since the dial.
@@ -223,7 +217,7 @@ impl Acceptor {
         let Ok(Ok(_)) = timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await else {
             return Ok(None);
         };
-        let _permit = match peer.is_loopback() {
+        let permit = match peer.is_loopback() {
             true => None,
             // It is never closed.
             false => self.limit_of(peer).acquire_owned().await.ok(),
@@ -231,7 +225,13 @@ impl Acceptor {
         if has_gone(&stream) {
             return Ok(None);
         }
-        timeout(HANDSHAKE_MAX, self.security.secure_accepted(stream, &self.address)).await?
+        let mut handshake = pin!(self.security.secure_accepted(stream, &self.address));
+        let result = timeout(HANDSHAKE_MAX, &mut handshake).await;
+        drop(permit);
+        match (result, &self.security.peers) {
+            (Err(_), PeerTrust::Certificates(_)) => timeout(LOOKUPS_MAX, handshake).await?,
+            (result, _) => result?,
+        }
     }
 
     fn limit_of(&self, peer: IpAddr) -> Arc<Semaphore> {

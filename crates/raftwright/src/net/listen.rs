@@ -50,7 +50,9 @@ impl ListenAddress {
         let Self { address, is_bound, mut listeners } = self;
         if listeners.is_none() {
             let host = address.host().unwrap_or_default();
-            context.tell_unresolved(host, "this server is to listen there");
+            notice::emit(&Notice::Warning(format!(
+                "waiting for the host name {host} to resolve, because this server is to listen there"
+            )));
             listeners = context.unless_stopped(wait_for_name(&address)).await.transpose()?;
         }
         let Some(listeners) = listeners else { return Ok(None) };

@@ -140,8 +140,11 @@ fn next_buffer_size(room: usize, taken: usize) -> usize {
 
 /// Gives a connection the role in its hello, if that is among the frames. Returns the account of a client.
 fn take_role(connection: &Connection, frames: &[Frame]) -> Result<Option<Arc<Account>>, Crowded> {
-    let role =
-        |frame: &Frame| if let Frame::Hello(hello) = frame { Some(hello.role) } else { None };
+    let role = |frame: &Frame| match frame {
+        Frame::Hello(hello) => Some(hello.role),
+        Frame::DialledBack { .. } => Some(Role::Peer),
+        _ => None,
+    };
     match frames.iter().find_map(role) {
         Some(Role::Client) => return connection.become_client(),
         Some(_) => connection.found_member.notify_one(),

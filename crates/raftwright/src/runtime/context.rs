@@ -152,17 +152,6 @@ impl NodeContext {
         }
     }
 
-    /// Tells the operator that a host name does not resolve, and what it is needed for; once for
-    /// each name.
-    pub(crate) fn tell_unresolved(&mut self, host: &str, purpose: &str) {
-        if self.reported.is_new(host) {
-            self.report_peer_problem(&Notice::Warning(format!(
-                "waiting for the host name {host} to resolve ({purpose}): it is looked up again \
-                 and again"
-            )));
-        }
-    }
-
     /// Tells the operator that one end of a connection has no access to the other; once for each text.
     pub(crate) fn tell_denied(&mut self, text: String) {
         if self.reported.is_new_denial(&text) {

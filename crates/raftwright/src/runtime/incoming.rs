@@ -46,8 +46,6 @@ pub(crate) enum ReactorEvent {
     Drained { connection: ConnectionId },
     /// Result of a dial.
     Dialled { dial: DialId, result: io::Result<NewConnection> },
-    /// The host name of a dialled address does not resolve, for the reason in `error`.
-    Unresolved { host: String, error: String },
     /// Entries that were read back from the log.
     LogRead { request: u64, chunk: Option<Chunk> },
     /// Entries could not be read back, because they are damaged; the text says where.

@@ -6,12 +6,11 @@
 //! were drained. So a node that was stalled never starts an election while messages wait in its
 //! buffers.
 
-use std::future::ready;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use std::{io, thread};
 
 use raftwright_core::Time;
 use raftwright_log::{DataDir, SpareMaker};
@@ -49,18 +48,6 @@ use crate::{Failure, Leadership, Membership};
 /// Number of times, at most, that the sockets are read before a cycle.
 const TURNS_MAX: u32 = 32;
 
-/// Time for which a thread that had little to do checks for work instead of sleeping. The next
-/// event of a lone client's request arrives within it.
-pub(crate) const AWAKE: Duration = Duration::from_micros(200);
-
-/// After this many polls that found nothing, only one short cycle in [`RARE_POLLS`] is followed by one. Under a load in
-/// large batches, such as reads at another member, the next event comes later.
-const IDLE_POLLS_MAX: u32 = 3;
-const RARE_POLLS: u32 = 16;
-
-/// Duration below which a cycle is short. After a longer one, other threads need the processor.
-const SHORT: Duration = Duration::from_micros(50);
-
 /// Threads that work for a member: for the log, for snapshots, and for other disk work.
 #[derive(Debug)]
 pub(crate) struct Workers {
@@ -85,10 +72,6 @@ pub(crate) struct Reactor<'a> {
     calls: CallTracker,
     /// Start of the last job of the state machine.
     job_began: Instant,
-    /// The last cycle was short.
-    was_short: bool,
-    /// Number of short cycles since polling last found work.
-    idle_polls: u32,
     failure: Option<Failure>,
 }
 
@@ -113,8 +96,6 @@ impl<'a> Reactor<'a> {
             prober: Prober::default(),
             calls: CallTracker::default(),
             job_began: Instant::now(),
-            was_short: false,
-            idle_polls: 0,
             failure: None,
         }
     }
@@ -138,11 +119,9 @@ impl<'a> Reactor<'a> {
                 // Read the sockets first: see the top of this file.
                 let_readers_deliver().await;
             }
-            let begun = Instant::now();
             self.process_all_events().await;
             self.run_cycle();
             self.run_job().await;
-            self.was_short = begun.elapsed() < SHORT;
         }
     }
 
@@ -154,15 +133,6 @@ impl<'a> Reactor<'a> {
             tokio::task::yield_now().await;
             return;
         }
-        if self.was_short {
-            self.idle_polls = self.idle_polls.wrapping_add(1);
-            let is_worth_it =
-                self.idle_polls <= IDLE_POLLS_MAX || self.idle_polls.is_multiple_of(RARE_POLLS);
-            if is_worth_it && self.poll_briefly_for_work().await {
-                self.idle_polls = 0;
-                return;
-            }
-        }
         let at = self.context.faults.to_instant(deadline.unwrap_or_default());
         let wake = Arc::clone(&self.wal_wake);
         tokio::select! {
@@ -171,27 +141,6 @@ impl<'a> Reactor<'a> {
             () = wake.notified() => {}
             () = sleep_until(at), if deadline.is_some() => {}
         }
-    }
-
-    /// Checks for events repeatedly for a short time, and lets other threads run in between. More
-    /// work often follows soon, and it takes time to wake a thread that sleeps. Returns `true` if
-    /// there is something to do.
-    async fn poll_briefly_for_work(&mut self) -> bool {
-        let begun = Instant::now();
-        while begun.elapsed() < AWAKE {
-            thread::yield_now();
-            tokio::task::yield_now().await;
-            if let Some(incoming) = self.context.next_ready() {
-                self.handle_event(incoming);
-                return true;
-            }
-            tokio::select! {
-                biased;
-                () = self.wal_wake.notified() => return true,
-                () = ready(()) => {}
-            }
-        }
-        false
     }
 
     /// Processes all events that have arrived. Repeats this while there are more, because the
@@ -358,7 +307,6 @@ impl<'a> Reactor<'a> {
                     .map_err(|error| no_connection(&error));
                 self.server.handle_dial_result(now, dial, result);
             }
-            ReactorEvent::Unresolved { host, error } => self.context.tell_unresolved(&host, &error),
             ReactorEvent::LogRead { request, chunk } => {
                 if let Some(member) = self.server.member_mut() {
                     member.log_read(now, request, chunk);
@@ -498,7 +446,8 @@ impl<'a> Reactor<'a> {
             }
             Action::Dial { dial, address, with_keys } => {
                 let NodeContext { handshakes, sender, .. } = &*self.context;
-                let task = handshakes.dial(dial, address, with_keys, sender.clone());
+                let time_limit = Duration::from_millis(self.context.settings.election_timeout);
+                let task = handshakes.dial(dial, address, with_keys, time_limit, sender.clone());
                 self.sockets.add_dial(dial, task);
             }
             Action::CancelDial(dial) => self.sockets.end_dial(dial),

@@ -19,7 +19,7 @@ use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::threads::{DetachedRuntime, lock};
 
 /// Time for an exchange about a join token, at most.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Number of join tokens that are valid at the same time. A further one replaces the oldest.
 const JOIN_TOKENS_MAX: usize = 100;
@@ -149,8 +149,9 @@ fn exchange(
     user: UserId,
 ) -> io::Result<String> {
     let server = server.to_string();
-    let talk =
-        async move { security.ask_for_text(&dial::connect(&server).await?, about, user).await };
+    let talk = async move {
+        security.ask_for_text(&dial::connect(&server, TIMEOUT).await?, about, user).await
+    };
     let thread = notice::spawn("raft-token", || {
         let text = DetachedRuntime::new()?.get().block_on(async { timeout(TIMEOUT, talk).await });
         text.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))

@@ -14,13 +14,8 @@ use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 use tokio::sync::Notify;
 
 use crate::runtime::observe::Observed;
-use crate::runtime::reactor::AWAKE;
 use crate::threads::{JoinOnDrop, lock};
 use crate::{Failure, FailureClass};
-
-/// Entries in one commit up to which the thread stays awake, because a lone client may send the
-/// next one.
-const FEW: u64 = 4;
 
 /// Handle of the thread that writes the log.
 #[derive(Debug)]
@@ -102,20 +97,14 @@ impl SharedCommits {
         self.wake.notify_one();
     }
 
-    /// Waits for the next task of the log's thread. For the duration `awake`, it checks repeatedly
-    /// instead of sleeping.
-    fn next_task(&self, clock: Instant, batch: &mut Vec<Write>, awake: Duration) -> Task {
-        let idle_since = Instant::now();
+    /// Waits for the next task of the log's thread.
+    fn next_task(&self, clock: Instant, batch: &mut Vec<Write>) -> Task {
         let mut commits = lock(&self.commits);
         loop {
             let now = elapsed_since(clock);
             let task = commits.next(now, batch);
             let Task::Wait(until) = task else { return task };
-            commits = if idle_since.elapsed() < awake {
-                drop(commits);
-                thread::yield_now();
-                lock(&self.commits)
-            } else if let Some(until) = until {
+            commits = if let Some(until) = until {
                 let pause = Duration::from_millis(until - now);
                 let waited = self.ready.wait_timeout(commits, pause);
                 waited.unwrap_or_else(PoisonError::into_inner).0
@@ -130,10 +119,9 @@ impl SharedCommits {
 fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
     let clock = Instant::now();
     let mut batch: Vec<Write> = Vec::new();
-    let mut awake = Duration::ZERO;
     loop {
         observed.log_write_ends();
-        let task = shared.next_task(clock, &mut batch, awake);
+        let task = shared.next_task(clock, &mut batch);
         observed.log_write_begins();
         let (begun, before) = (Instant::now(), writer.counters());
         let result = match task {
@@ -157,8 +145,6 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
         let WriteCounters { writes: made, bytes, .. } = writer.counters();
         observed.counters.log_writes.store(made, Ordering::Relaxed);
         observed.counters.log_bytes.store(bytes, Ordering::Relaxed);
-        let entries: u64 = batch.iter().map(|write| write.count).sum();
-        awake = if (1..=FEW).contains(&entries) { AWAKE } else { Duration::ZERO };
         if task == Task::Write {
             shared.record_result(|commits| commits.written(elapsed_since(clock)));
             batch.clear();

@@ -14,7 +14,7 @@ use crate::output::{Printer, Table};
 use crate::values::{self, named};
 
 /// Maximum time to wait for the new server. If it runs, it answers at once.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Member with a vote, in the dry run of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,8 +12,8 @@ use crate::exit::Exit;
 use crate::secret;
 use crate::values::address;
 
-/// Timeout for each member, so that one that is down does not delay the result for long.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for each member, so that one that is down does not delay the result for long. An answer takes five round trips.
+const TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Maximum number of rounds. Each round asks the members that the previous one reported.
 const ROUNDS_MAX: usize = 4;

@@ -22,6 +22,7 @@ use raftwright_store::{Keys, Store};
 
 use crate::locked;
 use crate::services::Etcd;
+use crate::services::REQUEST_TIMEOUT;
 use crate::status::{Code, Status};
 
 /// Validity of a token after its creation or its last use. Some clients get a new one every five minutes.
@@ -203,10 +204,12 @@ impl Etcd {
     /// Returns `true` if this node has all changes of users up to now. What it shows of other members needs that: they
     /// go on while this one is cut off, or removed without knowing it.
     pub async fn has_latest_users(&self) -> bool {
-        self.own.with_timeout(USERS_TIMEOUT).ready().await.is_ok()
+        // With a leader, the answer comes, however slow the cluster is.
+        let limit = if self.is_serving() { REQUEST_TIMEOUT } else { USERS_TIMEOUT };
+        self.own.with_timeout(limit).ready().await.is_ok()
     }
 
-    /// Waits for up to a second until this node has applied all that was committed before its start.
+    /// Waits for a limited time until this node has applied all that was committed before its start.
     pub async fn wait_until_current(&self) -> bool {
         if self.is_current.load(Ordering::Relaxed) {
             return true;

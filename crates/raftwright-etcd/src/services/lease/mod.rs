@@ -82,10 +82,7 @@ impl Etcd {
         requests: &[LeaseKeepAliveRequest],
     ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let _place = self.caller.renewals.acquire().await;
-        self.caller
-            .renewal_work
-            .spend(&self.node, REQUEST_WORK + requests.len() * LEASE_WORK)
-            .await;
+        self.caller.renewal_work.spend(REQUEST_WORK + requests.len() * LEASE_WORK).await;
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
         let (revision, ttls_ms) = self.renewals.renew(self.node.user(), ids).await?;
         let header = self.header(revision).await?;

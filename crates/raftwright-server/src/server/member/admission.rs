@@ -2,6 +2,7 @@
 //! them their identity as members.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
+use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
@@ -21,11 +22,18 @@ impl Member {
 
     /// Handles the outcome of connecting to another server, with the handshake.
     pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
+        if let Some(peer) = outcome.unreached_peer() {
+            self.ask_to_dial_back(peer);
+        }
         match outcome {
+            DialOutcome::DialledBack { peer, connection, credential } => {
+                self.hand_connection_over(now, connection, credential, peer)
+            }
             DialOutcome::Welcomed { number, connection, hello, welcome } => {
                 self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
             }
-            DialOutcome::Failed { why: NoConnection::Failed(_), .. } => {}
+            DialOutcome::Failed { why: NoConnection::Failed(_), .. } | DialOutcome::Slow { .. } => {
+            }
             DialOutcome::Failed { number, why: NoConnection::Refused } => {
                 self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
             }
@@ -151,6 +159,10 @@ impl Member {
     /// leader tells it its identity as a member. An initial member that starts late asks at the
     /// initial addresses, so only a leader at another address tells it.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
+        if refused.is_normal_handshake_step() && !allows_first_release(self.dials.formats.min) {
+            // The peer must ask for an old start of this member, and has no link on which to say that it cannot dial.
+            self.dials.dial_back(now, peer, &mut self.actions);
+        }
         let server = &refused.refuser;
         if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
         {
@@ -164,33 +176,39 @@ impl Member {
                 self.replica.cancel_repair(now, old, peer);
             }
         }
-        let raft = self.replica.raft();
-        let asks_here = raft.membership().added_at(peer) == Index(0)
+        let asks_here = self.members().added_at(peer) == Index(0)
             && self.me.initial_members.iter().any(|member| member.address == self.me.address);
+        match self.admission(peer, server).filter(|_| refused.waits_for_a_cluster() && !asks_here) {
+            Some(admit) => {
+                self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions)
+            }
+            None => self.handle_peer_refusal(peer, refused),
+        }
+    }
+
+    /// Returns the admission of a server that has never been a member, if it was added as a learner.
+    pub(super) fn admission_of_dialler(&self, server: &hello::PeerIdentity) -> Option<Admit> {
+        let mut learners =
+            self.members().members.keys().filter(|id| !self.members().is_voter(**id));
+        learners.find_map(|id| self.admission(*id, server)).filter(|_| server.cluster.is_none())
+    }
+
+    /// Returns the message that makes a server the member `id`, if that is committed and this member leads.
+    fn admission(&self, id: NodeId, server: &hello::PeerIdentity) -> Option<Admit> {
+        let raft = self.replica.raft();
+        let member = self.members().members.get(&id)?;
         // An invited member gets its incarnation in a later entry than its id.
-        let committed = raft.membership_at(raft.commit_index());
-        let Some((at, committed)) = committed else {
-            return self.handle_peer_refusal(peer, refused);
-        };
-        let committed = committed.members.get(&peer);
-        let member = raft.membership().members.get(&peer).filter(|member| {
-            refused.waits_for_a_cluster()
-                && raft.is_leader()
-                && member.incarnation == refused.refuser.incarnation
-                && committed.is_some_and(|known| known.incarnation == member.incarnation)
-                && at > Index(0)
-                && !asks_here
-        });
-        let Some(member) = member else { return self.handle_peer_refusal(peer, refused) };
-        let admit = Admit {
+        let (at, committed) = raft.membership_at(raft.commit_index())?;
+        let is_committed = committed.members.get(&id)?.incarnation == member.incarnation;
+        let is_its = !member.is_invited() && member.incarnation == server.incarnation;
+        (raft.is_leader() && is_its && is_committed && at > Index(0)).then(|| Admit {
             cluster: self.me.cluster,
-            id: peer,
+            id,
             incarnation: member.incarnation,
-            address: self.moves.address_of(peer, &member.address),
+            address: self.moves.address_of(id, &member.address),
             initial_members: self.me.initial_members.clone(),
             at,
-        };
-        self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{
     Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
@@ -57,6 +58,9 @@ impl Member {
         credential: Credential,
         hello: &Hello,
     ) {
+        if self.is_impostor(id, hello) {
+            return self.drop_connection(now, id);
+        }
         let checked =
             self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
         let welcome = match checked {
@@ -77,6 +81,7 @@ impl Member {
             }
             (Role::Peer, Some(peer)) => {
                 if let Some(end) = self.connections.other_end(id) {
+                    end.format = welcome.protocol;
                     end.welcome = Some(Box::new(welcome));
                     end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
                 }
@@ -91,8 +96,13 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::Leaving, welcome);
             }
             (Role::InitialMember, _) => {
+                // A new member need not wait until the leader can dial it.
+                let is_new_enough = welcome.protocol >= self.dials.formats.min
+                    && !allows_first_release(welcome.protocol);
+                let admit = self.admission_of_dialler(&hello.from).filter(|_| is_new_enough);
                 self.send_welcome(id, ConnectionKind::Passing, welcome);
-                self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
+                let report = || Frame::Bootstrap(self.bootstrap_report(&hello.from));
+                self.push(id, &admit.map_or_else(report, Frame::Admit));
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::Passing, welcome)
@@ -222,6 +232,9 @@ impl Member {
             self.removal.discard_removal_answer(peer);
             let text = format!("connected to {}", self.address_or_id(peer));
             self.actions.push(Action::RecordEvent("link", text));
+        } else {
+            // It runs again.
+            self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         }
         self.replica.handle_link(now, peer, direction, true);
         // Only now is it certain that this is the member.

@@ -2,7 +2,7 @@
 //! that wait for their turn.
 //!
 //! **Invariant:** the unread bytes are the sum of the bytes that wait for the sockets of clients, and
-//! the scheduler counts only work of open connections.
+//! the fair queue counts only work of open connections.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Boot, Welcome};
 use raftwright_protocol::{ClientId, MemberData, Request, UserId};
 
-use super::turns::{Begun, ClientAccount, ClientScheduler, request_cost};
+use super::fair_queue::{Begun, ClientAccount, FairQueue};
 use crate::replica::{ClientLimits, Origin, Replica};
 use crate::server::action::{Action, WriteStatus};
 use crate::server::binding::ConnectionId;
@@ -32,7 +32,7 @@ pub(super) struct Connections {
     /// Accepted connections, and the time at which each is closed if it belongs to neither a client
     /// nor a member by then.
     guests: VecDeque<(Time, ConnectionId)>,
-    turns: ClientScheduler,
+    turns: FairQueue,
     /// Bytes of answers that clients have not read.
     unread: usize,
     unread_max: usize,
@@ -66,6 +66,10 @@ pub(super) enum ConnectionKind {
 pub(super) struct OtherEnd {
     /// Start of the member.
     pub(super) boot: Option<Boot>,
+    /// Newest format version that both ends know, if a member has dialled.
+    pub(super) format: u32,
+    /// Member that has asked this one to open the connection.
+    pub(super) opened_for: Option<NodeId>,
     /// Client, identified by its secret, and its user.
     pub(super) client: (ClientId, UserId),
     /// New address of the member, if it moved.
@@ -100,7 +104,7 @@ struct Connection {
 impl Connections {
     pub(super) fn new(limits: ClientLimits) -> Self {
         let (all, inbound, outbound, guests) = Default::default();
-        let (turns, unread_max) = (ClientScheduler::new(limits), limits.unread_bytes_max);
+        let (turns, unread_max) = (FairQueue::new(limits), limits.unread_bytes_max);
         let mut connections = Self { all, inbound, outbound, guests, turns, unread: 0, unread_max };
         connections.add(ConnectionId(LOCAL), ConnectionKind::Client);
         connections
@@ -197,10 +201,14 @@ impl Connections {
         }
     }
 
-    /// Returns the time of the next idle connection, or of the next turn of a client.
+    /// Returns the time of the next idle connection.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let idle = self.guests.front().map(|(deadline, _)| *deadline);
-        idle.into_iter().chain(self.turns.next_deadline()).min()
+        self.guests.front().map(|(deadline, _)| *deadline)
+    }
+
+    /// Returns `true` if [`Self::take_turns`] has something to do.
+    pub(super) fn has_turn(&self) -> bool {
+        self.turns.has_next()
     }
 
     /// Returns the bytes that wait for a connection's socket.
@@ -230,7 +238,6 @@ impl Connections {
     /// too many requests wait already.
     pub(super) fn admit(
         &mut self,
-        now: Time,
         mut origin: Origin,
         request: Request,
         command_cost: Option<u32>,
@@ -245,10 +252,9 @@ impl Connections {
         if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
             return false;
         }
-        let cost = request_cost(&request) + account.command_units(command_cost) + origin.sharers;
-        origin.units = origin.units.max(cost);
+        origin.units = self.turns.cost(account, &request, command_cost) + origin.sharers;
         if takes_answers {
-            return self.turns.ask(now, account, origin, request, begun);
+            return self.turns.ask(account, origin, request, begun);
         }
         account.keep_for_later_turn(origin, request);
         true
@@ -265,19 +271,18 @@ impl Connections {
     /// client does not read them. Returns `false` if the connection is closed.
     pub(super) fn answered(
         &mut self,
-        now: Time,
         origin: Origin,
         reply: &Action,
         replica: &mut Replica,
     ) -> bool {
         let id = ConnectionId(origin.connection);
         let Some(connection) = self.all.get_mut(&id) else { return false };
-        self.turns.answered(now, connection.client_account(origin.client), origin);
+        self.turns.answered(connection.client_account(origin.client), origin);
         if let Action::Push { frame, .. } = reply {
             connection.set_waiting(connection.waiting + frame.byte_count(), &mut self.unread);
             if !connection.held && !connection.takes_answers(false) {
                 connection.held = true;
-                self.turns.stop_counting_as_busy(&mut connection.own);
+                self.turns.release(&mut connection.own);
                 replica.hold_answers(id.0, true);
             }
         }
@@ -292,7 +297,6 @@ impl Connections {
         id: ConnectionId,
         status: WriteStatus,
         replica: &mut Replica,
-        begun: &mut Begun,
     ) -> bool {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         connection.set_waiting(status.waiting, &mut self.unread);
@@ -300,9 +304,7 @@ impl Connections {
             if std::mem::take(&mut connection.held) {
                 replica.hold_answers(id.0, false);
             }
-            if connection.own.has_waiting() {
-                self.turns.take_turn(now, (id, 0), &mut connection.own, begun);
-            }
+            self.turns.queue_client((id, 0), &mut connection.own);
         }
         let blocked = status.waiting > 0;
         let turned = std::mem::replace(&mut connection.blocked, blocked) != blocked;
@@ -317,18 +319,17 @@ impl Connections {
         connection.kind == ConnectionKind::Leaving && !blocked
     }
 
-    /// Adds waiting requests of busy clients to `begun`, one client after the other, while there is
+    /// Adds waiting requests to `begun`, one client after the other, while there is
     /// room.
-    pub(super) fn take_turns(&mut self, now: Time, begun: &mut Begun, out: &mut Vec<Action>) {
-        for _ in 0..self.turns.count() {
-            let Some(client) = self.turns.next(now) else { return };
+    pub(super) fn take_turns(&mut self, begun: &mut Begun, out: &mut Vec<Action>) {
+        while let Some(client) = self.turns.next() {
             let (is_crowded, (id, number)) = (self.is_crowded(), client);
             let Some(connection) = self.all.get_mut(&id) else { continue };
             let takes_answers = connection.takes_answers(is_crowded);
             let account = connection.client_account(number);
             account.is_queued = false;
             if takes_answers {
-                self.turns.take_turn(now, client, account, begun);
+                self.turns.take_turn(client, account, begun);
             }
             self.resume_reading(id, out);
         }
@@ -399,7 +400,7 @@ impl Connection {
     }
 
     /// Drops all requests that came on this connection.
-    fn drop_requests(&mut self, turns: &mut ClientScheduler) {
+    fn drop_requests(&mut self, turns: &mut FairQueue) {
         turns.drop_account(&mut self.own);
         self.passed_on.values_mut().for_each(|account| turns.drop_account(account));
         self.passed_on.clear();

@@ -92,12 +92,21 @@ impl Member {
             (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.hello_from(now, id, credential, &hello);
             }
+            (ConnectionKind::UnknownPeer(credential), Frame::DialledBack { from }) => {
+                self.take_connection_over(now, id, credential, from);
+            }
+            (
+                ConnectionKind::Outbound(peer) | ConnectionKind::Unbound(peer, Direction::Outbound),
+                Frame::DialBack,
+            ) => {
+                self.dials.dial_back(now, peer, &mut self.actions);
+            }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
                 let (owner, user) =
                     self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
                 let origin = Origin { request, owner, user, ..arrival };
                 match limit_request_of_peer(origin, body) {
-                    Ok((origin, body)) => self.handle_request(now, origin, body),
+                    Ok((origin, body)) => self.handle_request(origin, body),
                     Err(reply) => self.push(id, &Frame::Reply { id: request, reply: *reply }),
                 }
             }
@@ -106,7 +115,7 @@ impl Member {
                 Frame::Forward { id: request, client, owner, user, request: body },
             ) => {
                 let origin = Origin { request, forwarded: true, client, owner, user, ..arrival };
-                self.handle_request(now, origin, body);
+                self.handle_request(origin, body);
             }
             (
                 ConnectionKind::Inbound(from) | ConnectionKind::Outbound(from),
@@ -116,18 +125,6 @@ impl Member {
             }
             (ConnectionKind::Outbound(from), Frame::ForwardReply { id: request, reply }) => {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
-            }
-            (ConnectionKind::SnapshotFrom(from), Frame::SnapshotOffer { term, info }) => {
-                self.snapshot_offered(now, from, id, term, info);
-            }
-            (ConnectionKind::SnapshotFrom(_), Frame::SnapshotChunk { offset, bytes }) => {
-                self.handle_snapshot_piece(now, id, offset, bytes)?;
-            }
-            (ConnectionKind::SnapshotTo(peer), Frame::SnapshotWant { offset }) => {
-                self.handle_snapshot_request(now, peer, offset)?;
-            }
-            (ConnectionKind::SnapshotTo(peer), Frame::SnapshotAnswer(answer)) => {
-                self.snapshot_answered(now, peer, answer);
             }
             // The other end gives a reason before it closes the connection.
             (
@@ -148,6 +145,32 @@ impl Member {
                 self.update_bindings(now, |binding, out| binding.handle_pong(now, id, nonce, out));
             }
             (ConnectionKind::Leaving | ConnectionKind::Passing, _) => {}
+            (kind, frame) => self.handle_snapshot_frame(now, id, kind, frame)?,
+        }
+        Ok(())
+    }
+
+    /// Handles a frame of a snapshot transfer. Any other breaks the protocol.
+    fn handle_snapshot_frame(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        kind: ConnectionKind,
+        frame: Frame,
+    ) -> Result<(), String> {
+        match (kind, frame) {
+            (ConnectionKind::SnapshotFrom(from), Frame::SnapshotOffer { term, info }) => {
+                self.snapshot_offered(now, from, id, term, info);
+            }
+            (ConnectionKind::SnapshotFrom(_), Frame::SnapshotChunk { offset, bytes }) => {
+                self.handle_snapshot_piece(now, id, offset, bytes)?;
+            }
+            (ConnectionKind::SnapshotTo(peer), Frame::SnapshotWant { offset }) => {
+                self.handle_snapshot_request(now, peer, offset)?;
+            }
+            (ConnectionKind::SnapshotTo(peer), Frame::SnapshotAnswer(answer)) => {
+                self.snapshot_answered(now, peer, answer);
+            }
             (_, frame) => return Err(format!("a {} frame has no place there", frame.kind())),
         }
         Ok(())
@@ -155,10 +178,10 @@ impl Member {
 
     /// Handles a request of a client, within the limits for its work. This is the entry for all clients, with or
     /// without a socket.
-    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
-        // Turns and the process's own questions are no calls of a client.
+    pub fn handle_request(&mut self, origin: Origin, request: Request) {
+        // The process's own questions are no calls of a client.
         let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
-        if origin.units == 0 && !is_own {
+        if !is_own {
             self.counts.requests += 1 + u64::from(origin.sharers);
         }
         // Reads that wait for changes do not count as work: the replica limits their size. The member
@@ -168,7 +191,7 @@ impl Member {
         }
         let (command_cost, begun) = (self.replica.command_cost(&request), self.requests.len());
         let is_report = matches!(request, Request::Report(_));
-        if !self.connections.admit(now, origin, request, command_cost, &mut self.requests) {
+        if !self.connections.admit(origin, request, command_cost, &mut self.requests) {
             let what = "too many requests wait for their turn".into();
             let answer = Refusal::not_applied(Reason::Busy { what }).into();
             self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
@@ -221,7 +244,7 @@ impl Member {
 
     /// Handles the write status of a connection, and continues the work that waited for the socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
-        if self.connections.flushed(now, id, status, &mut self.replica, &mut self.requests) {
+        if self.connections.flushed(now, id, status, &mut self.replica) {
             return self.drop_connection(now, id);
         }
         self.connections.resume_reading(id, &mut self.actions);

@@ -3,7 +3,9 @@
 mod admission;
 mod bind;
 mod connections;
+mod dial_back;
 mod events;
+mod fair_queue;
 mod frames;
 mod moves;
 mod published;
@@ -11,11 +13,10 @@ mod ready;
 mod removal;
 mod snapshot_transfers;
 mod space;
-mod turns;
 
 use std::sync::Arc;
 
-use raftwright_core::{Config, LogId, Membership, NodeId, Random, Time, WriteId};
+use raftwright_core::{Config, Input, LogId, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, RecoveredLog, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols};
@@ -40,8 +41,8 @@ use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
 
+pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
-pub use turns::UNIT_BYTES;
 
 /// A member of a cluster.
 #[derive(Debug)]
@@ -70,6 +71,8 @@ pub struct Member {
     /// Arrival times of the answered writes, in microseconds.
     answered: Vec<u64>,
     elections: ElectionEvents,
+    /// Deadline of the core at the end of the last step.
+    core_due: Option<Time>,
     stop_by: Option<Time>,
     end: Option<End>,
 }
@@ -166,6 +169,7 @@ impl Member {
             actions: Vec::new(),
             counts: Counters::default(),
             answered: Vec::new(),
+            core_due: None,
             stop_by: None,
             end: None,
         };
@@ -210,7 +214,7 @@ impl Member {
     /// Returns `true` if [`Self::step`] should be called at once.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.requests.is_empty() || self.replica.has_work()
+        !self.requests.is_empty() || self.connections.has_turn() || self.replica.has_work()
     }
 
     /// Returns the latest time at which [`Self::step`] must be called.
@@ -233,6 +237,9 @@ impl Member {
     /// Ends a step of the replica, which contains everything that arrived since the last one.
     /// Carries out its results, and handles timeouts.
     pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
+        if self.core_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
+            self.replica.handle_input(now, Input::Resumed);
+        }
         self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
         self.check_snapshot_transfers(now);
@@ -260,6 +267,7 @@ impl Member {
         }
         self.tell_removed_peers(now);
         self.search_moved_members(now);
+        self.core_due = self.replica.raft().next_deadline().map(|due| due.max(now));
         self.continue_stop(now);
     }
 
@@ -269,7 +277,7 @@ impl Member {
         watch.stepped(&self.replica, &ready);
         self.execute_ready(now, &mut ready);
         self.ready = ready;
-        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
+        self.connections.take_turns(&mut self.requests, &mut self.actions);
     }
 
     /// Returns work for the state machine, if there is any. The runtime must run it, on any thread,

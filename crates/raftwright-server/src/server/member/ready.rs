@@ -69,7 +69,7 @@ impl Member {
             self.answer_snapshot(answer);
         }
         snapshot_receivers.drain(..).for_each(|(peer, term)| self.send_snapshot(now, peer, term));
-        replies.drain(..).for_each(|(origin, reply)| self.send_reply(now, origin, reply));
+        replies.drain(..).for_each(|(origin, reply)| self.send_reply(origin, reply));
         forwards.drain(..).for_each(|forward| self.forward_request(now, forward));
         for (request, address) in identity_requests.drain(..) {
             self.dials.dial(now, DialPurpose::Meet { request, address }, &mut self.actions);
@@ -136,7 +136,7 @@ impl Member {
     }
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
-    fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
+    fn send_reply(&mut self, origin: Origin, mut reply: Reply) {
         if (origin.connection, origin.request) == (LOCAL, OWN) {
             return self.handle_address_change_reply(&reply);
         }
@@ -165,7 +165,7 @@ impl Member {
         } else {
             Action::reply(origin, reply)
         };
-        let is_open = self.connections.answered(now, origin, &action, &mut self.replica);
+        let is_open = self.connections.answered(origin, &action, &mut self.replica);
         if is_open {
             self.actions.push(action);
         }

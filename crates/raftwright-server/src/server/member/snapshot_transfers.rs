@@ -2,7 +2,7 @@
 //! heartbeats never wait behind a snapshot.
 //!
 //! The leader offers a snapshot. The receiver answers with the offset from which it wants bytes,
-//! and does so again after each piece. The leader sends at most a few pieces beyond that offset. So
+//! and does so again after each piece. The leader sends at most a window beyond that offset. So
 //! a transfer continues where it was if the connection breaks or one end restarts.
 
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Term, Time};
 use raftwright_log::SnapshotInfo;
+use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{Hello, Welcome, check_welcome};
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
 use raftwright_protocol::{SnapshotTransfer, fill};
@@ -20,8 +21,10 @@ use crate::server::binding::ConnectionId;
 use crate::server::dials::DialPurpose;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
-/// Bytes that may be sent beyond the offset that the receiver asked for.
-const WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
+/// Bytes that may be sent beyond the offset that the receiver asked for, and so in one round trip.
+const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES as u64;
+/// Release 0.3.0 cuts off a sender that is much further ahead than this.
+const FIRST_RELEASE_WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
 
 /// Election timeouts before a member that could not use a snapshot is sent another one.
 const PAUSE_TIMEOUTS: u64 = 5;
@@ -244,11 +247,15 @@ impl Member {
             return;
         }
         self.transfers.next_at = None;
+        let window = match allows_first_release(self.replica.machine().format()) {
+            true => FIRST_RELEASE_WINDOW_BYTES,
+            false => WINDOW_BYTES,
+        };
         let may_send = |outgoing: &OutgoingSnapshot| {
             let (Some(info), Some(wanted)) = (outgoing.info, outgoing.wanted) else { return false };
             !outgoing.reading
                 && outgoing.sent < info.bytes
-                && outgoing.sent < wanted.saturating_add(WINDOW_BYTES)
+                && outgoing.sent < wanted.saturating_add(window)
         };
         for (peer, outgoing) in &mut self.transfers.to {
             if may_send(outgoing) {

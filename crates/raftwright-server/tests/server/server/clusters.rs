@@ -106,7 +106,7 @@ fn sides(net: &Net) -> (&'static str, &'static str) {
 fn change(net: &mut Net, server: &str, number: u64, change: MemberChange) {
     let request = Request::Change { request: RequestId(number.into()), change };
     let origin = Origin { connection: LOCAL, request: number, ..Origin::default() };
-    net.servers.get_mut(server).expect("a running server").handle_request(net.now, origin, request);
+    net.servers.get_mut(server).expect("a running server").handle_request(origin, request);
 }
 
 /// A leader removes a follower that receives no messages, although the connections remain. If
@@ -165,7 +165,7 @@ fn lacking() -> (Net, [&'static str; 2], LogId) {
 fn register(net: &mut Net, server: &str) {
     let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
     let request = Request::Register { one_shot: false };
-    net.servers.get_mut(server).expect("a running server").handle_request(net.now, origin, request);
+    net.servers.get_mut(server).expect("a running server").handle_request(origin, request);
 }
 
 fn snapshot_done(net: &mut Net, address: &str, done: SnapshotDone) {
@@ -219,11 +219,10 @@ fn a_leader_replaces_an_unusable_snapshot() {
         let (mut net, [leader, peer], id) = lacking();
         let info = SnapshotInfo { id, file_bytes: 9, bytes: 9, checksum: 0 };
         let origin = Origin { connection: LOCAL, request: 6, ..Origin::default() };
-        net.servers.get_mut(leader).expect("a running server").handle_request(
-            net.now,
-            origin,
-            Request::Snapshot,
-        );
+        net.servers
+            .get_mut(leader)
+            .expect("a running server")
+            .handle_request(origin, Request::Snapshot);
         net.run(T / 10);
         snapshot_done(&mut net, leader, SnapshotDone::Written(Ok(info)));
         let [SnapshotJob::Open { peer: to, transfer }, SnapshotJob::Write(_)] = net.jobs[..] else {

@@ -25,7 +25,6 @@ fn ask_as(net: &mut Net, address: &str, user: UserId, request: Request) -> Answe
     net.answers.clear();
     let server = net.servers.get_mut(address).expect("a running server");
     server.handle_request(
-        net.now,
         Origin { connection: LOCAL, request: 1, user, ..Origin::default() },
         request,
     );

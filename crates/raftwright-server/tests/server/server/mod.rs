@@ -2,6 +2,7 @@
 //! removal, and disk space.
 
 mod clusters;
+mod dial_back;
 mod init;
 mod invitations;
 mod net;
@@ -125,16 +126,17 @@ fn a_dial_without_a_welcome_is_given_up() {
         if actions.iter().any(|action| matches!(action, Action::CancelDial(of) if *of == dial)) {
             break actions;
         }
-        assert!(now < Time(2 * T), "{actions:?}");
+        assert!(now < Time(30_000), "{actions:?}");
     };
-    assert_eq!(now, Time(T));
+    assert_eq!(now, Time(30_000));
+    assert!(format!("{actions:?}").contains("cannot reach"), "{actions:?}");
     assert_eq!(dials(&actions), []);
     // The connection is established after all, but is no longer needed.
     server.handle_dial_result(now + 1, dial, Ok((GUEST, NO_KEY)));
     assert!(closes(&take(&mut server), GUEST));
     let dial = next_dial(&mut server, &mut now);
     server.handle_dial_result(now, dial, Ok((ConnectionId(2), NO_KEY)));
-    server.step(now + T, &mut ());
+    server.step(now + 2 * T, &mut ());
     assert!(closes(&take(&mut server), ConnectionId(2)));
 }
 
@@ -404,8 +406,8 @@ fn requests_of_the_own_process_are_answered() {
     let mut server = member(&settings, identity(&[":1", ":2"]), Time(0));
     take(&mut server);
     let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
-    server.handle_request(Time(0), origin, Request::Members);
-    server.handle_request(Time(0), Origin { request: 6, ..origin }, Request::STATUS);
+    server.handle_request(origin, Request::Members);
+    server.handle_request(Origin { request: 6, ..origin }, Request::STATUS);
     assert!(server.has_work());
     server.step(Time(0), &mut ());
     let actions = take(&mut server);

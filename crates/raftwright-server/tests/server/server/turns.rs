@@ -12,7 +12,7 @@ use raftwright_protocol::{ClientId, Consistency, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
-    Action, End, LocalClients, Operation, ReplicaHooks, Server, WriteStatus,
+    Action, End, LocalClients, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
 };
 use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
 
@@ -40,8 +40,8 @@ impl StateMachine for Talker {
         command == COSTLY
     }
 
-    fn cost(&self, _: &Bytes) -> u32 {
-        u32::MAX
+    fn cost(&self, command: &Bytes) -> u32 {
+        if command == COSTLY { u32::MAX } else { 0 }
     }
 
     fn query(&self, _: &[u8]) -> Bytes {
@@ -163,100 +163,68 @@ fn a_single_client_is_not_limited() {
 }
 
 #[test]
-fn a_client_with_few_requests_waits_for_few_requests_of_others() {
-    let limits = ClientLimits::default();
+fn a_light_client_never_waits_and_greedy_ones_get_equal_shares() {
+    let limits = ClientLimits { shared_max: 256, ..ClientLimits::default() };
     let mut leader = Leader::leading(limits);
-    let (polite, greedy) = (5, 10..74);
-    leader.connect(polite);
-    greedy.clone().for_each(|id| leader.connect(id));
-    leader.step();
-    leader.resumed = greedy.clone().map(ConnectionId).collect();
-    let mut served = std::collections::BTreeSet::new();
-    for round in 0..1000 {
-        leader.ask(polite, 1, &write());
-        for id in std::mem::take(&mut leader.resumed) {
-            if id.0 != polite {
-                leader.ask(id.0, 1000, &write());
-            }
-        }
-        let mut asked = leader.step();
-        assert!(asked.contains(&polite), "round {round}: the request has to wait");
-        leader.persist();
-        asked.extend(leader.step());
-        leader.read();
-        let others = asked.iter().filter(|id| **id != polite).count() as u64;
-        // In the first round the server does not know yet which clients are busy.
-        let max = if round == 0 { 2 * limits.client_max } else { limits.busy_max };
-        assert!(others <= max, "round {round}: {others} requests of others");
-        if round > 0 {
-            served.extend(asked);
-        }
-        leader.now = leader.now + 1;
+    let (light, greedy) = (5, 10..18);
+    leader.connect(light);
+    for id in greedy.clone() {
+        leader.connect(id);
+        leader.ask(id, 500 * id as usize, &write());
     }
-    assert_eq!(served.len(), 65, "each busy client is served in turn");
+    leader.step();
+    let mut begun = Vec::new();
+    for round in 0..50 {
+        leader.ask(light, 1, &write());
+        let asked = leader.step();
+        assert!(asked.contains(&light), "round {round}: the request has to wait");
+        assert!(asked.len() as u32 <= limits.shared_max + 10 * limits.quantum);
+        begun.extend(asked);
+        leader.persist();
+        leader.step();
+        leader.read();
+    }
+    let shares = Vec::from_iter(greedy.map(|id| begun.iter().filter(|it| **it == id).count()));
+    let is_fair = |share: &usize| share.abs_diff(shares[0]) <= limits.quantum as usize;
+    assert!(shares[0] > 1000 && shares.iter().all(is_fair), "{shares:?}");
 }
 
-/// The answer may take longer than the time after which a silent client is forgotten.
 #[test]
-fn a_client_with_one_request_keeps_its_priority_on_a_slow_disk() {
+fn each_commit_is_full_beside_a_light_client_however_long_it_takes() {
     let limits = ClientLimits::default();
-    let mut leader = Leader::leading(limits);
-    (5..7).for_each(|id| leader.connect(id));
-    leader.ask(5, 1, &write());
-    leader.ask(6, 1000, &write());
-    assert_eq!(leader.step().len() as u64, 1 + limits.busy_max);
-    leader.now = leader.now + 900;
-    assert_eq!(leader.step().len(), 0);
-}
-
-#[test]
-fn busy_clients_pause_longer_than_their_requests_took() {
-    let limits = ClientLimits::default();
-    let mut leader = Leader::leading(limits);
-    (5..7).for_each(|id| leader.connect(id));
-    leader.ask(5, 1, &write());
-    leader.ask(6, 10_000, &write());
-    let mut begun = 0;
-    for time in 0..1000 {
-        leader.ask(5, 1, &write());
-        let mut asked = leader.step();
-        // A write to disk takes 10 ms.
-        if time % 10 == 0 {
+    for commit_ms in [0, 5, 100] {
+        let mut leader = Leader::leading(limits);
+        (5..7).for_each(|id| leader.connect(id));
+        leader.ask(6, 20_000, &write());
+        for _ in 0..4 {
+            leader.ask(5, 1, &write());
+            assert!(leader.step().len() as u32 > limits.shared_max);
+            leader.now = leader.now + commit_ms;
             leader.persist();
+            leader.step();
+            leader.read();
         }
-        asked.extend(leader.step());
-        leader.read();
-        begun += asked.iter().filter(|id| **id == 6).count() as u64;
-        leader.now = leader.now + 1;
     }
-    // Without pauses the clients would begin a hundred rounds.
-    assert!(begun > 0 && begun <= 100 / 3 * limits.busy_max, "{begun}");
 }
 
 #[test]
-fn busy_clients_continue_when_the_others_are_silent() {
+fn large_requests_get_the_same_units_as_small_ones() {
     let mut leader = Leader::leading(ClientLimits::default());
-    (5..7).for_each(|id| leader.connect(id));
-    leader.ask(6, 1000, &write());
+    (5..8).for_each(|id| leader.connect(id));
+    leader.ask(5, 4096 + 16, &write());
     leader.step();
-    leader.ask(5, 1, &write());
-    leader.step();
-    let silent = leader.now + 100;
-    // A write to disk takes 50 ms, so the pause would last 350 ms.
-    leader.now = leader.now + 50;
-    leader.ask(6, 1000, &write());
+    let command = vec![0; 99 * UNIT_BYTES].into();
+    leader.ask(
+        6,
+        100,
+        &Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command },
+    );
+    leader.ask(7, 5000, &write());
     leader.persist();
-    loop {
-        leader.persist();
-        let asked = [leader.step(), leader.step()].concat();
-        leader.read();
-        if asked.contains(&6) {
-            break;
-        }
-        let next = leader.server.next_deadline().expect("a deadline, because clients wait");
-        leader.now = next.max(leader.now);
-        assert!(leader.now <= silent, "{:?} is later than {silent:?}", leader.now);
-    }
+    leader.step();
+    let asked = leader.step();
+    let count = |id| asked.iter().filter(|it| **it == id).count();
+    assert!(count(6) > 10 && (100 * count(6)).abs_diff(count(7)) < 200, "{}", count(6));
 }
 
 fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
@@ -275,7 +243,7 @@ fn forward(client: u64) -> impl Fn(u64) -> Frame {
 
 #[test]
 fn forwarded_requests_of_many_clients_have_a_common_limit() {
-    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
+    let mut leader = Leader::leading(ClientLimits { shared_max: 48, ..ClientLimits::default() });
     let now = leader.now;
     // Those of a lost connection do not count any more.
     for id in [5, 6] {
@@ -300,7 +268,7 @@ fn forwarded_requests_of_many_clients_have_a_common_limit() {
 
 #[test]
 fn clients_whose_requests_are_forwarded_are_limited_separately() {
-    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
+    let mut leader = Leader::leading(ClientLimits { shared_max: 48, ..ClientLimits::default() });
     let follower = connect_follower(&mut leader, 5);
     let now = leader.now;
     leader.server.handle_frames(now, follower, (0..1).map(forward(8)).collect(), 0);
@@ -443,16 +411,8 @@ impl Inside {
     fn write(&mut self, client: u64, command: &'static str) -> OpId {
         self.last_op += 1;
         let (id, op, user) = (OpId(self.last_op), Op::Write(command.into()), UserId::ROOT);
-        let write = Operation {
-            id,
-            op,
-            client,
-            user,
-            timeout: 60_000,
-            units: 0,
-            wants_token: true,
-            sharers: 0,
-        };
+        let write =
+            Operation { id, op, client, user, timeout: 60_000, wants_token: true, sharers: 0 };
         self.clients.submit(self.leader.now, write, ());
         id
     }
@@ -529,5 +489,5 @@ fn a_client_gets_few_costly_commands_past_a_busy_state_machine() {
     let _job =
         inside.leader.server.member_mut().and_then(|member| member.take_job()).expect("a job");
     (0..50).for_each(|_| _ = inside.write(1, COSTLY));
-    assert!((1..=4).contains(&inside.step().len()));
+    assert!((1..=6).contains(&inside.step().len()));
 }

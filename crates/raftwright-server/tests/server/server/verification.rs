@@ -97,7 +97,7 @@ impl Cluster {
     fn ask(&mut self, address: &str, request: Request) -> Answer {
         let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
         let server = self.net.servers.get_mut(address).expect("a server");
-        server.handle_request(self.net.now, origin, request);
+        server.handle_request(origin, request);
         for _ in 0..20 {
             self.net.run(T);
             if let Some(answer) = self.net.answers.pop() {

@@ -284,8 +284,8 @@ pub(super) const ALL: &[Mutant] = &[
             },
             Edit {
                 file: LEADING,
-                find: "let stuck = pending.then_some(leader.progressed + 3 * timeout);",
-                replace: "let stuck = pending.then_some(leader.progressed + 3 * timeout)
+                find: "let stuck = pending.then_some(leader.progressed.max(leader.excused) + 3 * timeout);",
+                replace: "let stuck = pending.then_some(leader.progressed.max(leader.excused) + 3 * timeout)
                     .filter(|_| !MUTATED);",
             },
         ],
@@ -296,23 +296,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "hashicorp/raft 503",
         caught_by: "leadership ends",
         edits: &[
-            Edit {
-                file: LEADING,
-                find: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);",
-                replace: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout)
-                    .filter(|_| !MUTATED);",
-            },
-            Edit {
-                file: LEADING,
-                find: "let since = self.pending_writes.oldest_write_time();",
-                replace: "let since = self.pending_writes.oldest_write_time().filter(|_| !MUTATED);",
-            },
-            Edit {
-                file: LEADING,
-                find: ".filter(|&since| leader.slow_write != Some(since));",
-                replace: ".filter(|&since| leader.slow_write != Some(since) && !MUTATED);",
-            },
-        ],
+Edit { file: "raftwright-core/src/rules/slowness.rs", find: "if !is_outpaced {", replace: "if !is_outpaced || MUTATED {" }        ],
     },
     Mutant {
         name: "truncation-not-clamped",
@@ -325,6 +309,17 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "if !MUTATED {
                 operation.last_index = operation.last_index.min(kept);
             }",
+        }],
+    },
+    Mutant {
+        name: "new-leader-answers-a-follower",
+        what: "a leader gives a follower its commit index for a read before it has committed an entry",
+        escaped: "thesis 6.4, step 1",
+        caught_by: "linearizability",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/reads.rs",
+            find: "self.commit_index >= leader.term_start",
+            replace: "(MUTATED || self.commit_index >= leader.term_start)",
         }],
     },
     Mutant {

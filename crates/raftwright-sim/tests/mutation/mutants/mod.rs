@@ -11,6 +11,7 @@ mod database;
 mod disk;
 mod membership;
 mod server;
+mod slowness;
 mod snapshots;
 mod standby;
 mod state_machine;
@@ -49,6 +50,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         disk::ALL,
         damage::ALL,
         server::ALL,
+        slowness::ALL,
         snapshots::ALL,
         state_machine::ALL,
         database::ALL,

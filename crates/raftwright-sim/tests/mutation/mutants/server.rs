@@ -206,9 +206,8 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "fairness",
         edits: &[Edit {
-            file: "raftwright-server/src/server/member/turns.rs",
-            find: "is_below && (!account.is_busy || self.busy_may_begin(now))",
-            replace: "is_below && (!(account.is_busy || MUTATED) || self.busy_may_begin(now))",
+            file: "raftwright-server/src/server/member/fair_queue.rs",
+find: "(fits_reserve || is_next)", replace: "(fits_reserve && !MUTATED || is_next)",
         }],
     },
     Mutant {

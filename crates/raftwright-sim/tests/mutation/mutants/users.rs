@@ -39,9 +39,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: "raftwright-server/src/server/local_clients.rs",
-            find: "        let origin = Origin { client, user, units, sharers, ..self.origin() };",
+            find: "        let origin = Origin { client, user, sharers, ..self.origin() };",
             replace: "        let user = if MUTATED { UserId::ROOT } else { user };
-        let origin = Origin { client, user, units, sharers, ..self.origin() };",
+        let origin = Origin { client, user, sharers, ..self.origin() };",
         }],
     },
     Mutant {

@@ -1,0 +1,71 @@
+//! Connections to a member that cannot be dialled, for example because its name is not published yet.
+//!
+//! If that member can dial this one, it is asked to open one more connection. There the two swap roles: the one that
+//! asked sends the hello. So such a connection passes all checks of a dialled one, and nothing else knows the difference.
+
+use raftwright_core::{NodeId, Time};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::format::allows_first_release;
+use raftwright_protocol::hello::{Hello, Role};
+use raftwright_protocol::wire::Frame;
+
+use super::Member;
+use crate::server::binding::ConnectionId;
+
+impl Member {
+    /// Asks a peer for a connection, if it has dialled this member and understands that.
+    pub(super) fn ask_to_dial_back(&mut self, peer: NodeId) {
+        let Some(id) = self.connections.inbound(peer) else { return };
+        if self.connections.other_end(id).is_some_and(|end| !allows_first_release(end.format)) {
+            self.push(id, &Frame::DialBack);
+        }
+    }
+
+    /// Gives a new connection to the peer that has asked for it.
+    pub(super) fn hand_connection_over(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        credential: Credential,
+        peer: NodeId,
+    ) {
+        self.handle_inbound_connection(now, id, credential);
+        if let Some(end) = self.connections.other_end(id) {
+            end.opened_for = Some(peer);
+        }
+        self.push(id, &Frame::DialledBack { from: self.me.id });
+    }
+
+    /// Returns `true` for a hello of anybody else on a connection that was opened for a peer. Whoever listens at that
+    /// peer's address has not passed the checks for those who dial.
+    pub(super) fn is_impostor(&mut self, id: ConnectionId, hello: &Hello) -> bool {
+        let Some(peer) = self.connections.other_end(id).and_then(|end| end.opened_for) else {
+            return false;
+        };
+        // The handshake checks the key only of a member that it knows.
+        let is_known = self
+            .members()
+            .members
+            .get(&peer)
+            .is_some_and(|it| it.incarnation == hello.from.incarnation);
+        !(is_known
+            && hello.from.id == Some(peer)
+            && matches!(hello.role, Role::Peer | Role::Snapshot))
+    }
+
+    /// Takes a connection that a peer has opened for this member.
+    pub(super) fn take_connection_over(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        credential: Credential,
+        peer: NodeId,
+    ) {
+        let member = self.members().members.get(&peer).filter(|member| !member.is_invited());
+        if !member.is_some_and(|member| credential.allows(member.incarnation)) {
+            return self.drop_connection(now, id);
+        }
+        self.connections.remove(id);
+        self.dials.add_spare(now, peer, id, credential, &mut self.actions);
+    }
+}
