@@ -11,8 +11,8 @@ use super::SnapshotLimits;
 pub struct ClientLimits {
     /// Units that a client gets in each turn, and that it may have in progress whatever the others do; not zero.
     pub quantum: u32,
-    /// Units that all clients together may have in progress beyond that. The default is a quarter of what may be
-    /// uncommitted. If a commit takes 100 ms, it allows 40,000 requests or 160 MiB a second.
+    /// Units that all clients together may have in progress beyond that. The default is an eighth of what may be
+    /// uncommitted. If a commit takes 100 ms, it allows 20,000 requests or 80 MiB a second.
     pub shared_max: u32,
     /// Bytes of answers that clients have not read yet, for all clients together.
     pub unread_bytes_max: usize,
@@ -20,7 +20,7 @@ pub struct ClientLimits {
 
 impl Default for ClientLimits {
     fn default() -> Self {
-        Self { quantum: 16, shared_max: 4096, unread_bytes_max: 256 * 1024 * 1024 }
+        Self { quantum: 16, shared_max: 2048, unread_bytes_max: 256 * 1024 * 1024 }
     }
 }
 
