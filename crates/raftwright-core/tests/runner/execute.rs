@@ -45,16 +45,9 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
             }
         }
         Command::Stabilize(ids) => cluster.stabilize(&named(cluster, &ids))?,
-        Command::Hang(ids) => cluster.hung.extend(ids.iter().map(|id| id.0)),
-        Command::Starve(ids) => {
-            cluster.hung.extend(ids.iter().map(|id| id.0));
-            cluster.starved.extend(ids.iter().map(|id| id.0));
+        Command::Hang(_) | Command::Starve(_) | Command::Resume(..) | Command::Unhang(_) => {
+            run_delay_command(cluster, command)?
         }
-        Command::Resume(id, time) => {
-            cluster.now = cluster.now + time;
-            cluster.step(id.0, Input::Resumed)?;
-        }
-        Command::Unhang(ids) => cluster.hung.retain(|id| !ids.contains(&Id(*id))),
         Command::ReadLog { .. }
         | Command::Propose { .. }
         | Command::Read { .. }
@@ -94,6 +87,24 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
         | Command::Transfer(..) => run_input_command(cluster, command)?,
     }
     Ok(false)
+}
+
+/// Runs a command that holds up a disk or a process, or lets it go on.
+fn run_delay_command(cluster: &mut Cluster, command: &Command) -> Done {
+    match command.clone() {
+        Command::Hang(ids) => cluster.hung.extend(ids.iter().map(|id| id.0)),
+        Command::Starve(ids) => {
+            cluster.hung.extend(ids.iter().map(|id| id.0));
+            cluster.starved.extend(ids.iter().map(|id| id.0));
+        }
+        Command::Resume(id, time) => {
+            cluster.now = cluster.now + time;
+            cluster.step(id.0, Input::Resumed)?;
+        }
+        Command::Unhang(ids) => cluster.hung.retain(|id| !ids.contains(&Id(*id))),
+        _ => unreachable!("the caller has chosen by the command"),
+    }
+    Ok(())
 }
 
 /// Runs a command that needs data outside the core: payloads, numbers or files.
