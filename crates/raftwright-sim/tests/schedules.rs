@@ -59,6 +59,8 @@ fn every_schedule_causes_its_faults_and_enough_events() {
             Schedule::CrashAll => &["blackout"],
             Schedule::PauseTheLeader => &["pause"],
             Schedule::SlowLeaderDisk | Schedule::FullWindow => &["disk hang"],
+            // Its faults are settings that last for the whole run.
+            Schedule::SlowNotDown => continue,
         };
         assert!(!kinds.is_empty(), "{schedule}: no faults");
         // Most schedules have this fault in some runs.

@@ -70,7 +70,7 @@ struct DiskState {
     /// The next read of a snapshot's own file fails.
     snapshot_fails: bool,
     dead: bool,
-    /// A crash has left a sector that is neither the old nor the new one.
+    /// A crash may have left a sector of the log that is neither the old nor the new one.
     has_partial_sector: bool,
     /// Bytes that other users occupy on the disk.
     taken: u64,
@@ -432,8 +432,11 @@ impl DiskState {
         }
         self.names.clone_from(durable);
         self.files.retain(|file, _| durable.values().any(|named| named == file));
-        for file in self.files.values_mut() {
-            self.has_partial_sector |= file.apply_power_cut(&mut self.random);
+        for (number, file) in &mut self.files {
+            let is_segment =
+                durable.iter().any(|(name, of)| of == number && name.starts_with("wal/"));
+            let has_garbage = file.apply_power_cut(&mut self.random);
+            self.has_partial_sector |= has_garbage && is_segment;
         }
     }
 

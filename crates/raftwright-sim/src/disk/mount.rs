@@ -145,7 +145,9 @@ impl MountedFile {
         let mut state = self.mount.state()?;
         let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
-            bytes.truncate(state.random.below(bytes.len() as u64 + 1) as usize);
+            let written = state.random.below(bytes.len() as u64 + 1) as usize;
+            let unit = if state.random.below(4) == 0 { 1 } else { SECTOR_BYTES };
+            bytes.truncate(written - written % unit);
             state.has_partial_sector |= !bytes.len().is_multiple_of(SECTOR_BYTES);
         }
         let length = state.files.get(&self.file).map_or(0, |file| file.cache.length());

@@ -498,6 +498,8 @@ impl RunSettings {
             rate,
         });
         self.chunk_bytes = chunk_bytes;
-        self.snapshots = (random.below(5) > 0).then_some(limits);
+        // Without snapshots no segment is reused, so the checker knows which writes are torn.
+        let none_one_in = if self.schedule == Schedule::CrashAll { 2 } else { 5 };
+        self.snapshots = (random.below(none_one_in) > 0).then_some(limits);
     }
 }

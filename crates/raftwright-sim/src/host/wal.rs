@@ -186,14 +186,11 @@ impl Process {
     /// effect.
     pub(super) fn interrupt_log_write(&mut self, world: &mut World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
-        let is_in_sync = world.settings.schedule == Schedule::CrashAll && world.random.below(3) > 0;
-        if wal.batch.is_empty()
-            || self.sim_disk.has_stopped()
-            || !is_in_sync && world.random.below(2) == 0
-        {
+        let is_spared = world.settings.schedule != Schedule::CrashAll && world.random.below(2) == 0;
+        if wal.batch.is_empty() || self.sim_disk.has_stopped() || is_spared {
             return;
         }
-        let operations = if is_in_sync { 1 } else { world.random.below(3) };
+        let operations = world.random.below(3);
         world.checkers.writes_interrupted(self.index, &wal.batch);
         self.sim_disk.set_crash_point(operations, FailureMode::Stop);
         // The disk stops during this write, or just after.
