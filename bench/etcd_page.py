@@ -146,7 +146,7 @@ fails in any run, the row counts as missed. Processor time and bytes are those o
 **etcd's Go client** has all three endpoints, and 256 callers that share 2,048 keys with values of 1 KiB. Lists have 64
 callers, and return 500 of 512 keys.
 
-- The **light client** is a second one, with 50 gets a second. In a short run, its p99 is one of its few slowest calls.
+- The **light client** is a second one in the same process, with 50 gets a second. In a short run, its p99 is one of its few slowest calls.
 - **Kubernetes' mix** has gets and compare-and-swaps in equal parts, 3 watchers, and values of 10 KiB. At 500 calls a
   second, they have 4 KiB.
 - For **syncs of 5 ms**, each `fsync` and `fdatasync` waits that long before it begins.
