@@ -152,8 +152,8 @@ callers, and return 500 of 512 keys.
 - For **syncs of 5 ms**, each `fsync` and `fdatasync` waits that long before it begins.
 - **20 ms between members** is the round trip through a relay, which shares the cores. Clients have no delay.
 - With **all cores busy**, one more process for each core runs an endless loop.
-- The **long run** counts `write_bytes` in `/proc`. It runs once, with both systems at the same time, so each also
-  affects the other's p99.
+- The **long run** counts `write_bytes` in `/proc`. It runs once, with both systems at the same time. The count does
+  not need an idle machine, and the stored run had none: its p99 only compares the two under the same contention.
 
 At **equal load**, both systems are offered 70 % of the slower one's rate: at random times by the Go client, and at even
 intervals by the lean one. A latency counts from the time at which the call was due.
