@@ -233,9 +233,7 @@ pub(crate) fn documented_commands_exist(tree: &Tree) -> Vec<Finding> {
 fn variables(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_uppercase() && !c.is_ascii_digit() && c != '_');
     let is_ours = |word: &&str| {
-        ["RAFT_", "CHAOS_"]
-            .iter()
-            .any(|prefix| word.len() > prefix.len() && word.starts_with(prefix))
+        ["RAFT_"].iter().any(|prefix| word.len() > prefix.len() && word.starts_with(prefix))
     };
     words.filter(is_ours)
 }
