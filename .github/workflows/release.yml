@@ -18,7 +18,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: packaging/build-release
       - name: The tag names the version of the program
-        run: test "$(target/release/raft --version)" = "raft ${GITHUB_REF_NAME#v}"
+        run: test "$(target/production/raft --version)" = "raft ${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -143,7 +143,7 @@ fn the_image_has_all_libraries() {
     let collect = collect.and_then(|command| command.split("\n\n").next()).expect("the commands");
     let image = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let folder = image.path().to_str().expect("text");
-    let collect = collect.replace("/image", folder).replace("target/release/raft", binary());
+    let collect = collect.replace("/image", folder).replace("target/production/raft", binary());
     done(Command::new("sh").args(["-ec", &collect]));
     let mut command = clean("chroot");
     command.args(["--userspec=9990:9990", folder, "/usr/bin/raft"]);
