@@ -8,7 +8,7 @@ use prost::Message;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let files = ["etcd.proto", "auth.proto", "console.proto", "database.proto"];
+    let files = ["etcd.proto", "admin.proto", "auth.proto", "console.proto", "database.proto"];
     let descriptors = protox::compile(files, ["proto"])?;
     let out = env::var("OUT_DIR")?;
     fs::write(Path::new(&out).join("etcd.bin"), descriptors.encode_to_vec())?;

@@ -7,11 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use raftwright_protocol::MemberName;
 
-use crate::client::ClientArgs;
+use crate::client::{ClientArgs, EndpointArgs};
 use crate::commands::append::AppendArgs;
 use crate::commands::member::{ChangeArgs, MemberCommand};
-use crate::commands::server::args::{ServerArgs, Tuning};
+use crate::commands::server::args::{ServerArgs, ServerOptions};
 use crate::commands::{Command, MoreCommands};
+use crate::endpoints::{CredentialArgs, parse_endpoints};
 use crate::errors::Problem;
 use crate::host::environment::or_variable;
 use crate::host::select::CLASSIC;
@@ -41,7 +42,7 @@ pub(crate) struct Classic {
     #[arg(short = 'S', alias = "S", value_name = "ADDRESSES")]
     endpoints: Option<String>,
     #[command(flatten)]
-    tuning: Tuning,
+    options: ServerOptions,
     /// Client: timeout of the request [default: 5s] [env: RAFT_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
@@ -85,9 +86,10 @@ fn server_args(classic: Classic) -> Result<ServerArgs, Problem> {
         listen: named("-p", address)(&classic.listen.unwrap_or_default())?,
         cluster: classic.cluster.as_deref().map(named("-c", addresses)).transpose()?,
         join: None,
-        tuning: classic.tuning,
+        options: classic.options,
         until_stdin_closes: false,
         flags: CLASSIC,
+        keeps_output_format: true,
     })
 }
 
@@ -108,15 +110,16 @@ fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>,
         return Err(Problem::usage(format!("-m is missing: {meaning}"))
             .hint(format!("raft -C {command} -m {example} -S :9990")));
     };
-    if classic.tuning != Default::default() {
+    if classic.options != Default::default() {
         let what = "options of a server, such as --data-dir and --insecure, cannot be used with -C";
         return Err(Problem::usage(what));
     }
-    let endpoints = classic.endpoints.as_deref().map(named("-S", addresses)).transpose()?;
-    let client = ClientArgs {
-        endpoints: or_variable(endpoints, "RAFT_ENDPOINTS", addresses)?,
+    let endpoints = classic.endpoints.as_deref().map(named("-S", parse_endpoints)).transpose()?;
+    let servers = EndpointArgs {
+        endpoints: or_variable(endpoints, "RAFT_ENDPOINTS", parse_endpoints)?,
         timeout: or_variable(classic.timeout, "RAFT_TIMEOUT", duration)?,
     };
+    let client = ClientArgs { servers, credentials: CredentialArgs::default() };
     if command == "clientcommand" {
         return Ok(Command::Append(AppendArgs::literal(message, client)));
     }

@@ -12,13 +12,15 @@ use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, fill};
 use serde_json::Value;
 
 use crate::context::Context;
+use crate::endpoints::{CredentialArgs, Endpoints, parse_endpoints};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
+use crate::host::environment::or_variable;
 use crate::host::signals;
-use crate::local_cluster::default_endpoints;
+use crate::local_cluster::{default_endpoints, is_listening, is_unanswered_default};
 use crate::output::Printer;
 use crate::secret;
-use crate::values::{Addresses, addresses, duration, join_addresses, named};
+use crate::values::{duration, join_addresses, named};
 
 /// Default timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,14 +28,22 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time before notices are shown. Most delays, such as an election, are shorter.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Servers that a client asks, and its timeout.
+/// Servers that a client asks, its timeout, and its credentials.
 #[derive(Clone, Debug, PartialEq, Args)]
 pub struct ClientArgs {
-    /// Addresses of one or more members to contact [default: those of `raft dev` or `raft login`, else
-    /// :9990, :9991 and :9992, or port 9990 at the name of this machine]
+    #[command(flatten)]
+    pub(crate) servers: EndpointArgs,
+    #[command(flatten)]
+    pub(crate) credentials: CredentialArgs,
+}
+
+#[derive(Clone, Debug, PartialEq, Args)]
+pub(crate) struct EndpointArgs {
+    /// Addresses or client URLs of one or more members [default: ETCDCTL_ENDPOINTS, else those of `raft dev` or
+    /// `raft login`, else :9990, :9991 and :9992, or port 9990 at the name of this machine, or the client port 2379]
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_ENDPOINTS",
-          value_parser = named("--endpoints", addresses))]
-    pub(crate) endpoints: Option<Addresses>,
+          value_parser = named("--endpoints", parse_endpoints))]
+    pub(crate) endpoints: Option<Endpoints>,
     /// Timeout of the request [default: 5s]
     #[arg(long, value_name = "TIME", env = "RAFT_TIMEOUT", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
@@ -49,11 +59,44 @@ pub struct ClientConfig {
 }
 
 impl ClientArgs {
-    /// Loads the secret of this user, and finds the servers if none are named.
+    /// Loads the credentials of this user, and finds the servers if none are named.
     pub fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
+        let named = self.servers.endpoints.clone();
+        let mut config = self.servers.load(context)?;
+        // The user must not act with other rights than those that the flags ask for.
+        let has_credentials = self.credentials != CredentialArgs::default();
+        let for_clients = match named {
+            Some(Endpoints::Members(_)) if !has_credentials => None,
+            Some(named) => Some(named),
+            None => or_variable(None, "ETCDCTL_ENDPOINTS", parse_endpoints)?.or_else(|| {
+                let default = etcd_default_address();
+                let is_only_one =
+                    || is_listening(&default) && is_unanswered_default(&config.endpoints);
+                (has_credentials || is_only_one()).then(|| Endpoints::Members(vec![default]))
+            }),
+        };
+        if let Some(endpoints) = for_clients {
+            config.endpoints = endpoints.addresses();
+            config.timeout = or_variable(config.timeout, "ETCDCTL_COMMAND_TIMEOUT", duration)?;
+            endpoints.open_tunnel(self.credentials)?;
+        }
+        Ok(config)
+    }
+}
+
+/// Returns the address at which `etcdctl` looks by default.
+fn etcd_default_address() -> Address {
+    "127.0.0.1:2379".parse().expect("this is an address")
+}
+
+impl EndpointArgs {
+    /// Loads the secret of this user, for the port of the members.
+    pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let secret_file = context.secret_file.as_deref();
         secret::load(secret_file)?;
-        let endpoints = self.endpoints.unwrap_or_else(|| default_endpoints(secret_file));
+        let endpoints = self
+            .endpoints
+            .map_or_else(|| default_endpoints(secret_file), |named| named.addresses());
         Ok(ClientConfig { endpoints, timeout: self.timeout })
     }
 }

@@ -26,7 +26,7 @@ pub mod why;
 
 use clap::Subcommand;
 
-use crate::client::ClientArgs;
+use crate::client::{ClientArgs, EndpointArgs};
 use crate::context::Context;
 use crate::errors::Problem;
 
@@ -40,7 +40,7 @@ pub(crate) enum Command<More: MoreCommands> {
     ///
     /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
     /// loopback, and servers with two or more addresses in --cluster, do not need it.
-    Init(ClientArgs),
+    Init(EndpointArgs),
     /// Append a message to the log
     Append(append::AppendArgs),
     /// Append `count`: every server prints the number of messages

@@ -10,10 +10,12 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, RequestToken};
 use serde_json::{Value, json};
 
+use crate::endpoints::endpoints_option;
 use crate::exit::Exit;
 
 pub(crate) use hints::{
-    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, how_to_join, init_or_join, other_program,
+    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, add_command, how_to_join, init_or_join, other_program,
+    refill_command, replace_command,
 };
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.
@@ -87,7 +89,8 @@ impl Problem {
             (Outcome::Unknown, _) if !is_read => match &error.request {
                 Some(request) => format!(
                     "it may have been {action}, now or later; to find out: raft result \
-                     {request} --endpoints '{endpoints}'"
+                     {request} {}",
+                    endpoints_option(endpoints)
                 ),
                 None => {
                     format!("it may have been {action}, now or later: look before you repeat it")

@@ -85,6 +85,14 @@ pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<
     Ok(bytes)
 }
 
+/// Asks for a password on the terminal, without showing it.
+pub(crate) fn ask_for_password() -> Result<String, Problem> {
+    rpassword::prompt_password("Password: ").map_err(|error| {
+        Problem::usage(format!("cannot ask for the password: {error}"))
+            .hint("give it in --password or ETCDCTL_PASSWORD")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

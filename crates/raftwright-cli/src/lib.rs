@@ -9,6 +9,7 @@ mod classic;
 pub mod client;
 mod commands;
 mod context;
+mod endpoints;
 pub mod errors;
 pub mod exit;
 pub mod host;

@@ -140,7 +140,12 @@ fn listening_servers(hostname: &str, listens: impl Fn(&Address) -> bool) -> Vec<
     named.map_or_else(|| local.to_vec(), |address| vec![address])
 }
 
-fn is_listening(address: &Address) -> bool {
+/// Returns `true` if [`default_endpoints`] has given these addresses only because it has found no server.
+pub(crate) fn is_unanswered_default(endpoints: &[Address]) -> bool {
+    endpoints == PORTS.map(Address::local) && !endpoints.iter().any(is_listening)
+}
+
+pub(crate) fn is_listening(address: &Address) -> bool {
     let sockets = (address.host().unwrap_or("127.0.0.1"), address.port()).to_socket_addrs();
     let mut sockets = sockets.into_iter().flatten();
     sockets.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_MAX).is_ok())

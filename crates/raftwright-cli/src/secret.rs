@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::{env, fs};
 
 use raftwright::client::{ClientCertificate, ClientOptions};
@@ -12,6 +12,7 @@ use raftwright::{PeerTrust, Secret, StateMachine};
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
+use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment;
@@ -179,7 +180,8 @@ pub(crate) fn client_options() -> ClientOptions {
     let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
     let cluster_secret = cluster_secret();
     let peers = PEERS.get().cloned().unwrap_or_default();
-    fill!(ClientOptions { cluster_secret, certificate, insecure, peers })
+    let tunnel = endpoints::tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
+    fill!(ClientOptions { cluster_secret, certificate, insecure, peers, tunnel })
 }
 
 /// Returns the options of a client that sends commands or queries of the built-in store.

@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftwright_etcd::source::{SourceConfig, SourceUrl};
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::source::SourceConfig;
 use raftwright_http::HttpAddress;
 
 use crate::errors::Problem;
 use crate::host::environment::or_variable;
 use crate::host::machine::{HostLocation, locate_host};
 
-type SourceUrls = Vec<SourceUrl>;
+type SourceUrls = Vec<ClientUrl>;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct SourceArgs {

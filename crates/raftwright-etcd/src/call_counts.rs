@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftwright::metrics::{Durations, MetricsPage};
+use raftwright::metrics::Durations;
 
-use crate::locked;
-use crate::transport::grpc;
+use crate::method::{Method, Row, Shape};
+use crate::{locked, metrics_page};
 
 /// Names of gRPC's status codes, by number.
 const CODES: [&str; 17] = [
@@ -74,9 +74,22 @@ fn sum<'a>(counters: impl Iterator<Item = &'a AtomicU64>) -> u64 {
     counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
 }
 
+/// Returns the labels that gRPC's metrics give a method.
+fn labels_of(method: Method) -> String {
+    let Row { name, service, shape, .. } = method.row();
+    let kind = match shape {
+        Shape::Unary => "unary",
+        Shape::Pieces | Shape::Stream => "server_stream",
+        Shape::Bidi => "bidi_stream",
+    };
+    let service = format!("{}.{}", service.package(), service.name());
+    format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
+}
+
 impl CallCounters {
-    /// Counts the start of a call. `method` is its position in [`grpc::calls`].
-    pub(crate) fn begin_call(self: &Arc<Self>, method: usize, began: Instant) -> CountedCall {
+    /// Counts the start of a call.
+    pub(crate) fn begin_call(self: &Arc<Self>, method: Method, began: Instant) -> CountedCall {
+        let method = method as usize;
         add(&self.methods[method].started, 1);
         CountedCall { counters: Arc::clone(self), method, began, ended: None, code: CANCELED }
     }
@@ -129,7 +142,7 @@ impl Drop for CountedWrite<'_> {
 impl CallCounts {
     /// Returns new counters for a thread.
     pub(crate) fn add_thread(&self) -> Arc<CallCounters> {
-        let methods = grpc::calls().map(|_| MethodCounters::default()).collect();
+        let methods = Method::ALL.iter().map(|_| MethodCounters::default()).collect();
         let counters = Arc::new(CallCounters { methods, ..CallCounters::default() });
         locked(&self.0).push(Arc::clone(&counters));
         counters
@@ -138,7 +151,7 @@ impl CallCounts {
     /// Returns their sums as metrics. Those of a gRPC method appear with its first call.
     #[must_use]
     pub fn render(&self) -> String {
-        let (threads, mut page) = (locked(&self.0).clone(), MetricsPage::default());
+        let (threads, mut page) = (locked(&self.0).clone(), metrics_page());
         let total = |of: fn(&CallCounters) -> &AtomicU64| sum(threads.iter().map(|one| of(one)));
         let help = "Writes that found no leader, or timed out.";
         page.counter("etcd_server_proposals_failed_total", help, total(|it| &it.failed_writes));
@@ -147,7 +160,7 @@ impl CallCounts {
         let name = "etcd_network_client_grpc_sent_bytes_total";
         page.counter(name, "Bytes of gRPC responses.", total(|it| &it.sent_bytes));
         let (mut started, mut handled, mut durations) = (Vec::new(), Vec::new(), Vec::new());
-        for (method, call) in grpc::calls().enumerate() {
+        for (method, call) in Method::ALL.iter().enumerate() {
             let all = || threads.iter().map(|thread| &thread.methods[method]);
             // The ends are read before the starts, so that they are never more.
             let ended = |(code, name): (usize, _)| (name, sum(all().map(|one| &one.handled[code])));
@@ -155,7 +168,7 @@ impl CallCounts {
             let times = Durations::sum(all().map(|one| &one.durations));
             let starts = sum(all().map(|one| &one.started));
             if starts > 0 {
-                let labels = grpc::labels_of(call);
+                let labels = labels_of(*call);
                 ends.retain(|name, count| *count > 0 || *name == CODES[0]);
                 for (name, count) in ends {
                     handled.push((format!("grpc_code=\"{name}\",{labels}"), count));

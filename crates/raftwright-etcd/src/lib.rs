@@ -11,8 +11,11 @@
 
 mod call_counts;
 mod caller;
+pub mod client;
 mod database;
 mod message;
+mod method;
+mod metric_names;
 mod refusal_log;
 mod services;
 pub mod source;
@@ -27,10 +30,14 @@ mod messages {
 }
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use raftwright::frontend::ForeignPeers;
 
 pub use call_counts::CallCounts;
 pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
+pub use metric_names::metrics_page;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
 pub use services::auth::password::hash_password;
@@ -41,6 +48,21 @@ pub use services::watch::PROGRESS_INTERVAL;
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
+
+/// The members of etcd, which never share a cluster with this server.
+pub const ETCD_PEERS: ForeignPeers = ForeignPeers {
+    name: "etcd",
+    paths: &["/raft", "/members", "/version", "/downgrade", "/leases"],
+    cluster_header: "x-etcd-cluster-id",
+    advice: "etcd and this server cannot share a cluster; stop etcd on all members, and move its data with: \
+             raft snapshot restore",
+};
+
+/// Returns the milliseconds since 1970.
+#[must_use]
+pub fn date_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
 use http_body_util::BodyExt;
+use raftwright::frontend::Frontend;
 use raftwright::{Address, Node};
 use raftwright_etcd::{Api, Client, Etcd, ResponseBody, error_response};
 use raftwright_store::{COMMANDS_VERSION, Store};

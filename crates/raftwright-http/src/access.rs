@@ -1,4 +1,4 @@
-//! Who may use an HTTP address. Each address has one [`Gate`], which finds out what a connection proves about its
+//! Who may use an HTTP address. Each address has one [`AccessPolicy`], which finds out what a connection proves about its
 //! client. etcd's API then finds the user. The console logs in there and reads its keys there. The paths below `/v1/`
 //! show all data, so they need an administrator.
 
@@ -54,7 +54,7 @@ pub enum AccessError {
 
 /// Condition for the clients of an HTTP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Gate {
+pub(crate) enum AccessPolicy {
     /// There is none.
     Open,
     /// These users of this machine need no password until logins are required.
@@ -63,8 +63,8 @@ pub(crate) enum Gate {
     Password { needs_tls: bool },
     /// Everybody needs a client certificate.
     Certificate,
-    /// etcd's rules: until logins are required, everybody gets in who completes the handshake that the URL asks for.
-    Etcd { needs_tls: bool },
+    /// As in etcd: until logins are required, everybody gets in who completes the handshake that the URL asks for.
+    Scheme { needs_tls: bool },
 }
 
 /// What the beginning of a connection has shown about its client.
@@ -74,12 +74,12 @@ pub(crate) struct Proof {
     pub(crate) tls: Option<Client>,
     /// Host that the client named in that handshake.
     pub(crate) server_name: Option<HeaderValue>,
-    /// Reason why the client, a process on this machine, is none of the users of [`Gate::LocalUsers`].
+    /// Reason why the client, a process on this machine, is none of the users of [`AccessPolicy::LocalUsers`].
     pub(crate) local_refusal: Option<String>,
 }
 
-impl Gate {
-    /// Chooses the gate for an address of `--http`; `None` stands for a unix socket.
+impl AccessPolicy {
+    /// Chooses the policy for an address of `--http`; `None` stands for a unix socket.
     pub(crate) fn choose(
         address: Option<&Address>,
         options: AccessOptions,
@@ -102,7 +102,9 @@ impl Gate {
     pub(crate) const fn needs_tls(&self) -> bool {
         matches!(
             self,
-            Self::Certificate | Self::Password { needs_tls: true } | Self::Etcd { needs_tls: true }
+            Self::Certificate
+                | Self::Password { needs_tls: true }
+                | Self::Scheme { needs_tls: true }
         )
     }
 
@@ -131,7 +133,7 @@ impl Gate {
                 Self::Certificate => {
                     "this address needs https and a client certificate (--client-ca)"
                 }
-                Self::Etcd { .. } => "this address needs https",
+                Self::Scheme { .. } => "this address needs https",
                 _ => {
                     "other machines need https; for plain HTTP, start the server with --http-allow-plaintext"
                 }
@@ -150,7 +152,7 @@ impl Gate {
                 Ok(Client::Untrusted("this address needs a name and a password".into()))
             }
             Self::Certificate => proof.tls.clone().ok_or_else(not_ready),
-            Self::Etcd { .. } => Ok(match &proof.tls {
+            Self::Scheme { .. } => Ok(match &proof.tls {
                 // Only a common name stands for a user, and other names have the prefix.
                 Some(Client::Certificate(name)) if !name.starts_with(CERTIFICATE_PREFIX) => {
                     Client::TrustedAs(name.clone())
@@ -181,7 +183,7 @@ fn not_ready() -> Status {
 /// Returns the user of a request for the console or for `/v1/`, if that user may make it.
 pub(crate) async fn find_page_user(
     own: Option<(&Etcd, &Api)>,
-    gate: &Gate,
+    policy: &AccessPolicy,
     client: &Client,
     head: &Parts,
 ) -> Result<UserId, Status> {
@@ -200,7 +202,7 @@ pub(crate) async fn find_page_user(
     };
     // The files have no data, and the page then says why it gets none.
     if !is_file || *client != Client::Trusted {
-        let is_owner = matches!(gate, Gate::LocalUsers(_)) && *client == Client::Trusted;
+        let is_owner = matches!(policy, AccessPolicy::LocalUsers(_)) && *client == Client::Trusted;
         check_users_known(etcd, head.uri.path(), is_owner).await?;
     }
     let user = api.find_login(head, client).await.map_err(|status| match status.code() {
@@ -265,8 +267,8 @@ pub(crate) fn end_when_denied(
 mod tests {
     use super::*;
 
-    fn choose(address: &str, options: AccessOptions) -> Result<Gate, AccessError> {
-        Gate::choose(Some(&address.parse().expect("an address")), options)
+    fn choose(address: &str, options: AccessOptions) -> Result<AccessPolicy, AccessError> {
+        AccessPolicy::choose(Some(&address.parse().expect("an address")), options)
     }
 
     #[test]
@@ -278,7 +280,7 @@ mod tests {
                 local_users: LocalUsers::parse("all").expect("no names"),
                 ..AccessOptions::default()
             };
-            assert_eq!(choose(address, options.clone()).ok(), Some(Gate::Certificate));
+            assert_eq!(choose(address, options.clone()).ok(), Some(AccessPolicy::Certificate));
             assert!(choose(address, AccessOptions { allows_plaintext: true, ..options }).is_err());
         }
     }

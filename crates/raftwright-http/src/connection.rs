@@ -27,7 +27,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::access::{Gate, Proof};
+use crate::access::{AccessPolicy, Proof};
 use crate::listen::Accepted;
 use crate::site::Site;
 
@@ -93,7 +93,7 @@ pub(crate) async fn serve(
     let Some((stream, proof, is_http2)) = begun else { return };
     // Many connections of a gRPC client carry no call for a long time.
     if etcd
-        .zip(site.gate.client(&proof).ok())
+        .zip(site.policy.client(&proof).ok())
         .is_some_and(|(etcd, client)| etcd.user_of(&client).is_ok())
     {
         // If it is crowded, the first call learns that.
@@ -136,8 +136,8 @@ async fn open(
     offers_http2: bool,
 ) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
     let peer = socket.peer();
-    let users = match &site.gate {
-        Gate::LocalUsers(users) => Some(users.clone()),
+    let users = match &site.policy {
+        AccessPolicy::LocalUsers(users) => Some(users.clone()),
         _ => None,
     };
     type Check = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;

@@ -22,7 +22,7 @@ mod waiting;
 pub use access::{AccessError, AccessOptions};
 pub use connection::Tls;
 pub use host_check::{check_host, cross_site_refusal};
-pub use listen::{BindError, Content, EtcdUrl, HttpAddress, HttpListeners, bind, bind_health};
+pub use listen::{BindError, Content, HttpAddress, HttpListeners, ListenUrl, bind, bind_health};
 pub use page::{inline_module, page_file};
 pub use raftwright_etcd::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use server::{HttpServer, serve};

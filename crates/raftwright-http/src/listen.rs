@@ -12,7 +12,7 @@ use std::{fs, io};
 use raftwright_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
 
-use crate::access::{AccessError, AccessOptions, Gate};
+use crate::access::{AccessError, AccessOptions, AccessPolicy};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 4096;
@@ -36,9 +36,9 @@ pub enum HttpAddress {
     Unix(PathBuf),
 }
 
-/// An address for HTTP at which etcd's rules of access apply.
+/// An address for HTTP at which the scheme alone decides who gets in, as in etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EtcdUrl {
+pub struct ListenUrl {
     /// Where to listen.
     pub address: HttpAddress,
     /// The scheme is `https` or `unixs`.
@@ -51,7 +51,7 @@ pub struct EtcdUrl {
 pub struct HttpListeners {
     address: HttpAddress,
     content: Content,
-    pub(crate) gate: Gate,
+    pub(crate) policy: AccessPolicy,
     tcp: Vec<TcpListener>,
     unix: Option<UnixListener>,
 }
@@ -124,7 +124,8 @@ pub fn bind(
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
 pub fn bind_health(address: &Address) -> Result<HttpListeners, BindError> {
-    HttpListeners::without_sockets(address.clone().into(), Content::Health, Gate::Open).open()
+    HttpListeners::without_sockets(address.clone().into(), Content::Health, AccessPolicy::Open)
+        .open()
 }
 
 fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
@@ -163,20 +164,24 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
 }
 
 impl HttpListeners {
-    const fn without_sockets(address: HttpAddress, content: Content, gate: Gate) -> Self {
-        Self { address, content, gate, tcp: Vec::new(), unix: None }
+    const fn without_sockets(address: HttpAddress, content: Content, policy: AccessPolicy) -> Self {
+        Self { address, content, policy, tcp: Vec::new(), unix: None }
     }
 
     /// Returns an address that is not open yet.
     pub fn closed(address: HttpAddress, options: AccessOptions) -> Result<Self, BindError> {
-        let gate = Gate::choose(address.tcp(), options)?;
-        Ok(Self::without_sockets(address, Content::Everything, gate))
+        let policy = AccessPolicy::choose(address.tcp(), options)?;
+        Ok(Self::without_sockets(address, Content::Everything, policy))
     }
 
     /// The same with etcd's rules: users of this machine count like all others, and the umask decides who can use a unix
     /// socket.
-    pub fn closed_for_etcd(url: &EtcdUrl, content: Content) -> Self {
-        Self::without_sockets(url.address.clone(), content, Gate::Etcd { needs_tls: url.needs_tls })
+    pub fn closed_at_url(url: &ListenUrl, content: Content) -> Self {
+        Self::without_sockets(
+            url.address.clone(),
+            content,
+            AccessPolicy::Scheme { needs_tls: url.needs_tls },
+        )
     }
 
     /// Returns this address with its listening sockets.
@@ -184,8 +189,8 @@ impl HttpListeners {
         let sockets = match &self.address {
             HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
             HttpAddress::Unix(path) => listen_at_path(path).and_then(|unix| {
-                if !matches!(self.gate, Gate::Etcd { .. }) {
-                    // The gate checks the user, as at a port of this machine.
+                if !matches!(self.policy, AccessPolicy::Scheme { .. }) {
+                    // The policy checks the user, as at a port of this machine.
                     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
                 }
                 Ok((Vec::new(), Some(unix)))
@@ -193,7 +198,7 @@ impl HttpListeners {
         };
         let (tcp, unix) =
             sockets.map_err(|error| BindError::Listen(self.address.clone(), error))?;
-        Ok(Self { address: self.address.clone(), gate: self.gate.clone(), tcp, unix, ..*self })
+        Ok(Self { address: self.address.clone(), policy: self.policy.clone(), tcp, unix, ..*self })
     }
 
     pub(crate) const fn is_open(&self) -> bool {
@@ -233,7 +238,7 @@ impl HttpListeners {
     }
 
     fn url_with<'a>(&'a self, host: impl FnOnce(Option<&'a str>) -> &'a str) -> String {
-        let secure = if self.gate.needs_tls() { "s" } else { "" };
+        let secure = if self.policy.needs_tls() { "s" } else { "" };
         match &self.address {
             HttpAddress::Unix(path) => format!("unix{secure}://{}", path.display()),
             HttpAddress::Tcp(address) => match host(address.host()) {
@@ -308,16 +313,17 @@ mod tests {
 
     #[test]
     fn urls_for_people() {
-        let listeners =
-            |text, gate| HttpListeners::without_sockets(address(text), Content::Everything, gate);
-        let everywhere = listeners("0.0.0.0:2379", Gate::Certificate);
+        let listeners = |text, policy| {
+            HttpListeners::without_sockets(address(text), Content::Everything, policy)
+        };
+        let everywhere = listeners("0.0.0.0:2379", AccessPolicy::Certificate);
         assert_eq!(everywhere.client_url(&address("a:9990")), "https://a:2379");
         assert_eq!(everywhere.client_url(&address(":9990")), "https://127.0.0.1:2379");
         assert_eq!(
-            listeners("unix:///a/b", Gate::Open).client_url(&address(":9990")),
+            listeners("unix:///a/b", AccessPolicy::Open).client_url(&address(":9990")),
             "unix:///a/b"
         );
-        let url = |text| listeners(text, Gate::Open).url();
+        let url = |text| listeners(text, AccessPolicy::Open).url();
         assert_eq!(url(":19990"), "http://localhost:19990/");
         assert_eq!(url("[::1]:19990"), "http://[::1]:19990/");
         assert_eq!(url("10.0.0.1:80"), "http://10.0.0.1:80/");

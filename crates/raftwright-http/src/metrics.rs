@@ -4,15 +4,14 @@ use std::fs;
 use std::time::Duration;
 
 use raftwright::budget::Budget;
-use raftwright::metrics::MetricsPage;
-use raftwright_etcd::Counts;
+use raftwright_etcd::{Counts, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_store::Store;
 
 /// Returns the metrics of a node. Those of the store's map have etcd's names.
 pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String {
     let map = status.stats.usage.extract_if(.., |usage| usage.what == Store::MAP).next();
-    let mut page = MetricsPage::of_node(&status, budget);
+    let mut page = metrics_page().with_node(&status, budget);
     if let Some(map) = map {
         page.gauge(
             "etcd_mvcc_db_total_size_in_bytes",
@@ -35,7 +34,7 @@ pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String 
 
 /// Returns the metric of a server with a directory of backups.
 pub(crate) fn render_backup_age(newest: Option<Duration>) -> String {
-    let mut page = MetricsPage::default();
+    let mut page = metrics_page();
     let age = newest.map_or_else(|| "+Inf".into(), |age| age.as_secs().to_string());
     page.gauge(
         "backup_age_seconds",
@@ -47,7 +46,7 @@ pub(crate) fn render_backup_age(newest: Option<Duration>) -> String {
 
 /// Returns the metrics of a server with etcd's API.
 pub(crate) fn render_counts(counts: Counts) -> String {
-    let mut page = MetricsPage::default();
+    let mut page = metrics_page();
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
     page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);

@@ -12,7 +12,9 @@ use std::{future, io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
-use raftwright_etcd::source::{ClientListener, SourceUrl};
+use raftwright::frontend::Frontend;
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::source::ClientListener;
 use raftwright_etcd::{Etcd, Phase, log_refusal};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -201,9 +203,9 @@ impl Acceptor {
             });
         };
         Some(ClientListener {
-            url: SourceUrl { address: tcp.clone(), is_tls: address.gate.needs_tls() },
+            url: ClientUrl { address: tcp.clone(), is_tls: address.policy.needs_tls() },
             waits: !address.is_open(),
-            is_private: address.gate.is_private(),
+            is_private: address.policy.is_private(),
             serve: Arc::new(serve),
         })
     }

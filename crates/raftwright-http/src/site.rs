@@ -20,7 +20,7 @@ use raftwright_etcd::{
 };
 use tower_service::Service;
 
-use crate::access::{Gate, end_when_denied, find_page_user};
+use crate::access::{AccessPolicy, end_when_denied, find_page_user};
 use crate::connection::{Connection, Tls};
 use crate::host_check::{add_security_headers, check_host};
 use crate::listen::{Content, HttpListeners};
@@ -34,7 +34,7 @@ const ROOM_BYTES: usize = 1024;
 pub(crate) struct Site {
     /// Host of an address for this machine only.
     own_host: Option<String>,
-    pub(crate) gate: Gate,
+    pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
     /// `None` at the address of `--health`, and for the page of `raft dev`.
     etcd: Option<Arc<Etcd>>,
@@ -51,7 +51,7 @@ impl Site {
     pub(crate) fn new(app: &Arc<App>, address: &HttpListeners, tls: Option<Tls>) -> Self {
         Self {
             own_host: address.own_host().map(Into::into),
-            gate: address.gate.clone(),
+            policy: address.policy.clone(),
             tls,
             etcd: app.etcd.clone().filter(|_| address.content() == Content::Everything),
             routes: routes::router(Arc::clone(app), address.content()),
@@ -105,7 +105,7 @@ impl Site {
         if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
             check_host(self.own_host.as_deref(), &head.headers)?;
         }
-        let client = self.gate.identify(&connection.proof, etcd).await?;
+        let client = self.policy.identify(&connection.proof, etcd).await?;
         match (&connection.api, protocol) {
             (Some(api), Protocol::Grpc | Protocol::Json) => {
                 let call = api.find_call(head, &client).await?;
@@ -128,7 +128,7 @@ impl Site {
             _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
             (api, _) => {
                 let user =
-                    Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.gate, &client, head))
+                    Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.policy, &client, head))
                         .await?;
                 if etcd.is_some() && user != UserId::ANONYMOUS {
                     // If it is crowded, the page works as well as it can for a stranger.
@@ -147,7 +147,7 @@ impl Site {
         status: Status,
     ) -> Response {
         let may_log_in = self.etcd.as_deref().is_some_and(Etcd::requires_logins);
-        let lacks_tls = self.gate.client(&connection.proof).is_err();
+        let lacks_tls = self.policy.client(&connection.proof).is_err();
         let is_shut_out =
             matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && !may_log_in;
         if lacks_tls || is_shut_out && self.own_host.is_none() {

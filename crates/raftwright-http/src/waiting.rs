@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use raftwright::Node;
+use raftwright::frontend::Frontend;
 use raftwright_etcd::source::{StandbyCluster, covers};
 use raftwright_protocol::Consistency;
 use raftwright_store::Store;

@@ -38,7 +38,7 @@ impl UserId {
     /// User of the cluster's secret, and the one who runs the server.
     pub const ROOT: Self = Self(0);
 
-    /// A client of etcd's API without a login. It may do everything until logins are required, and then nothing.
+    /// A client of a front end without a login. It may do everything until logins are required, and then nothing.
     pub const ANONYMOUS: Self = Self(1 << 64);
 
     /// A server that may act as a member, but not as a client: it may only ask for the status.
@@ -192,7 +192,7 @@ pub enum AdminCommand {
         /// Salted hash of the password. Empty in the list of audit records.
         hash: String,
     },
-    /// Requires a login for etcd's API, or ends that.
+    /// Requires a login at the front end, or ends that.
     #[display("require {}logins for etcd's API", if token_key.is_some() { "" } else { "no " })]
     RequireLogins {
         /// New random key for the tokens of clients that have logged in; `None` if no login is required. Empty in
@@ -251,7 +251,7 @@ pub struct UsersView {
     pub roles: BTreeMap<String, Permissions>,
     /// Audit records, the oldest first.
     pub audit_records: Vec<AuditRecord>,
-    /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
+    /// Key for the tokens of clients that have logged in, which clients never get. `None` if the front end needs no
     /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
     pub token_key: Option<Bytes>,
 }

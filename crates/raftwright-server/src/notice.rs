@@ -22,8 +22,8 @@ pub enum Notice {
     ChangeNeeded {
         /// Description of the problem.
         text: String,
-        /// Command for the change. `raft` administers the clusters of all programs.
-        remedy: String,
+        /// The change.
+        remedy: Remedy,
     },
     /// This server has no cluster. It creates one on request, or joins one.
     #[display(
@@ -51,8 +51,8 @@ pub enum Notice {
     Diverged {
         /// Committed index at which they differ.
         at: Index,
-        /// Command that replaces this member.
-        remedy: String,
+        /// The replacement of this member.
+        remedy: Remedy,
     },
     /// This member's log or snapshots have this damage.
     #[display(
@@ -119,7 +119,7 @@ impl Notice {
     pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
         let HelloRefused { reason, refuser, refused } = refusal;
         let name = refused.id.map_or_else(|| refused.address.clone(), |id| id.to_string());
-        let replace = Some(replace_command(&name, &refused.address, &refuser.address));
+        let replace = Some(Remedy::replace(&name, &refused.address, &refuser.address));
         let (advice, remedy) = match reason {
             HelloReason::Unsupported { .. } => ("upgrade the older one", None),
             HelloReason::OtherStateMachine => {
@@ -129,7 +129,7 @@ impl Notice {
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>
             {
-                let remedy = replace_command(&id.to_string(), address, &refused.address);
+                let remedy = Remedy::replace(&id.to_string(), address, &refused.address);
                 ("if that is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
@@ -138,7 +138,7 @@ impl Notice {
             HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
-                ("it can be added again", Some(add_command(&refused.address, &refuser.address)))
+                ("it can be added again", Some(Remedy::add(&refused.address, &refuser.address)))
             }
             HelloReason::IncarnationMismatch { .. } => (
                 "start it with the member's directory, or with an empty one and replace the member",
@@ -165,17 +165,29 @@ impl Notice {
     }
 }
 
-/// Returns the command that adds the server at `address`, sent to the member at `member`.
-#[must_use]
-pub fn add_command(address: &str, member: &str) -> String {
-    format!("raft -C addserver -m '{address}' -S '{member}'")
+/// A change of the members that solves a problem. The program knows how its operator makes one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remedy {
+    /// Address of the server that is to become a member.
+    pub server: String,
+    /// Id or address of the member whose place it takes; `None` if it is only added.
+    pub replaces: Option<String>,
+    /// Addresses of members that can make the change, with commas between them.
+    pub contact: String,
 }
 
-/// Returns the command that replaces the member `old`, given by id or address, by the server at
-/// `address`. The command is sent to the member at `member`.
-#[must_use]
-pub fn replace_command(old: &str, address: &str, member: &str) -> String {
-    format!("raft member replace '{old}' '{address}' --endpoints '{member}'")
+impl Remedy {
+    /// Adds a server.
+    #[must_use]
+    pub fn add(server: &str, contact: &str) -> Self {
+        Self { server: server.into(), replaces: None, contact: contact.into() }
+    }
+
+    /// Replaces the member `old` by a server.
+    #[must_use]
+    pub fn replace(old: &str, server: &str, contact: &str) -> Self {
+        Self { replaces: Some(old.into()), ..Self::add(server, contact) }
+    }
 }
 
 /// Escapes control characters in a text of foreign origin, for a terminal or a log. The text then

@@ -30,6 +30,7 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
+mod admission;
 mod alarms;
 mod command;
 mod map;
@@ -46,17 +47,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftwright_server::{
-    Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
+    Authorization, Entry, Extensions, Index, Maintenance, Output, Permissions, Queries, Show,
+    Snapshot, StateMachine,
 };
 
-use alarms::{ALARMS_MAX, Alarms};
+use admission::ends_refusal;
+use alarms::Alarms;
 use command::answer::encode_txn;
 use command::parse_single_put;
 use map::VersionedMap;
-use map::cost::{scanning_txn, txn_in};
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
-use standby::{STANDBY_FORMAT, Staged, Standby, Step};
+use standby::{Staged, Standby, Step};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, Is, Test};
@@ -83,16 +85,6 @@ pub const PRINT: &[u8] = b"print";
 
 /// Memory in bytes that a message takes in addition to its text.
 pub const MESSAGE_BYTES: u64 = 4;
-
-/// Upper bound for the bytes of stored records, as a multiple of the bytes of their command. The
-/// worst case is a put of a single byte, because a record adds [`RECORD_BYTES`] to key and value.
-const GROWTH: u64 = 4;
-
-/// Bytes that a lease counts for the limit of the map.
-const LEASE_BYTES: u64 = 88;
-
-/// A limited part of the store: its name, its size in bytes, and the maximum.
-type StoreUsage = (&'static str, u64, u64);
 
 /// The text log and the map as a state machine.
 #[derive(Debug, Default)]
@@ -146,16 +138,16 @@ impl Default for Limits {
 }
 
 impl Store {
-    /// Name of the map in the [`Usage`] that the store reports.
+    /// Name of the map in the [`Usage`](raftwright_server::Usage) that the store reports.
     pub const MAP: &str = "map";
 
-    /// Name of the text log in the [`Usage`].
+    /// Name of the text log in the [`Usage`](raftwright_server::Usage).
     pub const TEXT_LOG: &str = "text log";
 
-    /// Name of the staged bytes in the [`Usage`]. Only a standby reports them.
+    /// Name of the staged bytes in the [`Usage`](raftwright_server::Usage). Only a standby reports them.
     pub const STAGED: &str = "staged";
 
-    /// Name of the ids of the fences in the [`Usage`]. Only a fenced store reports them.
+    /// Name of the ids of the fences in the [`Usage`](raftwright_server::Usage). Only a fenced store reports them.
     pub const FENCES: &str = "fences";
 
     /// Creates an empty store.
@@ -292,66 +284,9 @@ impl Store {
         }
     }
 
-    /// Checks a command for a store that is a standby or fenced. `apply` refuses the changes of the map: this member may
-    /// not have applied a promotion yet.
-    fn admits_if_closed(&self, command: &Bytes) -> Result<(), NotAdmitted> {
-        match (command.first(), self.closed()) {
-            _ if self.is_new_standby() && command.first() != Some(&STANDBY_FORMAT) => {
-                Err(NotAdmitted::Undecided("this cluster is about to become a standby".into()))
-            }
-            (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
-            // The old map stays until an import is complete, so the staged bytes have a quota of their own.
-            (Some(&STANDBY_FORMAT), _) if self.staged.bytes > self.limits.map_bytes_max => {
-                match Command::decode(command) {
-                    Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
-                        let quota = self.limits.map_bytes_max;
-                        Err(NotAdmitted::Full(format!("it is above the quota of {quota} bytes")))
-                    }
-                    _ => Ok(()),
-                }
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn compact(&mut self, revision: u64) -> Answer {
         *self.awaited_bytes.get_mut() = 0;
         self.map.compact(revision)
-    }
-
-    /// Returns the size of the text log and its limit.
-    const fn text_log_usage(&self) -> StoreUsage {
-        let bytes = self.messages.bytes() + self.messages.count() * MESSAGE_BYTES;
-        (Self::TEXT_LOG, bytes, self.limits.text_bytes_max)
-    }
-
-    /// Returns the size of the key-value map with a history of `history` bytes, and its limit.
-    fn map_usage(&self, history: u64) -> StoreUsage {
-        let leases = self.map.leases.iter().len() as u64;
-        (Self::MAP, self.map.bytes + history + leases * LEASE_BYTES, self.limits.map_bytes_max)
-    }
-
-    /// Returns the size of text log and map together and its limit, if there is one.
-    fn memory_usage(&self, history: u64) -> Option<StoreUsage> {
-        let bytes_max = self.limits.memory_bytes_max?;
-        Some(("memory", self.text_log_usage().1 + self.map_usage(history).1, bytes_max))
-    }
-
-    /// Returns the usage of the text log or of the map, or that of the memory if its limit is nearer.
-    fn nearer_limit(&self, is_text: bool, history: u64) -> StoreUsage {
-        let usage = if is_text { self.text_log_usage() } else { self.map_usage(history) };
-        self.memory_usage(history).filter(|memory| room(*memory) < room(usage)).unwrap_or(usage)
-    }
-
-    /// Returns the size of the history, and the size above which the leader compacts it.
-    fn history_usage(&self) -> StoreUsage {
-        let room = room(self.nearer_limit(false, 0));
-        let unawaited = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
-        (
-            Usage::HISTORY,
-            self.map.history.bytes(),
-            self.limits.history.bytes_max(room).min(unawaited),
-        )
     }
 
     fn record_time(&mut self, time_ms: u64) {
@@ -375,29 +310,9 @@ impl Store {
     }
 }
 
-/// Returns the bytes that a part of the store can still take.
-const fn room((_, bytes, bytes_max): StoreUsage) -> u64 {
-    bytes_max.saturating_sub(bytes)
-}
-
-/// Returns the maximum number of bytes that a command adds to the map.
-fn added_map_bytes(command: &Command) -> u64 {
-    match command {
-        Command::Txn(txn) => txn.max_added_bytes(),
-        Command::GrantLease { .. } => LEASE_BYTES,
-        Command::Standby(Step::Publish { bytes, .. }) => bytes.len() as u64,
-        _ => 0,
-    }
-}
-
-/// Returns `true` if an earlier refusal no longer counts as an alarm after this command, whichever leader has
-/// admitted it.
-fn ends_refusal(command: &Command) -> bool {
-    matches!(command, Command::SetAlarm { is_on: false, .. }) || added_map_bytes(command) > 0
-}
-
 impl StateMachine for Store {
     const NAME: &str = "raft-store";
+    const EXTENSIONS: Extensions<Self> = Extensions::all();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -452,29 +367,8 @@ impl StateMachine for Store {
         Ok(answer.encode())
     }
 
-    /// Returns the compaction that is due, or the beginning of a standby.
-    fn own_command(&self, time_ms: u64) -> Option<Bytes> {
-        let compact = match self.closed() {
-            _ if self.is_new_standby() => return Some(Step::Begin.encode()),
-            // The history may be needed to go back to the last good revision.
-            _ if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) => {
-                return None;
-            }
-            None => Command::Compact,
-            Some(Refusal::Standby) => |oldest| Command::Standby(Step::Compact(oldest)),
-            Some(_) => return None,
-        };
-        let (times, bytes_max) = (&self.revision_times, self.history_usage().2);
-        let oldest = self.limits.history.oldest_kept(&self.map, times, time_ms, bytes_max);
-        (oldest > self.map.oldest).then(|| compact(oldest).encode())
-    }
-
     fn needed_version(command: &Bytes) -> u32 {
         Step::is_reimport(command).into()
-    }
-
-    fn tidy(&mut self) -> bool {
-        self.map.free_slice()
     }
 
     fn next_wake(&self) -> Option<u64> {
@@ -497,6 +391,24 @@ impl StateMachine for Store {
         }
     }
 
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(StoreSnapshot {
+            messages: self.messages.clone(),
+            map: self.map.view(),
+            alarms: self.alarms.clone(),
+            fences: self.fences.clone(),
+            standby: self.standby.clone(),
+            staged: self.staged.clone(),
+        }))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        *self = Self { limits: self.limits, ..snapshot::read_snapshot(from)? };
+        Ok(())
+    }
+}
+
+impl Authorization for Store {
     fn permits(permissions: &Permissions, command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
     }
@@ -510,9 +422,14 @@ impl StateMachine for Store {
         let query = Query::decode(&Bytes::copy_from_slice(query));
         query.is_ok_and(|query| permissions::permits_query(permissions, &query))
     }
+}
 
-    fn query(&self, query: &[u8]) -> Bytes {
-        let query = Query::decode(&Bytes::copy_from_slice(query));
+impl Queries for Store {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, query: &Bytes) -> Bytes {
+        let query = Query::decode(query);
         query.map_or_else(Answer::Refused, |query| self.ask(&query)).encode()
     }
 
@@ -538,104 +455,28 @@ impl StateMachine for Store {
             _ => true,
         }
     }
+}
 
-    fn may_be_costly(command: &Bytes) -> bool {
-        scanning_txn(command).is_some()
-    }
-
-    fn cost(&self, command: &Bytes) -> u32 {
-        txn_in(command).map_or(0, |txn| self.map.units(&txn))
-    }
-
-    /// Checks the limits. Far from a limit, which is the usual case, a put is not even decoded.
-    fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        self.admits_if_closed(command)?;
-        scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
-        if !self.alarms.0.is_empty()
-            && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
-        {
-            let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
-            return Err(NotAdmitted::Full(why.into()));
-        }
-        let length = command.len() as u64 + MESSAGE_BYTES;
-        let (is_text, growth) = match command.first() {
-            Some(&MESSAGE_FORMAT) => (true, 1),
-            Some(&(TXN_FORMAT | LEASE_FORMAT | STANDBY_FORMAT)) => (false, GROWTH),
-            first => {
-                let format = first.copied().unwrap_or_default();
-                return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
+impl Maintenance for Store {
+    /// Returns the compaction that is due, or the beginning of a standby.
+    fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
+        let compact = match self.closed() {
+            _ if self.is_new_standby() => return Some(Step::Begin.encode()),
+            // The history may be needed to go back to the last good revision.
+            _ if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) => {
+                return None;
             }
+            None => Command::Compact,
+            Some(Refusal::Standby) => |oldest| Command::Standby(Step::Compact(oldest)),
+            Some(_) => return None,
         };
-        let usage = self.nearer_limit(is_text, self.map.history.bytes());
-        let ahead = ahead.saturating_mul(growth);
-        let fits = |more: u64| more <= room(usage);
-        let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
-        if !has_refused && fits(ahead.saturating_add(growth * length)) {
-            return Ok(());
-        }
-        let invalid = |refusal: Refusal| NotAdmitted::Invalid(refusal.to_string());
-        // The history makes way, so it is no reason for a refusal.
-        let compacted = self.nearer_limit(is_text, 0);
-        let can_fit = |more: u64| more <= room(compacted);
-        let more = match Command::decode(command).map_err(invalid)? {
-            Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
-            command => {
-                let more = added_map_bytes(&command);
-                if more > 0 {
-                    self.refused_bytes
-                        .store(if can_fit(more) { 0 } else { more }, Ordering::Relaxed);
-                }
-                more
-            }
-        };
-        if more == 0 || fits(ahead.saturating_add(more)) {
-            return Ok(());
-        }
-        let (what, bytes, bytes_max) = if can_fit(more) { usage } else { compacted };
-        let has = format!("it has {bytes} bytes of at most {bytes_max}");
-        if !can_fit(more) {
-            let why = format!("the {what} is full: {has}, and this takes {more}");
-            return Err(NotAdmitted::Full(why));
-        }
-        if !fits(more) {
-            self.awaited_bytes.fetch_max(more, Ordering::Relaxed);
-        }
-        Err(NotAdmitted::Undecided(format!("the {what} may be full soon: {has}")))
+        let bytes_max = self.history_bytes_max();
+        let oldest =
+            self.limits.history.oldest_kept(&self.map, &self.revision_times, time_ms, bytes_max);
+        (oldest > self.map.oldest).then(|| compact(oldest).encode())
     }
 
-    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put, even
-    /// without its history.
-    fn is_full(&self) -> bool {
-        let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
-        more > room(self.nearer_limit(false, 0))
-    }
-
-    fn usage(&self) -> Vec<Usage> {
-        let history = self.map.history.bytes();
-        let fences = (Self::FENCES, 8 * self.fences.0.len() as u64, 8 * ALARMS_MAX as u64);
-        let staged = (Self::STAGED, self.staged.bytes, self.limits.map_bytes_max);
-        [self.text_log_usage(), self.map_usage(history), self.history_usage()]
-            .into_iter()
-            .chain(self.memory_usage(history))
-            .chain(self.is_following().then_some(staged))
-            .chain(Some(fences).filter(|(_, bytes, _)| *bytes > 0))
-            .map(|(what, bytes, bytes_max)| Usage { what: what.to_owned(), bytes, bytes_max })
-            .collect()
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(StoreSnapshot {
-            messages: self.messages.clone(),
-            map: self.map.view(),
-            alarms: self.alarms.clone(),
-            fences: self.fences.clone(),
-            standby: self.standby.clone(),
-            staged: self.staged.clone(),
-        }))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self { limits: self.limits, ..snapshot::read_snapshot(from)? };
-        Ok(())
+    fn reclaim(&mut self) -> bool {
+        self.map.free_slice()
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the limit for the keys that a transaction scans.
 
 use bytes::Bytes;
-use raftwright_server::{Entry, LogId, NotAdmitted, Output, StateMachine};
+use raftwright_server::{Admission, Entry, LogId, NotAdmitted, Output, StateMachine};
 use raftwright_store::{Command, Compare, Is, Keys, Op, Range, Store, Test, Txn};
 
 fn encoded(txn: Txn) -> Bytes {

@@ -5,7 +5,7 @@ mod support;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Entry, NotAdmitted, Output, StateMachine};
+use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, StateMachine};
 use raftwright_store::watcher::{Selection, compacted_revision};
 use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Store, Txn, message};
 
@@ -31,9 +31,9 @@ fn put(key: &'static str, bytes: usize) -> Bytes {
 
 /// Applies the compaction that is due. Returns `true` if there was one.
 fn lead(store: &mut Store, time_ms: u64) -> bool {
-    let Some(compaction) = store.own_command(time_ms) else { return false };
+    let Some(compaction) = store.leader_proposal(time_ms) else { return false };
     apply(store, time_ms, compaction);
-    assert_eq!(store.own_command(time_ms), None, "one is enough");
+    assert_eq!(store.leader_proposal(time_ms), None, "one is enough");
     true
 }
 
@@ -135,7 +135,7 @@ fn a_compaction_takes_effect_at_once_and_its_memory_is_freed_in_slices() {
     for _ in 0..10_000 {
         apply(&mut store, 0, put("k", 100));
         apply(&mut store, 0, Command::from(Txn::delete(all())).encode());
-        assert!(!store.tidy());
+        assert!(!store.reclaim());
     }
     let (compaction, mut slices) = (Command::Compact(store.revision()).encode(), Vec::new());
     let freed = |work: &mut dyn FnMut()| -allocation_counter::measure(work).bytes_current;
@@ -143,7 +143,7 @@ fn a_compaction_takes_effect_at_once_and_its_memory_is_freed_in_slices() {
     assert_eq!(history_bytes(&store), 0);
     let (before, mut is_left) = (saved(&store), true);
     while is_left {
-        slices.push(freed(&mut || is_left = store.tidy()));
+        slices.push(freed(&mut || is_left = store.reclaim()));
     }
     let total: i64 = slices.iter().sum();
     assert!(total > 2_000_000 && slices.iter().all(|slice| *slice < total / 4), "{slices:?}");
@@ -157,15 +157,15 @@ fn held_changes_outlast_their_compaction_only_for_the_watchers() {
     (0..1000).for_each(|_| apply(&mut store, 0, put("k", 100)));
     apply(&mut store, 0, Command::Compact(1001).encode());
     let count = |store: &Store, after| Some(store.changes(&all(), after, u64::MAX).ok()?.0.len());
-    assert!(store.tidy());
+    assert!(store.reclaim());
     assert_eq!(count(&store, 1), Some(1000));
     let query = Query::Events { keys: all(), after: 1, skip: 0 };
     assert!(matches!(store.ask(&query), Answer::Refused(_)), "as on all other members");
     store.release_changes(600);
-    assert!(store.tidy());
+    assert!(store.reclaim());
     assert_eq!((count(&store, 599), count(&store, 600)), (None, Some(401)));
     store.release_changes(1001);
-    assert!(!store.tidy());
+    assert!(!store.reclaim());
 }
 
 #[test]

@@ -5,7 +5,7 @@
 mod support;
 
 use bytes::Bytes;
-use raftwright_server::{Index, StateMachine};
+use raftwright_server::{Admission, Index, Queries, StateMachine};
 use raftwright_store::{
     Answer, COMMAND_OPS_MAX, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, OPS_MAX, Only, Op,
     Query, Range, Record, Refusal, Store, Test, Txn, Watch,

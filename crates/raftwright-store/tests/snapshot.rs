@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use bytes::Bytes;
-use raftwright_server::{Index, NotAdmitted, Part, StateMachine, Usage};
+use raftwright_server::{Admission, Index, NotAdmitted, Part, Queries, StateMachine, Usage};
 use raftwright_store::{Answer, Command, Keys, Limits, Op, Query, Range, Store, Txn, message};
 
 use support::chance::Chance;
@@ -347,7 +347,9 @@ fn only_changes_of_the_requested_keys_end_a_wait() {
 
 #[test]
 fn invalid_queries_receive_an_error() {
-    let answer = |query: &[u8]| Answer::decode(&store().query(query)).map(|answer| answer.encode());
+    let answer = |query: &[u8]| {
+        Answer::decode(&store().query(&query.to_vec().into())).map(|answer| answer.encode())
+    };
     for query in [&b""[..], b"\x01", b"\x01\x07", b"\x02\x00", b"\x01\x02\x00"] {
         let answer = answer(query).expect("an answer");
         assert_eq!(answer.get(1), Some(&4), "{query:?}: {answer:?}");

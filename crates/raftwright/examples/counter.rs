@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // The other members have a minute to start.
     let count = node.with_timeout(Duration::from_secs(60)).write(1).wait()?;
     println!("this start has raised the counter to {count}");
-    let count = block_on(node.read(Consistency::Linearizable, |counter| counter.0))?;
+    let count = node.read(Consistency::Linearizable, |counter| counter.0).wait()?;
     println!("the counter is {count} now");
     Ok(block_on(node.ended())?)
 }

@@ -10,9 +10,11 @@ use std::error::Error;
 use std::io::{self, Read};
 use std::process::ExitCode;
 
-use raftwright::client::{Client, ClientOptions};
-use raftwright::{AddressList, Bytes, Codec, Consistency, Entry, Snapshot, StateMachine};
-use raftwright::{block_on, json_codec};
+use raftwright::client::{ClientOptions, TypedClient};
+use raftwright::state_machine::{Extensions, Queries};
+use raftwright::{
+    AddressList, Codec, Consistency, Entry, Snapshot, StateMachine, block_on, json_codec,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -36,6 +38,7 @@ json_codec!(Response);
 
 impl StateMachine for Queue {
     const NAME: &str = "queue";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
     type Command = Command;
     type Response = Response;
 
@@ -57,10 +60,15 @@ impl StateMachine for Queue {
         *self = Self::read_from(from)?;
         Ok(())
     }
+}
+
+impl Queries for Queue {
+    type Query = ();
+    type Answer = u64;
 
     /// Answers the reads of clients in other processes. There is only one question: the length.
-    fn query(&self, _: &[u8]) -> Bytes {
-        (self.0.len() as u64).encode()
+    fn query(&self, (): &()) -> u64 {
+        self.0.len() as u64
     }
 }
 
@@ -71,21 +79,17 @@ fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
         let node = node.listen(me.parse()?).cluster(members).start(Queue::default)?;
         return Ok(block_on(node.ended())?);
     }
-    let mut options = ClientOptions::default();
-    options.state_machine = Some(Queue::NAME);
-    let client = Client::new(members, options)?;
+    let client = TypedClient::<Queue>::new(members, ClientOptions::default())?;
     let command = match words {
         ["push", job] => Command::Push((*job).into()),
         ["pop"] => Command::Pop,
         ["length"] => {
-            let (answer, _) = client.read(Bytes::new(), Consistency::Linearizable).wait()?;
-            println!("{}", u64::decode(&answer.response).ok_or("the answer is no number")?);
+            println!("{}", client.query(Consistency::Linearizable, ()).wait()?);
             return Ok(());
         }
         _ => return Err("use: serve ADDRESS, push JOB, pop or length".into()),
     };
-    let written = client.write(command.encode()).wait()?;
-    println!("{:?}", Response::decode(&written.response).ok_or("the response is not valid")?);
+    println!("{:?}", client.write(command).wait()?);
     // Otherwise the cluster would keep the response, in case the client asks again.
     Ok(client.end_session().wait()?)
 }

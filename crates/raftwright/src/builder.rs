@@ -24,14 +24,13 @@ use crate::clients::admin::{PROGRAM, timeout_ms};
 use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::{Join, prepare_secret};
+use crate::net::foreign_peers::ForeignPeers;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
+use crate::notice;
 use crate::runtime::context::NodeContext;
-use crate::runtime::node_threads;
-use crate::runtime::notice;
 use crate::runtime::observe::Observed;
-use crate::runtime::runs;
-use crate::runtime::stopping;
+use crate::runtime::{node_threads, runs, stopping};
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
 use crate::security::policy::{PeerTrust, Security};
@@ -132,6 +131,13 @@ impl Builder {
     #[must_use]
     pub fn peers(mut self, peers: PeerTrust) -> Self {
         self.security.peers = peers;
+        self
+    }
+
+    /// Names a system that the program replaces. If one of its members dials this node, both are told why that fails.
+    #[must_use]
+    pub const fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
+        self.security.foreign_peers = Some(peers);
         self
     }
 

@@ -1,7 +1,7 @@
 //! The handle of a running node.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::client_core::{ClientError, Op};
@@ -15,20 +15,18 @@ use tokio::sync::{mpsc, watch};
 
 use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take};
-use crate::clients::batch;
 use crate::clients::driver::Submission;
-use crate::clients::pending::{Pending, block_on};
-use crate::clients::remote_client::{ClientOptions, Written, written_from};
+use crate::clients::pending::{Pending, Reading, block_on, ended_error};
+use crate::clients::remote_client::ClientOptions;
 use crate::health::Checks;
 use crate::join::Join;
-use crate::monitor::Monitor;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
 use crate::runtime::stopping;
 use crate::security::policy::Security;
 use crate::workers::readers::Readers;
-use crate::{Changes, Failure, Faults, Membership, PeerTrust};
+use crate::{Changes, Failure, Membership};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -41,10 +39,10 @@ use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Node")]
 pub struct Node<M> {
-    shared: Arc<SharedHandle>,
+    pub(crate) shared: Arc<SharedHandle>,
     state: StateView<M>,
     #[deref]
-    admin: Admin,
+    pub(crate) admin: Admin,
 }
 
 /// What the handles of a node share with it, and with each other.
@@ -88,7 +86,7 @@ impl<M: StateMachine> Node<M> {
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
 
-    fn with(&self, change: impl FnOnce(&mut Admin)) -> Self {
+    pub(crate) fn with(&self, change: impl FnOnce(&mut Admin)) -> Self {
         let mut node = self.clone();
         change(&mut node.admin);
         node
@@ -101,60 +99,10 @@ impl<M: StateMachine> Node<M> {
         self.with(|admin| admin.timeout = timeout)
     }
 
-    /// Returns a handle for few or small writes that other clients must not delay, such as renewals of leases.
-    /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
-    /// also accepts them if [`StateMachine::admits`] is undecided.
-    #[must_use]
-    pub fn urgent(&self) -> Self {
-        self.with(|admin| admin.client = URGENT)
-    }
-
-    /// Returns a handle for another client of this program, such as a connection to its own port. The server gives
-    /// turns to clients, so that one with much work does not delay the others. Its local reads take turns, too.
-    #[must_use]
-    pub fn for_new_client(&self) -> Self {
-        let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
-        self.with(|admin| admin.client = client)
-    }
-
-    /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
-    ///
-    /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
-    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come. Up to 32 reads of one client
-    /// share one request to the server, which takes its turn even if all of them are dropped.
-    pub fn batched(&self) -> (Self, impl Future<Output = ()> + Send + use<M>) {
-        let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
-        let (batches, calls) = mpsc::unbounded_channel();
-        node.admin.batches = Some(batches);
-        (
-            node,
-            batch::carry(calls, move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox))),
-        )
-    }
-
     /// Returns a handle that acts for this user: its operations need the user's permissions.
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
         self.with(|admin| admin.user = user)
-    }
-
-    /// Returns a handle for callers that never use [`Admin::result`]. Its errors have no [`ClientError::request`],
-    /// so a write with an unknown outcome costs no new session.
-    #[must_use]
-    pub fn without_request_tokens(&self) -> Self {
-        self.with(|admin| admin.wants_token = false)
-    }
-
-    /// Returns the budget for the clients of this node. A program charges its own listeners to it.
-    #[must_use]
-    pub fn budget(&self) -> &Arc<Budget> {
-        &self.shared.budget
-    }
-
-    /// Returns how this node recognises the other members.
-    #[must_use]
-    pub fn peers(&self) -> &PeerTrust {
-        &self.shared.security.peers
     }
 
     /// Returns the user for whom this handle acts.
@@ -184,14 +132,6 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Like [`Node::write`], but completes with the position of the command in the log and the encoded response.
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if the command may have been applied.
-    pub fn append(&self, command: M::Command) -> Pending<Written> {
-        self.submit(Op::Write(command.encode()), written_from)
-    }
-
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
     /// the call, on any member. A local one sees the current state of this node, which may be old; it
     /// takes no message.
@@ -203,11 +143,20 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
-    /// may not read all keys: see [`Node::read_inline`].
+    /// may not read all keys: see [`read_inline`](crate::frontend::Frontend::read_inline).
     ///
     /// # Panics
     /// `read` has panicked. The node goes on.
-    pub async fn read<T: Send + 'static>(
+    pub fn read<T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T + Send + 'static,
+    ) -> Reading<T> {
+        let node = self.clone();
+        Reading(Box::pin(async move { node.read_on_thread(consistency, read).await }))
+    }
+
+    async fn read_on_thread<T: Send + 'static>(
         &self,
         consistency: Consistency,
         read: impl FnOnce(&M) -> T + Send + 'static,
@@ -220,35 +169,20 @@ impl<M: StateMachine> Node<M> {
         result.unwrap_or_else(|| Err(ended_error("the node has ended")))
     }
 
-    /// Like [`Node::read`], but `read` runs on this thread, which saves two switches between threads. It blocks the
-    /// caller's runtime, so it should take only microseconds, like cloning an `Arc`.
-    ///
-    /// `permits` tells if a user with limited permissions may see the result. Those permissions are never older than
-    /// the state that was read.
-    ///
-    /// # Errors
-    /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
-    pub async fn read_inline<T>(
+    /// Waits for the turn of a read, and for the writes that it must see. Returns the end of its time limit.
+    pub(crate) async fn begin_read(
         &self,
         consistency: Consistency,
-        read: impl FnOnce(&M) -> T,
-        permits: impl FnOnce(&Permissions, &T) -> bool,
-    ) -> Result<T, ClientError> {
-        let until = self.begin_read(consistency).await?;
-        self.finish_read(until, read, permits).await
-    }
-
-    /// Waits for the turn of a read, and for the writes that it must see. Returns the end of its time limit.
-    async fn begin_read(&self, consistency: Consistency) -> Result<Instant, ClientError> {
+    ) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
         if consistency == Consistency::Linearizable || ![PROGRAM, URGENT].contains(&self.client) {
-            self.reach(consistency).await?;
+            self.read_barrier(consistency).await?;
         }
         Ok(until)
     }
 
     /// Calls `read` as soon as the state can be read, and checks the user's permission for the result.
-    async fn finish_read<T>(
+    pub(crate) async fn finish_read<T>(
         &self,
         until: Instant,
         mut read: impl FnOnce(&M) -> T,
@@ -261,7 +195,7 @@ impl<M: StateMachine> Node<M> {
             }
             // The state machine is at work, or not ready. It answers when it can be read.
             let left = until.saturating_duration_since(Instant::now());
-            self.with_timeout(left).reach(Consistency::Local).await?;
+            self.with_timeout(left).read_barrier(Consistency::Local).await?;
         };
         if !self.user.is_root() {
             let checked = self.users().check(self.user, |user| permits(user, &result));
@@ -271,7 +205,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the version of the state machine is above `version`; see
-    /// [`StateMachine::version`]. Returns the present version, at the latest after half of the time limit.
+    /// [`Queries::version`](crate::state_machine::Queries::version). Returns the present version, at the latest after half of the time limit.
     ///
     /// # Errors
     /// The node has ended.
@@ -287,23 +221,6 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.shared.end.borrow().is_some()
-    }
-
-    /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
-    /// replicated. Use a few short names, because the whole status has to fit into one report.
-    pub fn set_gauge(&self, name: &'static str, value: u64) {
-        self.shared.observed.set_gauge(name, value);
-    }
-
-    /// Tells a monitor about the calls of clients in other processes from now on, and adds its part to reports. The
-    /// node keeps it until it ends. So if it holds a handle, only [`Node::stop`] ends the node.
-    pub fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
-        self.shared.send(NodeRequest::SetMonitor(monitor));
-    }
-
-    /// Sends a probe to each other member. The status of this node has the results in `stats.probes`.
-    pub fn probe_members(&self) {
-        self.shared.send(NodeRequest::Probe);
     }
 
     /// Returns a join token with which this many other machines or people can get the secret of the cluster,
@@ -325,12 +242,6 @@ impl<M: StateMachine> Node<M> {
             Request::STATUS,
             take!(Answer::Report(report), _ => commands_version(report.status.format)),
         )
-    }
-
-    /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
-    /// it needs no root privileges. The faults are not stored.
-    pub fn set_faults(&self, faults: Faults) {
-        self.shared.send(NodeRequest::SetFaults(faults));
     }
 
     /// Returns the changes of this node's role, and of the leader that it knows, without gaps.
@@ -355,13 +266,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The time limit of this handle has passed, or the node has ended.
     pub async fn ready(&self) -> Result<(), ClientError> {
-        self.reach(Consistency::Linearizable).await
-    }
-
-    /// Asks a leader to hand its role to another member, and returns at once. The node goes on serving, so a program
-    /// can call this before it sends its own clients away.
-    pub fn hand_over(&self) {
-        self.shared.send(NodeRequest::HandOver);
+        self.read_barrier(Consistency::Linearizable).await
     }
 
     /// Asks the node to end, and returns at once. A leader first hands over its role, within an election
@@ -399,7 +304,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the state machine has reached the index of a read, without reading.
-    pub(crate) fn reach(&self, consistency: Consistency) -> Pending<()> {
+    pub(crate) fn read_barrier(&self, consistency: Consistency) -> Pending<()> {
         self.send(barrier(consistency), |_| Some(()))
     }
 
@@ -453,7 +358,7 @@ const fn barrier(consistency: Consistency) -> Request {
 }
 
 impl SharedHandle {
-    fn send(&self, request: NodeRequest) {
+    pub(crate) fn send(&self, request: NodeRequest) {
         // The node may have ended. Then the channels for the answers are closed.
         let _sent = self.events.send(ReactorEvent::NodeRequest(request));
     }
@@ -488,9 +393,4 @@ impl<M> Clone for Node<M> {
         let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
         Self { shared, state, admin: self.admin.clone() }
     }
-}
-
-/// Returns the error of an operation whose node or client has ended.
-pub(crate) fn ended_error(what: &str) -> ClientError {
-    ClientError::new(Outcome::Unknown, None, what)
 }

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::frontend::Frontend;
 use crate::metrics::MetricsPage;
 use crate::{ClientError, Node, Pending, StateMachine};
 
@@ -61,7 +62,9 @@ impl<M: StateMachine> Node<M> {
         status.obstacle().map_or(Ok(()), Err)?;
         status.leader.ok_or("this server knows no leader")?;
         let read = self
-            .check(&self.checks().reads, READ_TIMEOUT, |node| node.reach(Consistency::Linearizable))
+            .check(&self.checks().reads, READ_TIMEOUT, |node| {
+                node.read_barrier(Consistency::Linearizable)
+            })
             .await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
@@ -74,7 +77,7 @@ impl<M: StateMachine> Node<M> {
     pub async fn metrics(&self) -> Result<String, String> {
         let status = self.checked_status().await?;
         self.probe_members();
-        Ok(MetricsPage::of_node(&status, self.budget()).into())
+        Ok(MetricsPage::default().with_node(&status, self.budget()).into())
     }
 
     /// Returns the status of this node. Unlike [`Admin::status`](crate::Admin::status), it does not wait behind

@@ -15,7 +15,7 @@ use raftwright_server::notice::Notice;
 use tokio::time::sleep;
 
 use crate::client::{Client, ClientOptions, redeem_join_token};
-use crate::runtime::notice;
+use crate::notice;
 use crate::security::policy::Security;
 use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret};
 

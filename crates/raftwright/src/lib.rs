@@ -65,12 +65,14 @@ pub mod budget;
 mod builder;
 mod changes;
 mod clients;
+pub mod frontend;
 mod handle;
 mod health;
 mod join;
 pub mod metrics;
 pub mod monitor;
 mod net;
+mod notice;
 mod runtime;
 mod security;
 #[cfg(feature = "testing")]
@@ -85,7 +87,7 @@ pub use builder::{Builder, node};
 pub use bytes::Bytes;
 pub use changes::{Changes, Membership};
 pub use clients::admin::Admin;
-pub use clients::pending::{Pending, block_on};
+pub use clients::pending::{Pending, Reading, block_on};
 pub use handle::{Leadership, Node};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
@@ -123,6 +125,7 @@ pub mod client {
 
     pub use crate::clients::admin::Served;
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
+    pub use crate::clients::typed_client::TypedClient;
     pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
     pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
@@ -153,7 +156,10 @@ pub mod users {
 
 /// Optional parts of the interface of state machines.
 pub mod state_machine {
-    pub use raftwright_server::{Index, NotAdmitted, Output, Part, Render, Show, Usage};
+    pub use raftwright_server::{
+        Admission, Authorization, Extensions, Index, Maintenance, NotAdmitted, Output, Part,
+        Queries, Render, Show, Usage,
+    };
 
     pub use crate::workers::output::{Line, Lines};
 }

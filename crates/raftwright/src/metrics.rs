@@ -1,7 +1,6 @@
 //! Metrics for Prometheus, in its text format. [`Node::metrics`](crate::Node::metrics) returns those of a node.
 //!
-//! What etcd's standard dashboards and alerts read has etcd's name, and no other. All other names get the prefix
-//! `raft_`. The format is written by hand, because the server itself counts, and a metrics library would only have
+//! The format is written by hand, because the server itself counts, and a metrics library would only have
 //! to print.
 
 use std::fmt::{Display, Write};
@@ -15,10 +14,21 @@ use crate::budget::Budget;
 /// Content type of the text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Metrics while they are written; [`String::from`] returns the text. Each name may be used once, and gets the prefix
-/// `raft_` unless it begins with `etcd_` or `grpc_`.
-#[derive(Debug, Default)]
-pub struct MetricsPage(String);
+/// Metrics while they are written; [`String::from`] returns the text. Each name may be used once, and by default gets the
+/// prefix `raft_`.
+#[derive(Debug)]
+pub struct MetricsPage {
+    text: String,
+    full_name: fn(&str) -> String,
+    /// Full name of the metric whose samples are being written.
+    current: String,
+}
+
+impl Default for MetricsPage {
+    fn default() -> Self {
+        Self::with_names(|name| format!("raft_{name}"))
+    }
+}
 
 fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
@@ -30,7 +40,7 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     );
     page.gauge(
         "problems",
-        "Problems of this server, as `raft status` names them.",
+        "Problems of this server, as its status names them.",
         stats.problems.len(),
     );
     page.gauge(
@@ -65,7 +75,7 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
     page.write_sample(
         &format!(
-            "info{{version=\"{}\",address=\"{}\",cluster=\"{cluster}\"}}",
+            "{{version=\"{}\",address=\"{}\",cluster=\"{cluster}\"}}",
             escape_label(&status.version),
             escape_label(&status.address)
         ),
@@ -98,26 +108,26 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let last = status.last_log_id.index.0;
     let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
     page.gauge(
-        "etcd_server_has_leader",
+        "has_leader",
         "Whether a leader is known: 1 or 0.",
         u8::from(status.leader.is_some()),
     );
-    page.gauge("etcd_server_is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
+    page.gauge("is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
     page.gauge("term", "The current term.", status.term.0);
     page.gauge("last_index", "The last entry of the log.", last);
     page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
     page.counter(
-        "etcd_server_proposals_committed_total",
+        "proposals_committed_total",
         "Entries committed since the cluster began.",
         status.commit_index.0,
     );
     page.counter(
-        "etcd_server_proposals_applied_total",
+        "proposals_applied_total",
         "Entries applied since the cluster began.",
         status.applied_index.0,
     );
     page.gauge(
-        "etcd_server_proposals_pending",
+        "proposals_pending",
         "Entries in the log that are not committed yet.",
         last.saturating_sub(status.commit_index.0),
     );
@@ -126,11 +136,7 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
     let syncs = [(String::new(), stats.sync_durations)];
-    page.histograms(
-        "etcd_disk_wal_fsync_duration_seconds",
-        "How long syncs of the log took.",
-        syncs,
-    );
+    page.histograms("wal_fsync_duration_seconds", "How long syncs of the log took.", syncs);
     page.gauge(
         "wal_write_pending_seconds",
         "How long the write to the log that is under way has taken so far; 0 if there is none.",
@@ -148,17 +154,14 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let applies = [(String::new(), status.stats.apply_durations)];
     page.histograms(
-        "etcd_disk_backend_commit_duration_seconds",
+        "apply_duration_seconds",
         "How long the state machine took to apply a batch of entries.",
         applies,
     );
     let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
         page.write_header(name, "gauge", help);
         for usage in &status.stats.usage {
-            page.write_sample(
-                &format!("{name}{{what=\"{}\"}}", escape_label(&usage.what)),
-                of(usage),
-            );
+            page.write_sample(&format!("{{what=\"{}\"}}", escape_label(&usage.what)), of(usage));
         }
     };
     each("state_bytes", "Bytes of a part of the state.", |usage| usage.bytes);
@@ -169,17 +172,9 @@ fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let peers =
         || status.stats.probes.iter().map(|(id, probes)| (format!("To=\"{id:x}\""), probes));
     let failures = peers().map(|(to, probes)| (to, probes.failures));
-    page.counters(
-        "etcd_network_peer_sent_failures_total",
-        "Probes that found no connection.",
-        failures,
-    );
+    page.counters("peer_probe_failures_total", "Probes that found no connection.", failures);
     let round_trips = peers().map(|(to, probes)| (to, probes.round_trips));
-    page.histograms(
-        "etcd_network_peer_round_trip_time_seconds",
-        "How long probes took.",
-        round_trips,
-    );
+    page.histograms("peer_round_trip_seconds", "How long probes took.", round_trips);
 }
 
 fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -190,8 +185,8 @@ fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "How long requests took at the leader in the last minute.",
     );
     for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
-        let name = format!("client_request_duration_seconds{{quantile=\"{quantile}\"}}");
-        page.write_sample(&name, micros_to_seconds(micros));
+        let labels = format!("{{quantile=\"{quantile}\"}}");
+        page.write_sample(&labels, micros_to_seconds(micros));
     }
     page.counter(
         "processor_seconds_total",
@@ -211,57 +206,60 @@ fn escape_label(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-fn prefix_for(name: &str) -> &'static str {
-    if ["etcd_", "grpc_"].iter().any(|prefix| name.starts_with(prefix)) { "" } else { "raft_" }
-}
-
 impl From<MetricsPage> for String {
     fn from(page: MetricsPage) -> Self {
-        page.0
+        page.text
     }
 }
 
 impl MetricsPage {
-    /// Returns a page with the metrics of the node that has this status and this budget.
+    /// Returns an empty page on which `full_name` gives each metric its name, such as `shop_term` for `term`.
     #[must_use]
-    pub fn of_node(status: &NodeStatus, budget: &Budget) -> Self {
-        let mut page = Self::default();
-        add_consensus_metrics(status, &mut page);
-        add_log_metrics(status, &mut page);
-        add_state_machine_metrics(status, &mut page);
-        add_load_metrics(status, &mut page);
-        add_peer_metrics(status, &mut page);
-        add_server_metrics(status, &mut page);
-        add_budget_metrics(budget, &mut page);
-        page
+    pub fn with_names(full_name: fn(&str) -> String) -> Self {
+        Self { text: String::new(), full_name, current: String::new() }
+    }
+
+    /// Adds the metrics of the node that has this status and this budget.
+    #[must_use]
+    pub fn with_node(mut self, status: &NodeStatus, budget: &Budget) -> Self {
+        add_consensus_metrics(status, &mut self);
+        add_log_metrics(status, &mut self);
+        add_state_machine_metrics(status, &mut self);
+        add_load_metrics(status, &mut self);
+        add_peer_metrics(status, &mut self);
+        add_server_metrics(status, &mut self);
+        add_budget_metrics(budget, &mut self);
+        self
     }
 
     fn write_header(&mut self, name: &str, kind: &str, help: &str) {
-        let prefix = prefix_for(name);
+        self.current = (self.full_name)(name);
+        let name = &self.current;
         // Writing to a string cannot fail.
-        let _ = write!(self.0, "# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} {kind}\n");
+        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    fn write_sample(&mut self, name: &str, value: impl Display) {
-        let _ = writeln!(self.0, "{}{name} {value}", prefix_for(name));
+    /// Writes a sample of the metric of the last header. `suffix` follows its name, and has the labels.
+    fn write_sample(&mut self, suffix: &str, value: impl Display) {
+        let _ = writeln!(self.text, "{}{suffix} {value}", self.current);
     }
 
     /// Writes a gauge. `help` must be one line.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_header(name, "gauge", help);
-        self.write_sample(name, value);
+        self.write_sample("", value);
     }
 
     /// Writes a counter. `help` must be one line.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_header(name, "counter", help);
-        self.write_sample(name, value);
+        self.write_sample("", value);
     }
 
     /// Writes a counter for each set of labels, such as `a="1",b="2"`.
     pub fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
         self.write_header(name, "counter", help);
-        all.for_each(|(labels, count)| self.write_sample(&format!("{name}{{{labels}}}"), count));
+        all.for_each(|(labels, count)| self.write_sample(&format!("{{{labels}}}"), count));
     }
 
     /// Writes a histogram for each set of labels, which may be empty.
@@ -281,10 +279,10 @@ impl MetricsPage {
             let mut count = 0;
             for (bound, more) in bounds.zip(durations.buckets) {
                 count += more;
-                self.write_sample(&format!("{name}_bucket{{{before}le=\"{bound}\"}}"), count);
+                self.write_sample(&format!("_bucket{{{before}le=\"{bound}\"}}"), count);
             }
-            self.write_sample(&format!("{name}_sum{alone}"), micros_to_seconds(durations.total_us));
-            self.write_sample(&format!("{name}_count{alone}"), count);
+            self.write_sample(&format!("_sum{alone}"), micros_to_seconds(durations.total_us));
+            self.write_sample(&format!("_count{alone}"), count);
         }
     }
 }

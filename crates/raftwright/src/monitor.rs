@@ -14,7 +14,7 @@ pub use serde_json::Value;
 /// Bytes of a key that a [`Call`] keeps.
 pub const KEY_BYTES: usize = 96;
 
-/// Receiver of a node's measurements; see [`Node::set_monitor`](crate::Node::set_monitor).
+/// Receiver of a node's measurements; see [`Frontend::set_monitor`](crate::frontend::Frontend::set_monitor).
 ///
 /// The event loop of the node calls these methods, so they must not block, and should take less than a microsecond
 /// for each call.

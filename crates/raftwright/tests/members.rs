@@ -272,7 +272,7 @@ fn health_and_metrics_follow_the_state_of_a_node() {
     let first = a.start_first();
     check_until(|| first.readiness(), Result::is_ok).expect("ready");
     let metrics = check_until(|| first.metrics(), Result::is_ok).expect("metrics");
-    assert!(metrics.contains("\netcd_server_is_leader 1\n"), "{metrics}");
+    assert!(metrics.contains("\nraft_is_leader 1\n"), "{metrics}");
     assert!(metrics.contains("\nraft_client_memory_bytes "), "{metrics}");
 
     let waiting = start(b.with_secret_of(&a));

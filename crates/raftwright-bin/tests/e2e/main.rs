@@ -11,6 +11,7 @@ mod bench;
 mod budget;
 mod changes;
 mod classic;
+mod client_urls;
 mod connections;
 mod console;
 mod copies;

@@ -45,7 +45,7 @@ fn clients_at_each_others_ports_are_sent_to_the_right_one() {
     }
     let mut etcd_client = TcpStream::connect(("127.0.0.1", server.port)).expect("connected");
     etcd_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("sent");
-    server.process().wait_err("etcd clients and browsers need the address of --http");
+    server.process().wait_err("clients and browsers need a client URL");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod backup;
 mod calls;
 mod client_certificates;
 mod client_port;
+mod client_urls;
 mod directory;
 mod disk;
 mod etcd;

@@ -1,7 +1,7 @@
 //! `raft etcd`, and the program called as `etcd`: a server with etcd's command line.
 //!
 //! `table` says what happens to each flag, `settings` reads the flags, and `translate` builds the
-//! arguments of `raft server` from them.
+//! configuration of the server from them.
 
 mod settings;
 pub mod table;
@@ -37,7 +37,7 @@ impl EtcdArgs {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         });
         settings.complete(variables)?;
-        translate::server_args(settings)?.run(context)
+        translate::server_config(settings)?.run(context)
     }
 }
 

@@ -5,7 +5,7 @@ use raftwright::client::create_join_token;
 use serde_json::json;
 
 use super::join_token::{JOIN_TOKEN_VALID, describe_start};
-use crate::client::ClientArgs;
+use crate::client::EndpointArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::secret;
@@ -13,7 +13,7 @@ use crate::secret;
 /// Number of servers that can join with the printed join token: with the first one they are three.
 const JOINERS: u16 = 2;
 
-pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
+pub(crate) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem> {
     let (config, output) = (&client.load(context)?, &context.output);
     // With several, a second run could reach another server, and create a second cluster.
     let [server] = &config.endpoints[..] else {

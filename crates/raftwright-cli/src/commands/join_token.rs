@@ -12,7 +12,7 @@ use raftwright_protocol::{Address, fill};
 use serde_json::json;
 
 use super::users;
-use crate::client::{ClientArgs, ClientConfig, addresses_of};
+use crate::client::{ClientConfig, EndpointArgs, addresses_of};
 use crate::context::Context;
 use crate::errors::{Problem, other_program};
 use crate::exit::Exit;
@@ -74,7 +74,7 @@ pub(crate) struct JoinTokenArgs {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     valid: Option<Duration>,
     #[command(flatten)]
-    client: ClientArgs,
+    client: EndpointArgs,
 }
 
 impl JoinTokenArgs {

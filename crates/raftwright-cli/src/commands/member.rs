@@ -16,6 +16,7 @@ use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
 use crate::commands::{accept_loss, verify};
 use crate::context::Context;
+use crate::endpoints::endpoints_option;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
@@ -216,9 +217,9 @@ fn change_failed_problem(
             // A server that was started with a join token has joined by itself.
             config.problem(error, effect_participle(change)).hint(format!(
                 "{address} is a member already; remove the old one: raft member remove '{}' \
-                 --endpoints '{}'",
+                 {}",
                 old.address,
-                join_addresses(&config.endpoints)
+                endpoints_option(&join_addresses(&config.endpoints))
             ))
         }
         _ => config.problem(error, effect_participle(change)),

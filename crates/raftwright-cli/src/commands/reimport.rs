@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftwright_etcd::source::{StandbyCluster, date_ms};
+use raftwright_etcd::date_ms;
+use raftwright_etcd::source::StandbyCluster;
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::{Consistency, Sections};
 use raftwright_store::standby::{self, Error, Phase, Standby};

@@ -1,12 +1,14 @@
-//! `raft server`, and `-c ... -p ...`.
+//! Runs a server, whichever command line has configured it.
 
 pub mod api;
 pub(crate) mod args;
-mod as_etcd;
+pub(crate) mod config;
 mod joining;
+mod listeners;
 pub(crate) mod log;
 mod notices;
 pub(crate) mod peers;
+mod readiness;
 mod show;
 mod stdin;
 mod systemd;
@@ -19,30 +21,27 @@ use std::{env, process, thread};
 
 use raftwright::budget::{Budget, available_memory};
 use raftwright::{
-    Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
+    Builder, CertificateFiles, Failure, FailureClass, Node, PeerTrust, ServerCertificates, block_on,
 };
 use raftwright_etcd::source::{Inspector, SourceConfig, follow_source};
 use raftwright_etcd::top::Collector;
-use raftwright_http::{
-    self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
-};
+use raftwright_http::{self as http, HttpAddress, HttpListeners, HttpServer};
 use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, Limits, Store};
 use tracing::subscriber::with_default;
 
 use crate::context::Context;
+use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::datadir;
-use crate::host::environment::ignored_variables;
-use crate::host::machine;
-use crate::host::select::{CLASSIC, Selection, find_own_address};
-use crate::host::signals;
+use crate::host::select::{Selection, find_own_address};
+use crate::host::{datadir, machine, signals};
 use crate::output::{Format, Printer};
 use crate::secret;
-use crate::source::is_at_source;
-use args::{ServerArgs, Tuning};
+use args::ServerOptions;
+use config::ServerConfig;
+use listeners::{client_url, listen_for_http};
 use log::{Log, LogFormat};
 use notices::Notices;
 use systemd::Systemd;
@@ -63,17 +62,13 @@ const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has started, with its HTTP server.
 type Running = (Node<Store>, Option<HttpServer>);
 
-impl ServerArgs {
+impl ServerConfig {
     /// Runs a server until it is stopped, or must stop.
     pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
-        self.tuning = self.tuning.or_variables()?;
-        self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
+        self.options = self.options.or_variables()?;
         let log = Log::new(&self, context.output);
         let notices = Notices::start(log)?;
-        // etcd's command line has reported its own.
-        if self.tuning.etcd.is_none() {
-            ignored_variables(&(context.definition)()).iter().for_each(|line| notices.note(line));
-        }
+        self.notes.iter().for_each(|line| notices.note(line));
         let served = run_node(&self, context, &notices);
         notices.flush();
         served.or_else(|problem| exit_with_problem(problem, log))
@@ -95,62 +90,71 @@ fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     process::exit(problem.exit.code().into())
 }
 
-fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(), Problem> {
+fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Result<(), Problem> {
     let output = &context.output;
-    let selection = match (&args.join, &args.cluster) {
-        (Some(join_token), _) => joining::select_address(join_token, &args.listen)?,
-        (None, None) => Selection::InitialMember(args.listen.clone()),
+    let selection = match (&config.join, &config.cluster) {
+        (Some(join_token), _) => joining::select_address(join_token, &config.listen)?,
+        (None, None) => Selection::InitialMember(config.listen.clone()),
         (None, Some(cluster)) => {
-            find_own_address(cluster, &args.listen, args.flags, machine::locate_host)?
+            find_own_address(cluster, &config.listen, config.flags, machine::locate_host)?
         }
     };
-    let (said, home) = (args.tuning.data_dir.as_deref(), env::var_os("HOME").map(PathBuf::from));
-    let dir =
-        datadir::choose_data_dir(said, home.as_deref(), &machine::hostname(), args.listen.port())?;
-    check_data_dir(args, &dir, selection.address(), notices)?;
-    let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
+    let (said, home) = (config.options.data_dir.as_deref(), env::var_os("HOME").map(PathBuf::from));
+    let dir = datadir::choose_data_dir(
+        said,
+        home.as_deref(),
+        &machine::hostname(),
+        config.listen.port(),
+    )?;
+    check_data_dir(config, &dir, selection.address(), notices)?;
+    let faults = config.until_stdin_closes.then(stdin::follow_parent).transpose()?;
     let is_new = !dir.join("NODE").exists();
-    let peers = args.tuning.peers.trust(selection.address())?;
+    let peers = config.options.peers.trust(selection.address())?;
     let peers = secret::PEERS.get_or_init(|| peers).clone();
-    let secret_file = joining::load_secret(args, context.secret_file.as_deref(), is_new)?;
-    if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
-        notices.note(format!("a cluster of one, because {} is not given", args.flags.cluster));
+    let secret_file = joining::load_secret(config, context.secret_file.as_deref(), is_new)?;
+    if is_new && joining::is_alone(config) && !joining::is_reachable(config) {
+        notices.note(format!("a cluster of one, because {} is not given", config.flags.cluster));
     }
     machine::raise_open_files_limit();
     // From here on no signal is lost: before the server has started, a signal ends the program.
     let stop = Arc::new(Mutex::new(None));
     let systemd = Systemd::connect(notices);
     stop_on_signal(Arc::clone(&stop), notices.clone(), systemd.clone())?;
-    let certificates = load_certificates(&args.tuning)?;
-    let source = args.tuning.source.clone().load()?;
-    let listeners = listen_for_http(&args.tuning, source.as_ref(), notices)?;
-    let known = args.cluster.as_deref().unwrap_or_default();
+    let certificates = load_certificates(config)?;
+    let source = config.options.source.clone().load()?;
+    let listeners = listen_for_http(config, source.as_ref(), notices)?;
+    let known = config.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
-    let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
+    let problem = |failure| server_problem(&failure, &config.options, selection.address(), &others);
     let limits =
-        Limits { has_source: source.is_some(), ..store_limits(&args.tuning, notices, output) };
+        Limits { has_source: source.is_some(), ..store_limits(&config.options, notices, output) };
     let store = move || Store::new(limits);
-    let mut builder = node_builder(args, &selection, &dir, secret_file, context).peers(peers);
+    let serves_commands =
+        matches!(peers, PeerTrust::Secret) || !secret::cluster_secret().is_empty();
+    let mut builder = node_builder(config, &selection, &dir, secret_file, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
-    let advertised = client_url(&args.tuning, &listeners, selection.address());
+    let advertised = client_url(&config.options, &listeners, selection.address());
     if let Some(url) = &advertised {
         builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
+        if !serves_commands {
+            endpoints::set_own_url(selection.address(), url);
+        }
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
     let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
-    let serve = || serve_http(listeners, args, own, certificates);
+    let serve = || serve_http(listeners, config, own, certificates);
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
     let (_, http) = on_stop.insert((node.clone(), with_default(notices.clone(), serve)?));
     let follow = || start_standby(own, source, http.as_ref(), advertised.as_deref(), &dir);
     with_default(notices.clone(), follow).map_err(|error| Problem::of_thread(&error))?;
     drop(on_stop);
-    if args.tuning.etcd.is_some() {
-        as_etcd::note_when_ready(node.clone(), notices.clone())?;
+    if config.logs_readiness {
+        readiness::note_when_ready(node.clone(), notices.clone())?;
     }
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
@@ -174,27 +178,18 @@ fn start_standby(
     follow_source(own.node, source, dir.into())
 }
 
-/// Returns the URL for etcd's list of members. Other machines need one that they can reach.
-fn client_url(tuning: &Tuning, listeners: &[HttpListeners], own: &Address) -> Option<String> {
-    let of_http = listeners.iter().filter(|http| http.content() == http::Content::Everything);
-    let http = of_http
-        .min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))?;
-    Some(tuning.client_url.clone().unwrap_or_else(|| http.client_url(own)))
-}
-
 /// Refuses a directory of etcd, and warns of one that is not durable.
 fn check_data_dir(
-    args: &ServerArgs,
+    config: &ServerConfig,
     dir: &Path,
     address: &Address,
     notices: &Notices,
 ) -> Result<(), Problem> {
     datadir::refuse_etcd_data(dir, address)?;
-    if let Some(etcd) = &args.tuning.etcd {
-        etcd.notes.iter().for_each(|note| notices.note(note));
-        as_etcd::make_private(dir);
+    if config.repairs_file_modes {
+        datadir::make_private(dir);
     }
-    if !args.until_stdin_closes && datadir::is_in_memory(dir) {
+    if !config.until_stdin_closes && datadir::is_in_memory(dir) {
         let dir = dir.display();
         notices
             .note(format!("warning: {dir} is in memory (tmpfs): a power cut loses what it holds"));
@@ -205,13 +200,14 @@ fn check_data_dir(
 /// Describes why the node failed. If its port is in use, the cause may be this process, which listens for HTTP first.
 fn server_problem(
     failure: &Failure,
-    tuning: &Tuning,
+    options: &ServerOptions,
     own: &Address,
     others: &[Address],
 ) -> Problem {
     let problem = Problem::of_server(failure, own, others);
-    let port = tuning.bind.as_ref().unwrap_or(own).port();
-    let mut http = tuning.http.iter().flatten().filter_map(HttpAddress::tcp).chain(&tuning.health);
+    let port = options.bind.as_ref().unwrap_or(own).port();
+    let mut http =
+        options.http.iter().flatten().filter_map(HttpAddress::tcp).chain(&options.health);
     match failure.class {
         FailureClass::Address(io::ErrorKind::AddrInUse) if http.any(|http| http.port() == port) => {
             problem.hint(format!(
@@ -225,23 +221,23 @@ fn server_problem(
 
 fn serve_http(
     listeners: Vec<HttpListeners>,
-    args: &ServerArgs,
+    config: &ServerConfig,
     own: http::OwnServer<'_>,
     certificates: Option<Arc<ServerCertificates>>,
 ) -> Result<Option<HttpServer>, Problem> {
     if listeners.is_empty() {
         return Ok(None);
     }
-    let tuning = &args.tuning;
-    let common_name_users = tuning.common_name_users;
+    let options = &config.options;
+    let common_name_users = options.common_name_users;
     let source = http::HttpSource {
         own: Some(own),
-        known: args.cluster.as_deref().unwrap_or_default(),
-        backup_dir: tuning.backup_dir.clone(),
+        known: config.cluster.as_deref().unwrap_or_default(),
+        backup_dir: options.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
-        threads: tuning.http_threads,
-        progress_interval: tuning.watch_progress_interval,
-        stops_when_removed: tuning.etcd.is_some(),
+        threads: options.http_threads,
+        progress_interval: options.watch_progress_interval,
+        stops_when_removed: config.stops_when_removed,
         client_options: secret::client_options,
         ..http::HttpSource::default()
     };
@@ -249,15 +245,16 @@ fn serve_http(
 }
 
 /// Loads the certificates for clients, if there are any.
-fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>, Problem> {
-    if (tuning.client_crl.is_some() || tuning.common_name_users) && tuning.client_ca.is_none() {
+fn load_certificates(config: &ServerConfig) -> Result<Option<Arc<ServerCertificates>>, Problem> {
+    let options = &config.options;
+    if (options.client_crl.is_some() || options.common_name_users) && options.client_ca.is_none() {
         return Err(Problem::usage("--client-crl and --common-name-users need --client-ca"));
     }
-    let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
+    let files = match (options.cert.clone(), options.key.clone(), options.client_ca.clone()) {
         (None, None, None) => return Ok(None),
         (Some(certificate), Some(key), client_ca) => {
-            let client_crl = tuning.client_crl.clone();
-            let tls12_suites = tuning.etcd.as_ref().and_then(|etcd| etcd.tls12_suites.clone());
+            let client_crl = options.client_crl.clone();
+            let tls12_suites = config.tls12_suites.clone();
             fill!(CertificateFiles { certificate, key, client_ca, client_crl, tls12_suites })
         }
         _ => {
@@ -270,116 +267,54 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
     loaded.map(Arc::new).map(Some).map_err(problem)
 }
 
-/// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
-fn listen_for_http(
-    tuning: &Tuning,
-    source: Option<&SourceConfig>,
-    notices: &Notices,
-) -> Result<Vec<HttpListeners>, Problem> {
-    let of_etcd = tuning.etcd.as_ref().map(|etcd| as_etcd::listen(etcd, source, notices));
-    let mut all = of_etcd.transpose()?.unwrap_or_default();
-    for address in tuning.http.iter().flatten() {
-        let access = http::AccessOptions {
-            has_certificate: tuning.cert.is_some(),
-            has_client_ca: tuning.client_ca.is_some(),
-            allows_plaintext: tuning.http_allow_plaintext,
-            insecure: tuning.insecure,
-            local_users: tuning.local_users.clone().unwrap_or_default(),
-        };
-        let problem = |error| bind_problem(&error, "--http");
-        let closed = HttpListeners::closed(address.clone(), access).map_err(problem)?;
-        if is_at_source(address, source) {
-            all.push(note_waiting(closed, notices));
-            continue;
-        }
-        let listeners = closed.open().map_err(problem)?;
-        let url = listeners.url();
-        notices.note(match address.tcp() {
-            Some(_) => format!("the console is {url}, metrics are at {url}metrics"),
-            None => format!("etcd's API is at {}", url.trim_end_matches('/')),
-        });
-        all.push(listeners);
-    }
-    if let Some(address) = &tuning.health {
-        let listeners =
-            http::bind_health(address).map_err(|error| bind_problem(&error, "--health"))?;
-        notices.note(format!("health checks and metrics are at {}", listeners.url()));
-        all.push(listeners);
-    }
-    Ok(all)
-}
-
-fn note_waiting(closed: HttpListeners, notices: &Notices) -> HttpListeners {
-    notices.note(format!("{} belongs to the source until raft take-over", closed.url()));
-    closed
-}
-
-/// Describes why the HTTP address of this flag cannot be opened.
-fn bind_problem(error: &BindError, flag: &str) -> Problem {
-    let (exit, hint) = match error {
-        BindError::Listen(..) => (Exit::Io, format!("use another address: {flag} ADDRESS")),
-        BindError::Access(AccessError::ClientCaWithPlaintext) => {
-            (Exit::Usage, "leave out --client-ca or --http-allow-plaintext".into())
-        }
-        BindError::Access(AccessError::Exposed(address)) => (
-            Exit::Usage,
-            format!(
-                "use --http :{} for this machine only, or give --cert and --key; for passwords over plain \
-                 HTTP on a private network, give --http-allow-plaintext",
-                address.port()
-            ),
-        ),
-    };
-    Problem::new(exit, error.to_string()).hint(hint)
-}
-
 fn node_builder(
-    args: &ServerArgs,
+    config: &ServerConfig,
     selection: &Selection,
     dir: &Path,
     secret_file: Option<PathBuf>,
     context: &Context,
 ) -> Builder {
-    let initial_members = match (selection, &args.cluster) {
+    let initial_members = match (selection, &config.cluster) {
         (Selection::InitialMember(address), None) => vec![address.clone()],
         (_, cluster) => cluster.clone().unwrap_or_default(),
     };
     // Containers and service managers collect both streams as one log.
-    let is_json = args.tuning.log_format == Some(LogFormat::Json) && args.flags != CLASSIC;
+    let is_json = config.options.log_format == Some(LogFormat::Json) && !config.keeps_output_format;
     let output = if is_json { Printer { format: Format::Jsonl } } else { context.output };
     let mut builder = raftwright::node(dir)
         .listen(selection.address().clone())
         .cluster(initial_members)
-        .cluster_state(args.tuning.peers.cluster_state)
+        .cluster_state(config.options.peers.cluster_state)
         .secret(secret::cluster_secret())
-        .local_users(args.tuning.local_users.clone().unwrap_or_default())
-        .insecure(args.tuning.insecure)
-        .moved(args.tuning.moved)
-        .budget(Budget::of_process(args.tuning.client_memory))
+        .local_users(config.options.local_users.clone().unwrap_or_default())
+        .insecure(config.options.insecure)
+        .foreign_peers(&raftwright_etcd::ETCD_PEERS)
+        .moved(config.options.moved)
+        .budget(Budget::of_process(config.options.client_memory))
         .commands_version(COMMANDS_VERSION)
-        .verify_interval(args.tuning.verify_interval.unwrap_or(VERIFY_INTERVAL))
+        .verify_interval(config.options.verify_interval.unwrap_or(VERIFY_INTERVAL))
         .lines(Box::new(move |line| show::show_line(&line, &output)));
     if let Some(file) = secret_file {
         builder = builder.secret_file(file);
     }
-    if let Some(join_token) = &args.join {
+    if let Some(join_token) = &config.join {
         builder = builder.join(join_token.clone());
     }
-    if let Some(address) = &args.tuning.bind {
+    if let Some(address) = &config.options.bind {
         builder = builder.bind(address.clone());
     }
-    if let Some(timeout) = args.tuning.election_timeout {
+    if let Some(timeout) = config.options.election_timeout {
         builder = builder.election_timeout(timeout);
     }
-    if let Some(http) = args.tuning.http.iter().flatten().find_map(HttpAddress::tcp) {
+    if let Some(http) = config.options.http.iter().flatten().find_map(HttpAddress::tcp) {
         builder = builder.member_data("http", http.to_string());
     }
-    if let Some(name) = &args.tuning.name {
+    if let Some(name) = &config.options.name {
         builder = builder.member_data(http::MEMBER_NAME, name);
     }
-    let bytes = args.tuning.snapshot_bytes;
+    let bytes = config.options.snapshot_bytes;
     let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);
-    snapshots.entries = args.tuning.snapshot_entries.unwrap_or(snapshots.entries);
+    snapshots.entries = config.options.snapshot_entries.unwrap_or(snapshots.entries);
     builder.snapshots(snapshots)
 }
 
@@ -389,15 +324,15 @@ pub(crate) fn default_quota() -> u64 {
 }
 
 /// Returns the limits of the state machine, which depend on this machine's memory.
-fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
+fn store_limits(options: &ServerOptions, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
     let memory = available_memory();
     let room = memory / STATE_SHARE;
-    limits.memory_bytes_max = tuning.quota.is_none().then_some(room);
-    limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
-    limits.map_bytes_max = tuning.quota.unwrap_or_else(default_quota);
-    limits.history = tuning.history.unwrap_or(limits.history);
-    match tuning.quota {
+    limits.memory_bytes_max = options.quota.is_none().then_some(room);
+    limits.text_bytes_max = options.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
+    limits.map_bytes_max = options.quota.unwrap_or_else(default_quota);
+    limits.history = options.history.unwrap_or(limits.history);
+    match options.quota {
         Some(quota) if quota > memory / 4 * 3 => notices.note(format!(
             "warning: the quota is {} MiB, and this process has {} MiB of memory, which may run \
              out before a write is refused: a full store needs about 1.3 times the quota",
@@ -414,7 +349,7 @@ fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits 
     }
     let is_read_by_people = io::stdout().is_terminal() && !output.format.is_json();
     let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);
-    limits.print_bytes_max = tuning.print_max.or(print_max).unwrap_or(limits.print_bytes_max);
+    limits.print_bytes_max = options.print_max.or(print_max).unwrap_or(limits.print_bytes_max);
     limits
 }
 
@@ -439,19 +374,4 @@ fn stop_on_signal(
         }
     };
     signals::watch_signals(on_signal)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_http_address_that_cannot_be_opened_has_a_hint_and_an_exit_code() {
-        let address: Address = "0.0.0.0:19990".parse().expect("an address");
-        let exposed = bind_problem(&AccessError::Exposed(address.clone()).into(), "--http");
-        let hint = exposed.hint.expect("there is one");
-        assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
-        let taken = BindError::Listen(address.into(), io::ErrorKind::AddrInUse.into());
-        assert_eq!(bind_problem(&taken, "--http").exit, Exit::Io);
-    }
 }

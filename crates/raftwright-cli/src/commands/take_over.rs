@@ -8,10 +8,9 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftwright_etcd::MEMBER_CLIENT_URLS;
-use raftwright_etcd::source::{
-    Connector, SourceAnswer, SourceConfig, SourceUrl, StandbyCluster, date_ms,
-};
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::source::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
+use raftwright_etcd::{MEMBER_CLIENT_URLS, date_ms};
 use raftwright_protocol::{Consistency, Sections};
 use raftwright_store::standby::{
     self, Error, Operator, Phase, Probe, Progress, Standby, StopCommand,
@@ -144,7 +143,7 @@ fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Pro
 }
 
 /// Returns the client URLs that the servers of the standby advertise.
-fn own_urls(config: &ClientConfig) -> Result<Vec<SourceUrl>, Problem> {
+fn own_urls(config: &ClientConfig) -> Result<Vec<ClientUrl>, Problem> {
     let reports =
         survey_servers(config, Sections::STATUS)?.into_iter().filter_map(|it| it.answer.ok());
     let lists =

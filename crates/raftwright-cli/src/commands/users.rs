@@ -18,6 +18,7 @@ use serde_json::json;
 use super::take_over::read_standby;
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
+use crate::endpoints::uses_client_urls;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::text::format_timestamp;
@@ -216,6 +217,9 @@ fn next_step(command: &AdminCommand) -> Option<String> {
     match command {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
             Some(name) => format!("programs with a certificate for {name} have these roles now"),
+            None if uses_client_urls() => {
+                format!("to let {name} log in, set a password: raft user password '{name}'")
+            }
             None => format!(
                 "to let {name} log in, create a join token on a server: raft join-token --user '{name}'; for \
                  etcd clients, set a password: raft user password '{name}'"

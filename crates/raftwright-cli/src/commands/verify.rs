@@ -6,7 +6,8 @@ use serde_json::json;
 
 use crate::client::{self, ClientArgs, find_member};
 use crate::context::Context;
-use crate::errors::{Problem, READ};
+use crate::endpoints::endpoints_option;
+use crate::errors::{Problem, READ, refill_command};
 use crate::exit::Exit;
 use crate::output::Table;
 use crate::values::{address, join_addresses};
@@ -43,7 +44,8 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
         (format!("the states differ, and none has a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
-        let hint = format!("{}: {why}; see raft why --endpoints '{endpoints}'", silent.address);
+        let hint =
+            format!("{}: {why}; see raft why {}", silent.address, endpoints_option(endpoints));
         (format!("no hash from {}", names(Verdict::NoAnswer)), hint)
     } else {
         with(Verdict::NotCompared).next()?;
@@ -54,11 +56,6 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
         )
     };
     Some(Problem::failed_check(Exit::NotFound, what).hint(hint))
-}
-
-/// Returns the command line that refills a member.
-pub(super) fn refill_command(member: &str, endpoints: &str) -> String {
-    format!("raft member refill '{member}' --endpoints '{endpoints}'")
 }
 
 pub(crate) fn refill(

@@ -3,12 +3,13 @@
 
 use std::io;
 
+use raftwright::frontend::HTTP_AT_ENDPOINT;
 use raftwright::{FailureClass, StateMachine};
 use raftwright_log::OpenError;
 use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
-use raftwright_server::notice::{add_command, replace_command};
 use raftwright_store::Store;
 
+use crate::endpoints::{endpoints_option, uses_client_urls};
 use crate::values::join_addresses;
 
 /// Returns the name of a server's state machine, if the server is another program than `raft server`.
@@ -31,6 +32,24 @@ pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String
     )
 }
 
+/// Returns the command that adds the server at `address`, sent to the member at `contact`.
+pub(crate) fn add_command(address: &str, contact: &str) -> String {
+    match uses_client_urls() {
+        true => format!("raft member add '{address}' {}", endpoints_option(contact)),
+        false => format!("raft -C addserver -m '{address}' -S '{contact}'"),
+    }
+}
+
+/// Returns the command that replaces the member `old`, given by id or address, by the server at `address`.
+pub(crate) fn replace_command(old: &str, address: &str, contact: &str) -> String {
+    format!("raft member replace '{old}' '{address}' {}", endpoints_option(contact))
+}
+
+/// Returns the command that refills a member.
+pub(crate) fn refill_command(member: &str, contact: &str) -> String {
+    format!("raft member refill '{member}' {}", endpoints_option(contact))
+}
+
 /// Next step for data in a format that is no longer read.
 pub(crate) const TOO_OLD_HINT: &str = "nothing was changed; read the data with the program that wrote it, and \
     write it to a new cluster in an empty directory";
@@ -42,7 +61,8 @@ pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
 /// Returns the next step for the user if no server answers, or none that leads.
 pub(super) fn hint_without_leader(endpoints: &str) -> String {
     format!(
-        "check that a majority of the servers is running: raft status --endpoints '{endpoints}'"
+        "check that a majority of the servers is running: raft status {}",
+        endpoints_option(endpoints)
     )
 }
 
@@ -50,8 +70,8 @@ pub(super) fn hint_without_leader(endpoints: &str) -> String {
 /// request, and `endpoints` are the servers that were asked.
 #[warn(clippy::wildcard_enum_match_arm)]
 pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str) -> String {
-    let status = format!("raft status --endpoints '{endpoints}'");
-    let list = format!("raft member list --endpoints '{endpoints}'");
+    let status = format!("raft status {}", endpoints_option(endpoints));
+    let list = format!("raft member list {}", endpoints_option(endpoints));
     let text = match reason {
         Reason::NoLeader | Reason::NotLeader { .. } | Reason::LeaderLost => {
             return hint_without_leader(endpoints);
@@ -66,7 +86,9 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             "messages are kept for good: start the servers with a larger --text-log-max, or with \
              more memory if that is full"
         }
-        Reason::Full { .. } => "delete keys, or start the servers with a larger --quota",
+        Reason::Full { .. } => {
+            "delete keys, or start the servers with a larger --quota (--quota-backend-bytes)"
+        }
         Reason::TooLarge { .. } => "split it",
         Reason::AnswerForgotten { .. } => "read the state to see what it did",
         Reason::Withdrawn { .. } => "send it again as a new request",
@@ -90,10 +112,7 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
                 "choose another address, or replace the member by the server: {replace}"
             );
         }
-        Reason::Denied { .. } => {
-            "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
-             TOKEN here; or give the file with the secret of the cluster: --secret-file FILE"
-        }
+        Reason::Denied { .. } => hint_after_denial(),
         Reason::HasData { .. } => {
             "stop it, keep its data, start it with an empty data directory, then ask again"
         }
@@ -111,10 +130,26 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
         Reason::Invalid(_) if ["handed over", "upgraded"].contains(&action) => {
             return format!("check that all members run and are up to date: {status}");
         }
+        Reason::Invalid(what) if what == HTTP_AT_ENDPOINT => {
+            "give --endpoints the addresses of --listen, or client URLs that begin with http:// or https://"
+        }
         Reason::Invalid(_) => "raft -h describes the commands",
         _ => return format!("check the cluster: {status}"),
     };
     text.into()
+}
+
+fn hint_after_denial() -> &'static str {
+    match uses_client_urls() {
+        true => {
+            "give the credentials that etcdctl needs for this: --cacert, --cert and --key, or --user"
+        }
+        false => {
+            "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
+             TOKEN here; or give the file with the secret of the cluster: --secret-file FILE. If the \
+             servers have etcd's flags, give --endpoints a client URL, such as https://HOST:2379"
+        }
+    }
 }
 
 /// Returns the next step for the user after the failure of the server at `address`. `others` are
@@ -158,10 +193,10 @@ pub(super) fn hint_after_server_failure(
         }
         FailureClass::OtherAddress => {
             "start it at that address, or use another directory with --data-dir; if the member \
-             moved to the new address, start it with --moved"
+             moved to the new address, start it with --moved (RAFT_MOVED=true)"
         }
         FailureClass::InitialMembers => {
-            "start all initial members with the same list (-c or --cluster), each with an address \
+            "start all initial members with the same list (-c, --cluster or --initial-cluster), each with an address \
              of its own"
         }
         FailureClass::TooOld => TOO_OLD_HINT,

@@ -1,6 +1,7 @@
 //! Default data directory of a server: `~/.goraft/<hostname>_<port>`.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raftwright_protocol::Address;
@@ -74,6 +75,25 @@ fn find_data_dir_of_old_hostname(all: &Path, ours: &Path, port: u16) -> Option<P
         .filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().ends_with(&suffix)))
         .filter(|dir| fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()))
         .min()
+}
+
+/// Takes the access to existing data away from other users. Units and volumes that were written for etcd may grant
+/// it before each start. What cannot be changed is reported when the data directory is opened.
+pub(crate) fn make_private(dir: &Path) {
+    fn restrict(path: &Path, found: &fs::Metadata, depth: u8) {
+        let mode = found.permissions().mode();
+        if mode & 0o077 != 0 && !found.is_symlink() {
+            let _checked_later =
+                fs::set_permissions(path, PermissionsExt::from_mode(mode & !0o077));
+        }
+        let entries = (found.is_dir() && depth > 0).then(|| fs::read_dir(path).ok()).flatten();
+        for entry in entries.into_iter().flatten().flatten() {
+            entry.metadata().iter().for_each(|found| restrict(&entry.path(), found, depth - 1));
+        }
+    }
+    if let Some(found) = fs::metadata(dir).ok().filter(|_| dir.join("NODE").exists()) {
+        restrict(dir, &found, 2);
+    }
 }
 
 #[cfg(test)]

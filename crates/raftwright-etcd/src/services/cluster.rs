@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use raftwright::frontend::Frontend;
 use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::{
     Address, Changed, KnownMember, MemberChange, MemberName, MemberRow, NodeStatus, Outcome, Reason,

@@ -6,6 +6,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use raftwright::frontend::Frontend;
 use raftwright::users::{Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftwright::Leadership;
+use raftwright::frontend::Frontend;
 use raftwright_protocol::{MembershipState, NodeStatus, ProblemKind};
 use tokio::time::{sleep, timeout};
 
@@ -14,9 +15,6 @@ use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::services::Etcd;
 use crate::services::cluster::is_learner;
 use crate::status::{Code, Status};
-
-/// The only call that JSON does not have.
-pub(crate) const HEALTH_CHECK: &str = "Health/Check";
 
 /// Names that etcd gives the checks of `/readyz`. `/livez` has the first one.
 pub const READY_CHECKS: [&str; 4] =

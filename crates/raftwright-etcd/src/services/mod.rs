@@ -1,6 +1,7 @@
 //! The gRPC services, one in each module. [`Etcd`] has the state that all handlers share, and chooses
 //! the handler for a call.
 
+mod admin;
 pub(crate) mod auth;
 pub(crate) mod cluster;
 mod console;
@@ -8,6 +9,7 @@ pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub(crate) mod long_responses;
 pub(crate) mod maintenance;
 pub(crate) mod request_limits;
 mod view;
@@ -22,6 +24,7 @@ use bytes::Bytes;
 use raftwright::Node;
 use raftwright::budget::Account;
 use raftwright::client::Client;
+use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, UserId};
 use raftwright_store::{ANSWER_BYTES_MAX, Answer, Command, Keys, Store};
@@ -31,21 +34,22 @@ use tokio::time::sleep;
 
 use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::Caller;
+use crate::date_ms;
 use crate::locked;
 use crate::message::{Kind, Message};
 use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
+use crate::method::{Method, Service};
+use crate::services::admin::AdminService;
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
-use crate::services::health::{HEALTH_CHECK, Phase};
-use crate::services::kv::range_stream::RANGE_STREAM;
+use crate::services::health::Phase;
 use crate::services::lease::renewals::Renewals;
+use crate::services::long_responses::LongResponses;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
 use crate::services::watch::feed::Feed;
-use crate::source::date_ms;
 use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
-use crate::transport::long_responses::LongResponses;
 
 /// Pause after an error of the node, before the next question.
 const RETRY: Duration = Duration::from_millis(100);
@@ -64,9 +68,6 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Memory and work for an operation of a transaction once it is decoded, with its response.
 const OPERATION_BYTES: usize = 768;
-
-/// Ends of the names of the other calls that change nothing, and whose responses may be long.
-const LONG_READS: [&str; 5] = ["TimeToLive", "Leases", "List", "Get", "/Leader"];
 
 /// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
 /// which scripts do not expect.
@@ -190,7 +191,7 @@ impl Etcd {
         let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
-        tokio::spawn(Arc::clone(&service).report_counts());
+        tokio::spawn(Arc::clone(&service).do_chores());
         service
     }
 
@@ -322,36 +323,46 @@ impl Etcd {
         })
     }
 
-    /// Copies the counts to the status of the node, from which the console gets them. Ends the responses
-    /// that have expired, probes the other members, and releases the changes that the watchers have had time to read.
-    async fn report_counts(self: Arc<Self>) {
-        let (mut announced, mut was_standby) = (0, false);
+    /// Does the periodic work of the service, in one task so that an idle server wakes up once for it.
+    async fn do_chores(self: Arc<Self>) {
+        let mut announced = 0;
+        let mut was_standby = false;
         while !self.node.has_ended() {
             self.node.probe_members();
-            if let Some(Counts { keys, leases, watchers, standby_lag, has_standby_problem }) =
-                self.counts().await
-            {
-                was_standby |= standby_lag.is_some();
-                if was_standby {
-                    let [ms, revisions] = standby_lag.unwrap_or_default();
-                    self.node.set_gauge("standby", standby_lag.is_some().into());
-                    self.node.set_gauge("standby_problem", has_standby_problem.into());
-                    self.node.set_gauge("standby_lag_ms", ms);
-                    self.node.set_gauge("standby_lag_revisions", revisions);
-                }
-                self.node.set_gauge("keys", keys);
-                self.node.set_gauge("leases", leases as u64);
-                self.node.set_gauge("watchers", watchers as u64);
+            if let Some(counts) = self.counts().await {
+                // A gauge cannot be removed, so those of a promoted standby go to zero.
+                was_standby |= counts.standby_lag.is_some();
+                self.publish_counts(counts, was_standby);
             }
+            // The watchers have had one interval to read these changes.
             let read_by_now = std::mem::replace(&mut announced, self.feed().through());
-            let release = |store: &Store| {
-                store.release_changes(read_by_now);
-                store.oldest_revision()
-            };
-            if let Ok(oldest) = self.read_own(release).await {
-                self.long_responses.expire(oldest);
-            }
+            self.release_history(read_by_now).await;
             sleep(COUNTS_INTERVAL).await;
+        }
+    }
+
+    /// Copies the counts to the status of the node, from which the console gets them.
+    fn publish_counts(&self, counts: Counts, with_standby: bool) {
+        if with_standby {
+            let [ms, revisions] = counts.standby_lag.unwrap_or_default();
+            self.node.set_gauge("standby", counts.standby_lag.is_some().into());
+            self.node.set_gauge("standby_problem", counts.has_standby_problem.into());
+            self.node.set_gauge("standby_lag_ms", ms);
+            self.node.set_gauge("standby_lag_revisions", revisions);
+        }
+        self.node.set_gauge("keys", counts.keys);
+        self.node.set_gauge("leases", counts.leases as u64);
+        self.node.set_gauge("watchers", counts.watchers as u64);
+    }
+
+    /// Lets the store free compacted changes up to a revision, and ends the responses that keep such records alive.
+    async fn release_history(&self, through: u64) {
+        let release = |store: &Store| {
+            store.release_changes(through);
+            store.oldest_revision()
+        };
+        if let Ok(oldest) = self.read_own(release).await {
+            self.long_responses.expire(oldest);
         }
     }
 
@@ -414,11 +425,10 @@ impl Etcd {
         Ok(())
     }
 
-    /// Answers a call with one encoded request and one response. `method` is the name of the service and that of
-    /// the call.
+    /// Answers a call with one encoded request and one response.
     pub(crate) async fn call(
         self: &Arc<Self>,
-        method: &str,
+        method: Method,
         request: Bytes,
         recording: &mut Recording<'_>,
     ) -> Result<Message, Status> {
@@ -426,31 +436,31 @@ impl Etcd {
         self.dispatch(method, request).await.inspect(|response| recording.set_response(response))
     }
 
-    async fn dispatch(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Message, Status> {
+    async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
         let operation_bytes = check_request(method, &request)? * OPERATION_BYTES;
         let _decoded = self.charge(operation_bytes)?;
         self.spend(operation_bytes).await;
-        if method == HEALTH_CHECK {
+        if method == Method::Check {
             return Ok(Message::of(&Box::pin(self.check_health(&decode(request)?)).await?));
         }
         // A write that was applied must not fail for the lack of a header.
         self.cluster_id().await?;
         match method {
-            "KV/Range" => {
+            Method::Range => {
                 let request: RangeRequest = decode(request)?;
                 if !request.serializable {
                     self.check_not_learner().await?;
                 }
                 self.range(request).await
             }
-            "KV/Put" => self.put(decode(request)?).await,
-            "KV/Txn" => self.txn(decode(request)?).await,
+            Method::Put => self.put(decode(request)?).await,
+            Method::Txn => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
-            RANGE_STREAM => Box::pin(self.range_stream(decode(request)?)).await,
-            "KV/DeleteRange" => Box::pin(self.delete_range(decode(request)?)).await,
+            Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
+            Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
             _ => {
                 let mut message = Box::pin(self.call_rare(method, request)).await?;
-                if LONG_READS.iter().any(|name| method.ends_with(name)) {
+                if method.is_long_read() {
                     message.kind = Kind::Read;
                 }
                 Ok(message)
@@ -458,38 +468,45 @@ impl Etcd {
         }
     }
 
-    async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Message, Status> {
+    async fn call_rare(
+        self: &Arc<Self>,
+        method: Method,
+        request: Bytes,
+    ) -> Result<Message, Status> {
         // The user may have been removed while the request was on its way.
         self.authorize(self.node.user(), method)?;
         Ok(match method {
-            "KV/Compact" => encode(&self.compact(decode(request)?).await?),
-            "Lease/LeaseGrant" => encode(&self.grant_lease(decode(request)?).await?),
-            "Lease/LeaseRevoke" => encode(&self.revoke_lease(decode(request)?).await?),
-            "Lease/LeaseKeepAlive" => {
+            Method::Compact => encode(&self.compact(decode(request)?).await?),
+            Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
+            Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
+            Method::LeaseKeepAlive => {
                 let responses = self.renew_leases(&[decode(request)?]).await?;
                 responses.first().map(encode).unwrap_or_default()
             }
-            "Lease/LeaseTimeToLive" => encode(&self.lease_time(decode(request)?).await?),
-            "Lease/LeaseLeases" => encode(&self.list_leases(decode(request)?).await?),
-            "Cluster/MemberAdd" => encode(&self.add_member(decode(request)?).await?),
-            "Cluster/MemberRemove" => encode(&self.remove_member(decode(request)?).await?),
-            "Cluster/MemberUpdate" => encode(&self.update_member(decode(request)?).await?),
-            "Cluster/MemberPromote" => encode(&self.promote_member(decode(request)?).await?),
-            "Cluster/MemberList" => encode(&self.list_members(decode(request)?).await?),
-            "Console/KeyList" => encode(&self.list_keys(decode(request)?).await?),
-            "Console/LeaseList" => encode(&self.list_lease_rows(decode(request)?).await?),
-            "Maintenance/Alarm" => encode(&self.alarm(decode(request)?).await?),
-            "Maintenance/Status" => encode(&self.status(decode(request)?).await?),
+            Method::LeaseTimeToLive => encode(&self.lease_time(decode(request)?).await?),
+            Method::LeaseLeases => encode(&self.list_leases(decode(request)?).await?),
+            Method::MemberAdd => encode(&self.add_member(decode(request)?).await?),
+            Method::MemberRemove => encode(&self.remove_member(decode(request)?).await?),
+            Method::MemberUpdate => encode(&self.update_member(decode(request)?).await?),
+            Method::MemberPromote => encode(&self.promote_member(decode(request)?).await?),
+            Method::MemberList => encode(&self.list_members(decode(request)?).await?),
+            Method::KeyList => encode(&self.list_keys(decode(request)?).await?),
+            Method::LeaseList => encode(&self.list_lease_rows(decode(request)?).await?),
+            Method::Alarm => encode(&self.alarm(decode(request)?).await?),
+            Method::Status => encode(&self.status(decode(request)?).await?),
             // Memory is never fragmented in a way that needs this. In etcd, too, the response is empty.
-            "Maintenance/Defragment" => {
+            Method::Defragment => {
                 let DefragmentRequest {} = decode(request)?;
                 encode(&DefragmentResponse { header: None })
             }
-            "Maintenance/Hash" => encode(&self.hash_newest(decode(request)?).await?),
-            "Maintenance/HashKV" => encode(&self.hash(decode(request)?).await?),
-            "Maintenance/MoveLeader" => encode(&self.move_leader(decode(request)?).await?),
+            Method::Hash => encode(&self.hash_newest(decode(request)?).await?),
+            Method::HashKV => encode(&self.hash(decode(request)?).await?),
+            Method::MoveLeader => encode(&self.move_leader(decode(request)?).await?),
+            Method::Connect => encode(&AdminService(self).connect().await?),
+            Method::Send => AdminService(self).send(decode(request)?).await?,
+            Method::MemberStatus => AdminService(self).member_status(decode(request)?).await?,
             _ if lock::serves(method) => self.call_queue(method, request).await?,
-            _ if method.starts_with("Auth/") => self.call_auth(method, request).await?,
+            _ if method.row().service == Service::Auth => self.call_auth(method, request).await?,
             _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
         })
     }

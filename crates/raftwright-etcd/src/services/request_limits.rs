@@ -4,6 +4,7 @@
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftwright_store::{NESTED_OPS_MAX, NESTING_MAX, Refusal};
 
+use crate::method::{Method, Service};
 use crate::status::{Code, Status};
 
 /// Maximum bytes of a request that writes, as in etcd. Kubernetes limits the size of its objects by this error.
@@ -23,14 +24,14 @@ const INNER_TXN: u32 = 4;
 const COMPARED_KEY: u32 = 3;
 
 /// Checks the encoded request of a call with one request. Returns the number of compares and operations in it.
-pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<usize, Status> {
+pub(crate) fn check_request(call: Method, request: &[u8]) -> Result<usize, Status> {
     let mut count = 0;
-    let bytes_max = match call.split_once('/').unwrap_or_default() {
-        ("KV", "Range" | "RangeStream") => return Ok(0),
-        ("Auth" | "Cluster", _) => ADMIN_BYTES_MAX,
+    let bytes_max = match (call.row().service, call) {
+        (_, Method::Range | Method::RangeStream) => return Ok(0),
+        (Service::Auth | Service::Cluster, _) => ADMIN_BYTES_MAX,
         _ => WRITE_BYTES_MAX,
     };
-    if call == "KV/Txn" {
+    if call == Method::Txn {
         count_operations(request, 0, &mut count)?;
     }
     match request.len() > bytes_max {
@@ -74,11 +75,17 @@ fn count_operations(mut txn: &[u8], depth: usize, count: &mut usize) -> Result<(
 }
 
 /// Returns the first key in an encoded request: of a transaction, that of its first compare or operation.
-pub(crate) fn first_key<'a>(call: &str, request: &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn first_key(call: Method, request: &[u8]) -> Option<&[u8]> {
     match call {
-        "KV/Txn" => first_key_of_txn(request, 0),
-        "KV/Range" | "KV/RangeStream" | "KV/Put" | "KV/DeleteRange" | "Lock/Lock"
-        | "Lock/Unlock" | "Election/Campaign" | "Election/Leader" => find_field(request, 1),
+        Method::Txn => first_key_of_txn(request, 0),
+        Method::Range
+        | Method::RangeStream
+        | Method::Put
+        | Method::DeleteRange
+        | Method::Lock
+        | Method::Unlock
+        | Method::Campaign
+        | Method::Leader => find_field(request, 1),
         _ => None,
     }
 }
@@ -132,7 +139,7 @@ mod tests {
             let success = vec![RequestOp { request: Some(Request::RequestTxn(txn)) }];
             txn = TxnRequest { success, ..Default::default() };
         }
-        check_request("KV/Txn", &txn.encode_to_vec()).map(drop).map_err(|status| status.text)
+        check_request(Method::Txn, &txn.encode_to_vec()).map(drop).map_err(|status| status.text)
     }
 
     #[test]
@@ -145,7 +152,7 @@ mod tests {
 
     #[test]
     fn lists_in_other_requests_are_short() {
-        assert!(check_request("Cluster/MemberAdd", &b"\x0a\0".repeat(500_000)).is_err());
+        assert!(check_request(Method::MemberAdd, &b"\x0a\0".repeat(500_000)).is_err());
         assert!(check_json(&b"{},".repeat(500_000)).is_err());
         assert!(check_json(&[b'A'; 2_000_000]).is_ok());
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright::budget::Charge;
+use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Users};
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::compacted_revision;

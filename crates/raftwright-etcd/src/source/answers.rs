@@ -8,9 +8,11 @@ use raftwright_store::standby::{Error, Source};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::connection::{Connection, Failure, TIMEOUT, dial, within};
+use super::connection::{Connection, TIMEOUT, within};
 use super::handshake::{Shown, shake_hands};
-use super::{Connector, SourceConfig, SourceUrl};
+use super::{Connector, SourceConfig};
+use crate::client::ClientUrl;
+use crate::client::channel::{Failure, dial};
 
 /// What a client of HTTP/2 sends first: the preface, and a frame without settings.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -36,7 +38,7 @@ impl Connector {
         all.into_iter().flatten().collect()
     }
 
-    async fn answer_at(&self, url: &SourceUrl) -> Option<SourceAnswer> {
+    async fn answer_at(&self, url: &ClientUrl) -> Option<SourceAnswer> {
         find_scheme(url).await?;
         let read = async { Connection::open(&self.config, url, None).await?.revision().await };
         let read = read.await;
@@ -50,12 +52,12 @@ impl Connector {
 }
 
 /// Returns the URL with a scheme in which a server answers at its address. Its own is tried first.
-pub(super) async fn find_scheme(url: &SourceUrl) -> Option<SourceUrl> {
+pub(super) async fn find_scheme(url: &ClientUrl) -> Option<ClientUrl> {
     let find = async {
         for is_tls in [url.is_tls, !url.is_tls] {
             let speaks = if is_tls { speaks_tls(url).await } else { speaks_http2(url).await };
             if speaks.unwrap_or(false) {
-                return Ok(Some(SourceUrl { is_tls, ..url.clone() }));
+                return Ok(Some(ClientUrl { is_tls, ..url.clone() }));
             }
         }
         Ok(None)
@@ -63,7 +65,7 @@ pub(super) async fn find_scheme(url: &SourceUrl) -> Option<SourceUrl> {
     within(url, TIMEOUT, find).await.ok().flatten()
 }
 
-async fn speaks_tls(url: &SourceUrl) -> Result<bool, Failure> {
+async fn speaks_tls(url: &ClientUrl) -> Result<bool, Failure> {
     let mut shown = Shown::default();
     // The files for the source may be what is wrong.
     let config = SourceConfig::default();
@@ -75,7 +77,7 @@ async fn speaks_tls(url: &SourceUrl) -> Result<bool, Failure> {
     Ok(shown.issuer.is_some() || is_refusal)
 }
 
-async fn speaks_http2(url: &SourceUrl) -> Result<bool, Failure> {
+async fn speaks_http2(url: &ClientUrl) -> Result<bool, Failure> {
     let mut stream = dial(url).await?;
     stream.write_all(GREETING).await?;
     let mut head = [0; 9];

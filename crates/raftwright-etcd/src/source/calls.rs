@@ -9,14 +9,16 @@ use raftwright_store::standby::{Error, Records, Snapshot, Source};
 use raftwright_store::{Keys, Record};
 
 use super::connection::{Connection, says};
+use super::snapshot;
 use super::watch::{Changes, Watch};
-use super::{SourceUrl, snapshot};
+use crate::client::ClientUrl;
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::{
     AlarmRequest, AlarmResponse, AlarmType, AuthStatusResponse, KeyValue, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, RangeRequest,
     RangeResponse, StatusResponse,
 };
+use crate::method::Method;
 
 /// Time limit for a response that takes much work.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,12 +43,12 @@ impl Connection {
     async fn read_at(&self, revision: u64) -> Result<RangeResponse, Error> {
         let revision = revision.cast_signed();
         let request = RangeRequest { key: ZERO, revision, count_only: true, ..Default::default() };
-        self.call("KV/Range", &request).await
+        self.call(Method::Range, &request).await
     }
 
     /// Returns what the operator should know before a take-over. `own_urls` are the client URLs of the standby.
-    pub(super) async fn warnings(&self, own_urls: &[SourceUrl]) -> Result<Vec<String>, Error> {
-        let StatusResponse { version, messages, .. } = self.call("Maintenance/Status", &()).await?;
+    pub(super) async fn warnings(&self, own_urls: &[ClientUrl]) -> Result<Vec<String>, Error> {
+        let StatusResponse { version, messages, .. } = self.call(Method::Status, &()).await?;
         let mut warnings = Vec::new();
         if messages > 0 {
             warnings.push(format!(
@@ -73,11 +75,11 @@ impl Connection {
     }
 
     /// Returns the peer URLs and the client URLs of each member that mean the same on all machines.
-    pub(super) async fn members(&self) -> Result<Vec<[Vec<SourceUrl>; 2]>, Error> {
-        let list: MemberListResponse = self.call("Cluster/MemberList", &()).await?;
+    pub(super) async fn members(&self) -> Result<Vec<[Vec<ClientUrl>; 2]>, Error> {
+        let list: MemberListResponse = self.call(Method::MemberList, &()).await?;
         let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
         let is_local =
-            |url: &SourceUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
+            |url: &ClientUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
         let urls = list.members.iter().map(|member| {
             let (peers, mut clients) = (tcp(&member.peer_ur_ls), tcp(&member.client_ur_ls));
             clients.retain(|url| !is_local(url) || peers.iter().all(is_local));
@@ -93,7 +95,7 @@ impl Connection {
     async fn alarm(&self, action: AlarmAction, member_id: u64) -> Result<AlarmResponse, Error> {
         let request =
             AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Corrupt.into() };
-        self.call("Maintenance/Alarm", &request).await
+        self.call(Method::Alarm, &request).await
     }
 }
 
@@ -128,14 +130,14 @@ impl Source for Connection {
         };
         let (revision, limit) = (revision.cast_signed(), limit.cast_signed());
         let request = RangeRequest { key, range_end, revision, limit, ..Default::default() };
-        match self.call_within::<RangeResponse>("KV/Range", &request, LONG_TIMEOUT).await {
+        match self.call_within::<RangeResponse>(Method::Range, &request, LONG_TIMEOUT).await {
             Err(error) if says(&error, COMPACTED) => Err(Error::Compacted),
             response => response?.kvs.iter().map(record_of).collect(),
         }
     }
 
     async fn leases(&self) -> Result<Vec<u64>, Error> {
-        let response: LeaseLeasesResponse = self.call("Lease/LeaseLeases", &()).await?;
+        let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &()).await?;
         Ok(response.leases.iter().map(|lease| lease.id.cast_unsigned()).collect())
     }
 
@@ -143,14 +145,14 @@ impl Source for Connection {
         let ask = async |id: &u64| {
             let request = LeaseTimeToLiveRequest { id: id.cast_signed(), keys: false };
             let lease: LeaseTimeToLiveResponse =
-                self.call("Lease/LeaseTimeToLive", &request).await?;
+                self.call(Method::LeaseTimeToLive, &request).await?;
             Ok(lease.granted_ttl.max(0).cast_unsigned().saturating_mul(1000))
         };
         stream::iter(ids).map(ask).buffered(PARALLEL_CALLS).try_collect().await
     }
 
     async fn users_version(&self) -> Result<Option<u64>, Error> {
-        match self.call::<AuthStatusResponse>("Auth/AuthStatus", &()).await {
+        match self.call::<AuthStatusResponse>(Method::AuthStatus, &()).await {
             Err(error) if says(&error, "unknown method") => Ok(None),
             // `auth enable` does not raise etcd's revision.
             status => status.map(|it| Some(it.auth_revision << 1 | u64::from(it.enabled))),

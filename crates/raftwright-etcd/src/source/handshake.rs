@@ -5,18 +5,20 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{RootCertStore, SignatureScheme};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use webpki::EndEntityCert;
 
-use super::connection::{Failure, Stream, TIMEOUT, dial, within};
-use super::{SourceConfig, SourceUrl};
+use super::SourceConfig;
+use super::connection::{TIMEOUT, within};
+use crate::client::ClientUrl;
+use crate::client::channel::{Failure, Stream, dial};
+use crate::client::tls::{accept_any_server, client_config};
 use crate::locked;
 
 /// What a server has shown in a handshake. Names of issuers are in the format DER.
@@ -33,7 +35,6 @@ pub(super) struct Shown {
 #[derive(Debug)]
 struct Recorder {
     verifier: Option<Arc<WebPkiServerVerifier>>,
-    algorithms: WebPkiSupportedAlgorithms,
     own: Arc<dyn ResolvesClientCert>,
     shown: Mutex<Shown>,
 }
@@ -45,16 +46,19 @@ pub(super) async fn shake_hands<S: Stream>(
     stream: S,
     shown: &mut Shown,
 ) -> Result<TlsStream<S>, Failure> {
-    let mut tls = config.tls_with(RootCertStore::empty())?;
+    let mut tls = client_config(RootCertStore::empty(), config.certificate.as_ref())?;
     let provider = Arc::clone(tls.crypto_provider());
-    let algorithms = provider.signature_verification_algorithms;
     let verifier = config.issuers().ok().and_then(|issuers| {
         WebPkiServerVerifier::builder_with_provider(issuers.into(), provider).build().ok()
     });
     let own = tls.client_auth_cert_resolver;
-    let recorder = Arc::new(Recorder { verifier, algorithms, own, shown: Mutex::default() });
+    let recorder = Arc::new(Recorder { verifier, own, shown: Mutex::default() });
     tls.client_auth_cert_resolver = Arc::<Recorder>::clone(&recorder);
-    tls.dangerous().set_certificate_verifier(Arc::<Recorder>::clone(&recorder));
+    let inspector = Arc::clone(&recorder);
+    accept_any_server(
+        &mut tls,
+        Box::new(move |own, chain, name| inspector.record_certificate(own, chain, name)),
+    );
     let name = ServerName::try_from(host.to_owned())?;
     let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
     shown.clone_from(&locked(&recorder.shown));
@@ -62,7 +66,7 @@ pub(super) async fn shake_hands<S: Stream>(
 }
 
 /// Returns `true` if the source asks for a client certificate at a URL, and there is none.
-pub(super) async fn lacks_certificate(config: &SourceConfig, url: &SourceUrl) -> bool {
+pub(super) async fn lacks_certificate(config: &SourceConfig, url: &ClientUrl) -> bool {
     let mut shown = Shown::default();
     if url.is_tls && config.certificate.is_none() {
         let shake = async { shake_hands(config, url.host(), dial(url).await?, &mut shown).await };
@@ -82,47 +86,23 @@ impl ResolvesClientCert for Recorder {
     }
 }
 
-impl ServerCertVerifier for Recorder {
-    fn verify_server_cert(
+impl Recorder {
+    fn record_certificate(
         &self,
         certificate: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) {
         let mut shown = locked(&self.shown);
         let issuer = EndEntityCert::try_from(certificate).map(|it| it.issuer().to_vec());
         shown.issuer = Some(issuer.unwrap_or_default());
         shown.distrust = match &self.verifier {
             Some(verifier) => {
-                let verdict = verifier.verify_server_cert(certificate, chain, name, ocsp, now);
+                let verdict =
+                    verifier.verify_server_cert(certificate, chain, name, &[], UnixTime::now());
                 verdict.err().map(|why| why.to_string())
             }
             None => Some("there is no --source-ca".into()),
         };
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
     }
 }

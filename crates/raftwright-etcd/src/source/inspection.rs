@@ -12,15 +12,18 @@ use std::{io, thread};
 
 use futures_util::future::join_all;
 use raftwright::Node;
+use raftwright::frontend::Frontend;
 use raftwright_store::Store;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::lookup_host;
 
 use super::answers::find_scheme;
-use super::connection::{Failure, TIMEOUT, dial, within};
+use super::connection::{TIMEOUT, within};
 use super::reception::{Difference, Reception};
-use super::{Connector, SourceAnswer, SourceConfig, SourceUrl};
+use super::{Connector, SourceAnswer, SourceConfig};
+use crate::client::ClientUrl;
+use crate::client::channel::{Failure, dial};
 
 /// Maximum number of requests that wait. Further ones get no answer.
 const WAITING_MAX: usize = 8;
@@ -44,7 +47,7 @@ pub struct Inspection {
 #[derive(Clone, derive_more::Debug)]
 pub struct ClientListener {
     /// Its host may stand for all addresses.
-    pub url: SourceUrl,
+    pub url: ClientUrl,
     /// The source has the port, on this machine.
     pub waits: bool,
     /// Only chosen users of this machine get in without a password.
@@ -62,12 +65,12 @@ struct Member {
     node: Node<Store>,
     connector: Connector,
     listeners: Vec<ClientListener>,
-    advertised: Vec<SourceUrl>,
+    advertised: Vec<ClientUrl>,
 }
 
 /// A URL at which the source serves clients.
 struct OldUrl {
-    url: SourceUrl,
+    url: ClientUrl,
     reception: Reception,
     /// Its clients will come to this server.
     is_inherited: bool,
@@ -82,7 +85,7 @@ impl Inspector {
         node: &Node<Store>,
         config: SourceConfig,
         listeners: Vec<ClientListener>,
-        advertised: Vec<SourceUrl>,
+        advertised: Vec<ClientUrl>,
     ) -> io::Result<Self> {
         let node = node.urgent().with_timeout(TIMEOUT);
         let member = Member { node, connector: Connector::new(config), listeners, advertised };
@@ -147,12 +150,12 @@ impl Member {
         let listed = Vec::from_iter(members.into_iter().flat_map(|[_, clients]| clients));
         let mut guessed = Vec::new();
         for ClientListener { url, .. } in self.listeners.iter().filter(|it| it.waits) {
-            let at = |host| format!("https://{host}:{}", url.address.port()).parse::<SourceUrl>();
+            let at = |host| format!("https://{host}:{}", url.address.port()).parse::<ClientUrl>();
             // A server of this project also speaks HTTP/2 at an address for https, only to refuse each call.
             guessed.push(if is_wildcard(url) {
                 at(ANY_HOST)?
             } else {
-                SourceUrl { is_tls: true, ..url.clone() }
+                ClientUrl { is_tls: true, ..url.clone() }
             });
             guessed.push(at("127.0.0.1")?);
         }
@@ -218,7 +221,7 @@ impl Member {
     }
 
     /// Returns the advertised URL that leads to a listener, perhaps through a translation of addresses.
-    async fn advertised_for(&self, listener: &ClientListener) -> Option<&SourceUrl> {
+    async fn advertised_for(&self, listener: &ClientListener) -> Option<&ClientUrl> {
         for url in &self.advertised {
             let may_lead_there = !listener.url.address.is_loopback() && !self.listens_at(url).await;
             if may_lead_there || listener.gets(url).await {
@@ -228,15 +231,15 @@ impl Member {
         None
     }
 
-    async fn listens_at(&self, url: &SourceUrl) -> bool {
+    async fn listens_at(&self, url: &ClientUrl) -> bool {
         join_all(self.listeners.iter().map(|listener| listener.gets(url))).await.contains(&true)
     }
 
     /// Enters a listener as a client that knows it by the host of this URL.
-    async fn visit(&self, listener: &ClientListener, url: &SourceUrl) -> io::Result<Reception> {
+    async fn visit(&self, listener: &ClientListener, url: &ClientUrl) -> io::Result<Reception> {
         let (near, far) = tokio::net::UnixStream::pair()?;
         (listener.serve)(far.into_std()?);
-        let url = SourceUrl { is_tls: listener.url.is_tls, ..url.clone() };
+        let url = ClientUrl { is_tls: listener.url.is_tls, ..url.clone() };
         let is_local = listener.url.address.is_loopback();
         Ok(Reception::observe(&self.connector.config, &url, near, is_local).await)
     }
@@ -244,30 +247,30 @@ impl Member {
 
 impl ClientListener {
     /// Returns `true` if this listener would get the connections to a URL.
-    async fn gets(&self, url: &SourceUrl) -> bool {
+    async fn gets(&self, url: &ClientUrl) -> bool {
         covers_url(&resolve(&self.url).await, url).await
     }
 }
 
-fn is_same_place(one: &SourceUrl, other: &SourceUrl) -> bool {
+fn is_same_place(one: &ClientUrl, other: &ClientUrl) -> bool {
     one.address.is_same_address(&other.address)
 }
 
-fn is_wildcard(url: &SourceUrl) -> bool {
+fn is_wildcard(url: &ClientUrl) -> bool {
     matches!(url.host(), "0.0.0.0" | "::")
 }
 
-async fn resolve(url: &SourceUrl) -> Vec<SocketAddr> {
+async fn resolve(url: &ClientUrl) -> Vec<SocketAddr> {
     lookup_host((url.host(), url.address.port())).await.into_iter().flatten().collect()
 }
 
-async fn is_on_this_machine(url: &SourceUrl) -> bool {
+async fn is_on_this_machine(url: &ClientUrl) -> bool {
     let port = url.address.port();
     covers_url(&[(Ipv4Addr::UNSPECIFIED, port).into(), (Ipv6Addr::UNSPECIFIED, port).into()], url)
         .await
 }
 
-async fn covers_url(listeners: &[SocketAddr], url: &SourceUrl) -> bool {
+async fn covers_url(listeners: &[SocketAddr], url: &ClientUrl) -> bool {
     resolve(url).await.into_iter().any(|address| listeners.iter().any(|own| covers(*own, address)))
 }
 

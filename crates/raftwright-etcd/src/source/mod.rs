@@ -12,20 +12,23 @@ mod watch;
 
 use std::cell::Cell;
 use std::path::PathBuf;
-use std::str::FromStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use std::{io, thread};
 
 use bytes::Bytes;
 use raftwright::client::Client;
-use raftwright::{Leadership, Node, StateMachine};
+use raftwright::frontend::Frontend;
+use raftwright::state_machine::Queries;
+use raftwright::{Leadership, Node};
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Consistency, Reason};
+use raftwright_protocol::{Consistency, Reason};
 use raftwright_store::Store;
 use raftwright_store::standby::{self, Cluster, Error, Source};
 use tokio::time::sleep;
 use tracing::{Dispatch, dispatcher};
 
+use crate::client::ClientUrl;
+use crate::date_ms;
 pub use answers::SourceAnswer;
 use connection::Connection;
 pub use inspection::{ClientListener, Inspection, Inspector, covers};
@@ -37,21 +40,11 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
 const BEGIN_PAUSE: Duration = Duration::from_millis(20);
 const BEGIN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A client URL of etcd's API.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("http{}://{}", if *is_tls { "s" } else { "" }, self.authority())]
-pub struct SourceUrl {
-    /// Host and port.
-    pub address: Address,
-    /// The scheme is `https`.
-    pub is_tls: bool,
-}
-
 /// The members of a source, and the way to log in there. The files are read anew for each connection.
 #[derive(Clone, Debug, Default)]
 pub struct SourceConfig {
     /// At least one URL.
-    pub urls: Vec<SourceUrl>,
+    pub urls: Vec<ClientUrl>,
     /// Certificates of the issuers of the source's certificates (PEM). `https` needs them.
     pub ca: Option<PathBuf>,
     /// Files with a client certificate and its key (PEM).
@@ -80,32 +73,6 @@ pub enum StandbyCluster {
     Client(Client),
 }
 
-impl FromStr for SourceUrl {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("'{text}' is not a client URL such as https://10.0.0.1:2379");
-        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let address = rest.trim_end_matches('/').parse().map_err(|_| wrong())?;
-        let is_known = matches!(scheme, "http" | "https");
-        is_known.then_some(Self { address, is_tls: scheme == "https" }).ok_or_else(wrong)
-    }
-}
-
-impl SourceUrl {
-    /// Returns the host, which is `localhost` if the URL has none.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        self.address.host().unwrap_or("localhost")
-    }
-
-    /// Returns `HOST:PORT`.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        format!("{}{}", if self.address.is_hostless() { "localhost" } else { "" }, self.address)
-    }
-}
-
 impl Connector {
     /// Creates a connector for a command.
     #[must_use]
@@ -125,7 +92,7 @@ impl Connector {
     ///
     /// # Errors
     /// No member answers.
-    pub async fn warnings(&self, own_urls: &[SourceUrl]) -> Result<Vec<String>, Error> {
+    pub async fn warnings(&self, own_urls: &[ClientUrl]) -> Result<Vec<String>, Error> {
         self.open().await?.warnings(own_urls).await
     }
 
@@ -154,12 +121,6 @@ impl Connector {
         failures.sort();
         Err(Error::Source(failures.join("; ")))
     }
-}
-
-/// Returns the milliseconds since 1970.
-#[must_use]
-pub fn date_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 fn cluster_error(error: ClientError) -> Error {

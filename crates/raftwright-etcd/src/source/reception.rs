@@ -2,11 +2,14 @@
 
 use raftwright_store::standby::Error;
 
+use super::SourceConfig;
 use super::calls::ZERO;
-use super::connection::{Connection, NEEDS_LOGIN, NO_GRPC, Stream, TIMEOUT, says, within};
+use super::connection::{Connection, NEEDS_LOGIN, TIMEOUT, says, within};
 use super::handshake::{Shown, shake_hands};
-use super::{SourceConfig, SourceUrl};
+use crate::client::ClientUrl;
+use crate::client::channel::{NO_GRPC, Stream};
 use crate::messages::{RangeRequest, RangeResponse};
+use crate::method::Method;
 
 /// How a server receives a client that has the standby's CA and certificate for the source, but no password.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +76,7 @@ impl Reception {
     /// Acts as a client of a URL, on a stream that leads there.
     pub(super) async fn observe(
         config: &SourceConfig,
-        url: &SourceUrl,
+        url: &ClientUrl,
         stream: impl Stream,
         is_local: bool,
     ) -> Self {
@@ -85,7 +88,8 @@ impl Reception {
         // A standby answers no linearizable read.
         let request =
             RangeRequest { key: ZERO, count_only: true, serializable: true, ..Default::default() };
-        let read = async { within(url, TIMEOUT, connect).await?.call("KV/Range", &request).await };
+        let read =
+            async { within(url, TIMEOUT, connect).await?.call(Method::Range, &request).await };
         let read = match read.await {
             Ok(RangeResponse { .. }) => Read::Works,
             Err(error) if says(&error, NEEDS_LOGIN) => Read::NeedsLogin,

@@ -17,6 +17,7 @@ use super::cluster_error;
 use super::connection::Connection;
 use crate::database::import::Database;
 use crate::messages::SnapshotResponse;
+use crate::method::Method;
 use crate::services::auth::new_token_key;
 
 /// Bytes of records that are passed on at once.
@@ -65,7 +66,7 @@ pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
     tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
     let before = node.users();
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
-    let mut responses = source.stream("Maintenance/Snapshot", &(), LONG_TIMEOUT).await?;
+    let mut responses = source.stream(Method::Snapshot, &(), LONG_TIMEOUT).await?;
     while let Some(response) = responses.next::<SnapshotResponse>(LONG_TIMEOUT).await? {
         file.write_all(&response.blob).map_err(unfit)?;
     }

@@ -17,6 +17,7 @@ use super::calls::{LONG_TIMEOUT, ZERO, record_of};
 use super::connection::{Connection, Responses};
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::method::Method;
 
 /// Bytes of events from which on no more are taken for the next log entry.
 const BATCH_BYTES: usize = 1 << 20;
@@ -150,7 +151,7 @@ impl Watch {
             ..Default::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let responses = source.stream("Watch/Watch", &request, LONG_TIMEOUT).await?;
+        let responses = source.stream(Method::Watch, &request, LONG_TIMEOUT).await?;
         let mut watch =
             Self { responses, unfinished: Vec::new(), compacted: None, source_revision: 0 };
         watch.receive(LONG_TIMEOUT).await.map(|_created| watch)

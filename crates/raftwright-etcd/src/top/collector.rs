@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use std::{io, iter, thread};
 
 use bytes::Bytes;
+use raftwright::frontend::Frontend;
 use raftwright::monitor::{Call, Monitor, Value};
 use raftwright::{Consistency, Node, UserId, block_on};
 use raftwright_store::{MESSAGE_FORMAT, Query, Record, Store, verb_and_key};
@@ -14,9 +15,10 @@ use raftwright_store::{MESSAGE_FORMAT, Query, Record, Store, verb_and_key};
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{ClientName, Load, Report, Size, Sizes};
 use super::{Prefix, Ranking, Watched};
+use crate::date_ms;
 use crate::locked;
 use crate::services::Shared;
-use crate::source::{Inspector, date_ms};
+use crate::source::Inspector;
 
 /// Maximum number of requests for a report that wait. Further ones get no answer.
 const WAITING_MAX: usize = 64;

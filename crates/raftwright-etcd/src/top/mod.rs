@@ -16,4 +16,4 @@ pub use ranking::{Amount, Group, Ranking};
 pub use recorder::SECONDS_MAX;
 pub(crate) use recorder::{Recorder, Recording};
 pub(crate) use report::NAME_BYTES;
-pub use report::{Calls, ClientName, Lag, Load, Method, Report, Size, Sizes, SlowCall, Watched};
+pub use report::{CallName, Calls, ClientName, Lag, Load, Report, Size, Sizes, SlowCall, Watched};

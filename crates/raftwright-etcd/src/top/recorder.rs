@@ -8,19 +8,17 @@ use raftwright::monitor::Call;
 
 use super::prefix::printable;
 use super::ranking::Amount;
-use super::report::{Calls, ClientName, Load, Method, SlowCall};
+use super::report::{CallName, Calls, ClientName, Load, SlowCall};
+use crate::date_ms;
 use crate::locked;
 use crate::message::Message;
+use crate::method::Method;
 use crate::services::Etcd;
 use crate::services::request_limits::first_key;
-use crate::source::date_ms;
 use crate::status::Status;
 
 /// Number of seconds for which calls are kept.
 pub const SECONDS_MAX: u32 = 60;
-
-/// Calls that wait for other clients, so that their duration says nothing about the server.
-const WAITING_CALLS: [&str; 2] = ["Lock/Lock", "Election/Campaign"];
 
 /// The calls of one thread, by the second in which they ended.
 #[derive(Debug)]
@@ -72,7 +70,7 @@ impl Seconds {
     fn end_run(&mut self) {
         if let Some(Run { client, name, load }) = self.run.take() {
             self.current.clients.add(&client, &load);
-            self.current.calls.add(&Method { call: name.into() }, &load);
+            self.current.calls.add(&CallName { call: name.into() }, &load);
         }
     }
 }
@@ -137,12 +135,18 @@ impl Recorder {
 }
 
 impl Etcd {
-    /// Begins to record a call such as `KV/Put`.
-    pub(crate) fn begin_recording(&self, name: &'static str) -> Recording<'_> {
-        let began = (!WAITING_CALLS.contains(&name)).then(Instant::now);
-        // Cheaper than `rsplit`, which sets up a search for a character.
-        let method = name.bytes().rposition(|byte| byte == b'/').map_or(name, |at| &name[at + 1..]);
-        let call = Call::new(method, began);
+    /// Begins to record a call.
+    pub(crate) fn begin_recording(&self, method: Method) -> Recording<'_> {
+        let began = (!method.waits()).then(Instant::now);
+        self.recording_of(Call::new(method.row().name, began))
+    }
+
+    /// Begins to record a request for which there is no method.
+    pub(crate) fn begin_recording_other(&self, name: &'static str) -> Recording<'_> {
+        self.recording_of(Call::new(name, Some(Instant::now())))
+    }
+
+    fn recording_of(&self, call: Call) -> Recording<'_> {
         Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() }, ended: None }
     }
 
@@ -177,9 +181,9 @@ impl Recording<'_> {
     }
 
     /// Notes the encoded request of a call with one request.
-    pub(crate) fn set_request(&mut self, name: &str, request: &[u8]) {
+    pub(crate) fn set_request(&mut self, method: Method, request: &[u8]) {
         self.call.received = request.len();
-        self.call.set_key(first_key(name, request).unwrap_or_default());
+        self.call.set_key(first_key(method, request).unwrap_or_default());
     }
 
     pub(crate) fn set_response(&mut self, response: &Message) {

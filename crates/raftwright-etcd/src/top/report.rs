@@ -40,7 +40,7 @@ pub struct Calls {
     /// The load by client.
     pub clients: Ranking<ClientName, Load>,
     /// The load by kind of call.
-    pub calls: Ranking<Method, Load>,
+    pub calls: Ranking<CallName, Load>,
     /// The load by the prefix of the first key, without the calls that have no key.
     pub prefixes: Ranking<Prefix, Load>,
     /// The ten slowest calls, the slowest first.
@@ -62,7 +62,7 @@ pub struct ClientName {
 
 /// A kind of call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Method {
+pub struct CallName {
     /// Its name, such as `Put`.
     pub call: Cow<'static, str>,
 }
@@ -222,7 +222,7 @@ impl Group for ClientName {
     }
 }
 
-impl Group for Method {
+impl Group for CallName {
     fn parent(&self) -> Self {
         Self::default()
     }

@@ -14,16 +14,14 @@ use crate::call_counts::CountedCall;
 use crate::caller::RENEWALS_MAX;
 use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
-use crate::services::health::HEALTH_CHECK;
-use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
-use crate::services::watch;
-use crate::services::{Etcd, decode, encode};
+use crate::services::long_responses::chunks;
+use crate::services::{Etcd, decode, encode, watch};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
-use crate::transport::long_responses::chunks;
 use crate::transport::request_body::{BodyReader, discard};
 use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
 use crate::transport::{Response, ResponseBody, json};
@@ -36,18 +34,18 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type Frames = stream::BoxStream<'static, io::Result<Frame<Chunk>>>;
 
-/// Answers a call for the user of `etcd`, and counts it. `method` is its position in [`calls`].
+/// Answers a call for the user of `etcd`, and counts it.
 pub(super) async fn answer(
     etcd: &Arc<Etcd>,
-    (method, call): (usize, &str),
+    call: Method,
     headers: &HeaderMap,
     body: Body,
     recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
-    let mut counted = etcd.counters.begin_call(method, recording.began());
+    let mut counted = etcd.counters.begin_call(call, recording.began());
     let answered = answer_within_limits(etcd, call, headers, body, recording).await;
     match answered {
-        Ok(response) if json::is_stream(call) => Ok(count_at_end(response, counted)),
+        Ok(response) if call.is_stream() => Ok(count_at_end(response, counted)),
         _ => {
             counted.set_code(answered.as_ref().err().map_or(0, |status| status.code as usize));
             counted.end_at(recording.end());
@@ -70,7 +68,7 @@ fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
 /// Answers a call within the limits that its client sets.
 async fn answer_within_limits(
     etcd: &Arc<Etcd>,
-    call: &str,
+    call: Method,
     headers: &HeaderMap,
     body: Body,
     recording: &mut Recording<'_>,
@@ -81,7 +79,7 @@ async fn answer_within_limits(
         return Err(status);
     }
     let mut reader = BodyReader::new(etcd, body);
-    if json::is_stream(call) {
+    if call.is_stream() {
         return Box::pin(answer_stream(Arc::clone(etcd), call, needs_leader, reader)).await;
     }
     let answer = async { etcd.call(call, reader.only_message(etcd).await?, recording).await };
@@ -90,7 +88,7 @@ async fn answer_within_limits(
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
-    let is_framed = call == RANGE_STREAM;
+    let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
         let text =
             "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
@@ -111,19 +109,19 @@ async fn answer_within_limits(
 
 async fn answer_stream(
     etcd: Arc<Etcd>,
-    call: &str,
+    call: Method,
     needs_leader: bool,
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
     let (service, mut charge) = (Arc::clone(&etcd), etcd.charge(STREAM_BYTES)?);
     let responses = match call {
-        "Watch/Watch" => watch::serve(service, requests(&etcd, reader)).boxed(),
-        "Lease/LeaseKeepAlive" => keep_leases_alive(service, reader).boxed(),
+        Method::Watch => watch::serve(service, requests(&etcd, reader)).boxed(),
+        Method::LeaseKeepAlive => keep_leases_alive(service, reader).boxed(),
         _ => {
             let request = reader.only_message(&etcd).await?;
             charge.grow(request.len())?;
             match call {
-                "Election/Observe" => observe(service, request)?.boxed(),
+                Method::Observe => observe(service, request)?.boxed(),
                 _ => snapshot(service, request)?.boxed(),
             }
         }
@@ -195,38 +193,18 @@ pub(super) fn is_call(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns all calls, such as `KV/Put`. A few come twice.
-pub(crate) fn calls() -> impl Iterator<Item = &'static str> {
-    json::calls().map(|(_, call)| call).chain([HEALTH_CHECK, RANGE_STREAM])
-}
-
-/// Returns the kind of a call, its service and its method, as the labels of gRPC's metrics.
-pub(crate) fn labels_of(call: &str) -> String {
-    let (service, method) = call.split_once('/').unwrap_or_default();
-    let kind = match method {
-        "Watch" | "LeaseKeepAlive" => "bidi_stream",
-        _ if json::is_stream(call) || call == RANGE_STREAM => "server_stream",
-        _ => "unary",
-    };
-    let package = match service {
-        "Lock" => "v3lockpb",
-        "Election" => "v3electionpb",
-        "Health" => "grpc.health.v1",
-        _ => "etcdserverpb",
-    };
-    format!("grpc_method=\"{method}\",grpc_service=\"{package}.{service}\",grpc_type=\"{kind}\"")
-}
-
-/// Returns the call behind a path, after its position in [`calls`].
-pub(super) fn call_of(path: &str) -> Result<(usize, &'static str), Status> {
-    let packages = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/grpc.health.v1."];
-    let call = packages.iter().find_map(|package| path.strip_prefix(package)).unwrap_or_default();
-    if let Some(call) = calls().enumerate().find(|(_, known)| *known == call) {
-        return Ok(call);
-    }
-    let service_of = |call: &str| call.split('/').next().map(str::to_owned);
+/// Returns the method behind a path such as `/etcdserverpb.KV/Put`.
+pub(super) fn call_of(path: &str) -> Result<Method, Status> {
     let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
-    let text = match calls().any(|known| service_of(known) == service_of(call)) {
+    let is_in_service = |known: &Method| {
+        let known = known.row().service;
+        service.rsplit_once('.') == Some((known.package(), known.name()))
+    };
+    let mut named = Method::ALL.iter().copied().filter(|known| known.row().name == method);
+    if let Some(found) = named.find(is_in_service) {
+        return Ok(found);
+    }
+    let text = match Method::ALL.iter().any(is_in_service) {
         true => format!("unknown method {method:.200} for service {service:.200}"),
         false => format!("unknown service {service:.200}"),
     };

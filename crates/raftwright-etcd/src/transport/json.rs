@@ -5,8 +5,8 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 
 use axum::body::Body;
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method};
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::WatchRequest;
+use crate::method::Method;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::check_json;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
-use crate::services::{auth, watch};
+use crate::services::{Etcd, REQUEST_TIMEOUT, decode, watch};
 use crate::status::{Code, Status};
 use crate::top::Recording;
 use crate::transport::call_limits::limit_stream;
@@ -46,49 +46,6 @@ const ITEM_BYTES: usize = 1024;
 /// Maximum bytes of a request: more than in gRPC, because bytes are in base64.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Paths below `/v3/`, and the calls behind them.
-const CALLS: [(&str, &str); 32] = [
-    ("kv/range", "KV/Range"),
-    ("kv/put", "KV/Put"),
-    ("kv/deleterange", "KV/DeleteRange"),
-    ("kv/txn", "KV/Txn"),
-    ("kv/compaction", "KV/Compact"),
-    ("lease/grant", "Lease/LeaseGrant"),
-    ("lease/revoke", "Lease/LeaseRevoke"),
-    ("kv/lease/revoke", "Lease/LeaseRevoke"),
-    ("lease/keepalive", "Lease/LeaseKeepAlive"),
-    ("lease/timetolive", "Lease/LeaseTimeToLive"),
-    ("kv/lease/timetolive", "Lease/LeaseTimeToLive"),
-    ("lease/leases", "Lease/LeaseLeases"),
-    ("kv/lease/leases", "Lease/LeaseLeases"),
-    ("cluster/member/add", "Cluster/MemberAdd"),
-    ("cluster/member/remove", "Cluster/MemberRemove"),
-    ("cluster/member/update", "Cluster/MemberUpdate"),
-    ("cluster/member/list", "Cluster/MemberList"),
-    ("cluster/member/promote", "Cluster/MemberPromote"),
-    ("maintenance/alarm", "Maintenance/Alarm"),
-    ("maintenance/status", "Maintenance/Status"),
-    ("maintenance/defragment", "Maintenance/Defragment"),
-    ("maintenance/hash", "Maintenance/Hash"),
-    ("maintenance/hashkv", "Maintenance/HashKV"),
-    ("maintenance/transfer-leadership", "Maintenance/MoveLeader"),
-    ("lock/lock", "Lock/Lock"),
-    ("lock/unlock", "Lock/Unlock"),
-    ("election/campaign", "Election/Campaign"),
-    ("election/proclaim", "Election/Proclaim"),
-    ("election/leader", "Election/Leader"),
-    ("election/resign", "Election/Resign"),
-    ("console/keys", "Console/KeyList"),
-    ("console/leases", "Console/LeaseList"),
-];
-
-/// The same for calls with a stream of responses.
-const STREAMS: [(&str, &str); 3] = [
-    ("watch", "Watch/Watch"),
-    ("election/observe", "Election/Observe"),
-    ("maintenance/snapshot", "Maintenance/Snapshot"),
-];
-
 static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
     DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"))[..]).ok()
 });
@@ -99,14 +56,8 @@ pub(crate) fn below_version(path: &str) -> Option<&str> {
 }
 
 /// Returns the call behind a path.
-pub(crate) fn call_of(path: &str) -> Option<&'static str> {
-    let path = below_version(path)?;
-    calls().find(|(known, _)| *known == path).map(|(_, call)| call)
-}
-
-/// Returns all paths below `/v3/`, with their calls.
-pub(crate) fn calls() -> impl Iterator<Item = (&'static str, &'static str)> {
-    CALLS.iter().chain(&STREAMS).chain(&auth::CALLS).copied()
+pub(crate) fn call_of(path: &str) -> Option<Method> {
+    Method::of_json_path(below_version(path)?)
 }
 
 fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
@@ -114,9 +65,9 @@ fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
 }
 
 /// Returns the response to a call that failed.
-pub(crate) fn error_response(call: &str, status: &Status) -> Response {
+pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response {
     let (text, code) = (json!(status.text), status.code as u16);
-    let json = match is_stream(call) {
+    let json = match call.is_some_and(Method::is_stream) {
         true => stream_error(status),
         // Some clients read the text from one field, some from the other.
         false => format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}"),
@@ -124,11 +75,6 @@ pub(crate) fn error_response(call: &str, status: &Status) -> Response {
     let mut response = json_response(status.http_status(), Bytes::from(json));
     status.add_reason(response.headers_mut());
     response
-}
-
-/// Returns `true` if a call is a stream in gRPC. Its responses and its error are then each within an object.
-pub(super) fn is_stream(call: &str) -> bool {
-    call == "Lease/LeaseKeepAlive" || STREAMS.iter().any(|(_, stream)| *stream == call)
 }
 
 /// Returns the JSON of the error that ends a stream. Clients for etcd before 3.6 read the last two fields.
@@ -143,8 +89,9 @@ fn invalid(what: &dyn std::fmt::Display) -> Status {
 }
 
 /// Returns the types of the request and of the response of a call.
-fn types_of(method: &str) -> Result<(MessageDescriptor, MessageDescriptor), Status> {
-    let (service, name) = method.split_once('/').unwrap_or_default();
+fn types_of(method: Method) -> Result<(MessageDescriptor, MessageDescriptor), Status> {
+    let service = method.row().service.name();
+    let name = method.row().name;
     let service = MESSAGES
         .as_ref()
         .and_then(|pool| pool.get_service_by_name(&format!("etcdserverpb.{service}")));
@@ -231,7 +178,7 @@ async fn read_body(headers: &HeaderMap, reader: &mut BodyReader) -> Result<Bytes
 /// continues until the client ends the connection.
 pub(super) async fn answer(
     etcd: Arc<Etcd>,
-    call: Option<&str>,
+    call: Option<Method>,
     head: &Parts,
     body: Body,
     recording: &mut Recording<'_>,
@@ -240,7 +187,7 @@ pub(super) async fn answer(
     let method = match call {
         None if head.uri.path() == "/version" => return Ok(version()),
         None => return refusal(Code::NotFound, "Not Found", UNKNOWN_CALL),
-        Some(_) if head.method != Method::POST => {
+        Some(_) if head.method != axum::http::Method::POST => {
             return refusal(Code::Unimplemented, "Method Not Allowed", "use POST");
         }
         Some(method) => method,
@@ -251,12 +198,12 @@ pub(super) async fn answer(
     etcd.spend(BYTE_WORK * json.len()).await;
     let (service, bytes) = (Arc::clone(&etcd), json.len());
     let responses = match method {
-        "Watch/Watch" => watch::serve(service, watch_requests(json, request)?).boxed(),
-        "Maintenance/Snapshot" => snapshot(service, from_json(&json, request)?)?.boxed(),
-        "Election/Observe" => observe(service, from_json(&json, request)?)?.boxed(),
+        Method::Watch => watch::serve(service, watch_requests(json, request)?).boxed(),
+        Method::Snapshot => snapshot(service, from_json(&json, request)?)?.boxed(),
+        Method::Observe => observe(service, from_json(&json, request)?)?.boxed(),
         _ => {
             let message = etcd.call(method, from_json(&json, request)?, recording).await?;
-            let around = if is_stream(method) { ["{\"result\":", "}"] } else { ["", ""] };
+            let around = if method.is_stream() { ["{\"result\":", "}"] } else { ["", ""] };
             return Ok(json_response(200, convert(&etcd, message, response, around).await?));
         }
     };

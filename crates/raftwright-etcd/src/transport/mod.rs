@@ -1,9 +1,8 @@
 //! The entry of all requests: finds the call and its user, and passes the request to gRPC or JSON.
 
 mod call_limits;
-pub(crate) mod grpc;
+mod grpc;
 mod json;
-pub(crate) mod long_responses;
 mod request_body;
 mod streams;
 
@@ -15,7 +14,7 @@ use std::time::Instant;
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{self, HeaderValue, StatusCode};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
@@ -24,28 +23,20 @@ use raftwright_protocol::UserId;
 
 use crate::locked;
 use crate::message::Chunk;
-use crate::services::Etcd;
-use crate::services::auth::login::{Client, runs_as_root};
-use crate::services::health::HEALTH_CHECK;
-use crate::services::lock;
+use crate::method::Method;
+use crate::services::auth::login::Client;
+use crate::services::{Etcd, lock};
 use crate::status::{Code, Status};
 use crate::top::{ClientName, NAME_BYTES};
 
 /// Header that only etcd's Go client sends.
 const GO_CLIENT: &str = "client-api-version";
 
-/// Writes that this client sends again after a timeout, although a second one has an effect or another answer.
-const REPEATED_WRITES: [&str; 2] = ["Lease/LeaseGrant", "Lease/LeaseRevoke"];
-
-/// Calls that a learner answers, as in etcd. A range must also be serializable.
-const LEARNER_CALLS: [&str; 5] =
-    ["", HEALTH_CHECK, "KV/Range", "Maintenance/Status", "Maintenance/Snapshot"];
-
 /// Body of a response. It ends with its first trailers. After an error, the stream or connection must be reset.
 pub type ResponseBody = UnsyncBoxBody<Chunk, io::Error>;
 
 /// An HTTP response. That to a call which failed has its [`Status`] as an extension.
-pub type Response = axum::http::Response<ResponseBody>;
+pub type Response = http::Response<ResponseBody>;
 
 /// etcd's API for one HTTP connection: gRPC, JSON and `/version`.
 #[derive(Debug)]
@@ -78,9 +69,8 @@ pub enum Protocol {
 /// A request that its user may make.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
-    name: Option<&'static str>,
-    /// Number of a gRPC method.
-    method: usize,
+    /// `None` for `/version`, and for an unknown path of the JSON gateway.
+    method: Option<Method>,
     protocol: Protocol,
     user: UserId,
     /// The client has proved to be a user. Some calls need no login.
@@ -91,7 +81,7 @@ impl Call {
     /// Returns `true` if a success of this call proves who the client is.
     #[must_use]
     pub fn is_login(&self) -> bool {
-        self.name == Some("Auth/Authenticate")
+        self.method == Some(Method::Authenticate)
     }
 }
 
@@ -131,8 +121,8 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
     let mut response = match Protocol::of(head) {
         Protocol::Grpc => grpc::error_response(&status),
         Protocol::Json => {
-            let call = json::call_of(head.uri.path()).filter(|_| head.method == Method::POST);
-            json::error_response(call.unwrap_or_default(), &status)
+            let call = json::call_of(head.uri.path()).filter(|_| head.method == http::Method::POST);
+            json::error_response(call, &status)
         }
         Protocol::Other => {
             let text = Bytes::from(format!("{}\n", status.reason().unwrap_or(&status.text)));
@@ -185,24 +175,24 @@ impl Api {
             self.certificate.get_or_init(|| name.clone());
         }
         let protocol = Protocol::of(head);
-        let (method, name) = match protocol {
-            Protocol::Grpc if head.method == Method::POST => {
-                grpc::call_of(head.uri.path()).map(|(method, name)| (method, Some(name)))?
+        let method = match protocol {
+            Protocol::Grpc if head.method == http::Method::POST => {
+                Some(grpc::call_of(head.uri.path())?)
             }
             Protocol::Grpc => {
                 return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST"));
             }
-            Protocol::Json | Protocol::Other => (0, json::call_of(head.uri.path())),
+            Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
         };
-        let (user, is_authenticated) = match name {
+        let (user, is_authenticated) = match method {
             // The version and the health need no user.
-            None | Some(HEALTH_CHECK) => (UserId::ANONYMOUS, false),
+            None | Some(Method::Check) => (UserId::ANONYMOUS, false),
             Some(call) => {
                 let found = self.any_service().find_user(call, &head.headers, client).await;
                 found.map_err(|status| lock::login_error(call, status))?
             }
         };
-        Ok(Call { name, method, protocol, user, is_authenticated })
+        Ok(Call { method, protocol, user, is_authenticated })
     }
 
     /// Finds the user of a request that is not for the API, from its token or its connection.
@@ -216,39 +206,44 @@ impl Api {
     /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
         let (etcd, path) = (self.service(UserId::ANONYMOUS, None, head), head.uri.path());
-        let name = match (Protocol::of(head), grpc::call_of(path)) {
-            (Protocol::Grpc, Ok((method, name))) => {
+        let method = match (Protocol::of(head), grpc::call_of(path)) {
+            (Protocol::Grpc, Ok(method)) => {
                 etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);
-                Some(name)
+                Some(method)
             }
             _ => json::call_of(path),
         };
-        name.inspect(|name| etcd.begin_recording(name).set_error(status));
+        method.inspect(|method| etcd.begin_recording(*method).set_error(status));
     }
 
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
-        let name = call.name.unwrap_or_default();
-        let user = if runs_as_root(name) { UserId::ROOT } else { call.user };
+        let is = |rule: fn(Method) -> bool| call.method.is_some_and(rule);
+        let user = if is(Method::runs_as_root) { UserId::ROOT } else { call.user };
         let etcd = self.service(user, Some(call.user), head);
-        let other = || if head.uri.path() == "/version" { "Version" } else { "(unknown)" };
-        let recording = &mut etcd.begin_recording(call.name.unwrap_or_else(other));
-        if !LEARNER_CALLS.contains(&name)
+        let recording = &mut match call.method {
+            Some(method) => etcd.begin_recording(method),
+            None if head.uri.path() == "/version" => etcd.begin_recording_other("Version"),
+            None => etcd.begin_recording_other("(unknown)"),
+        };
+        if !call.method.is_none_or(Method::is_served_by_learners)
             && let Err(status) = etcd.check_not_learner().await
         {
             recording.set_error(&status);
             return Box::pin(refuse(head, body, status)).await;
         }
-        let answered = match call.protocol {
-            Protocol::Grpc => {
-                grpc::answer(&etcd, (call.method, name), &head.headers, body, recording).await
+        let answered = match (call.protocol, call.method) {
+            (Protocol::Grpc, Some(method)) => {
+                grpc::answer(&etcd, method, &head.headers, body, recording).await
             }
-            _ => Box::pin(json::answer(Arc::clone(&etcd), call.name, head, body, recording)).await,
+            _ => {
+                Box::pin(json::answer(Arc::clone(&etcd), call.method, head, body, recording)).await
+            }
         };
         answered.unwrap_or_else(|status| {
             recording.set_error(&status);
             let is_repeated =
-                REPEATED_WRITES.contains(&name) && head.headers.contains_key(GO_CLIENT);
+                is(Method::is_repeated_by_go_client) && head.headers.contains_key(GO_CLIENT);
             error_response(head, if is_repeated { status.without_retry() } else { status })
         })
     }

@@ -114,8 +114,8 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         if what != Usage::HISTORY {
             add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
         } else if *bytes > 0 {
-            let cause = "the quota leaves it no more room, so the oldest revisions are removed";
-            let details = format!("{details}: {cause}; to keep them, raise --quota");
+            let cause = "its limit leaves it no more room, so its oldest part is removed";
+            let details = format!("{details}: {cause}; to keep that, raise the quota");
             add(ProblemKind::HistoryShortened, "history shortened", &details);
         }
     }
@@ -162,13 +162,12 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
             (ProblemKind::Diverged, "another history", details)
         }
         (Some(at), Some(_)) => {
-            let remedy = format!("to mend it: raft member refill '{}'", status.address);
             let details =
                 format!("a majority has another one at index {at}, so it neither serves nor votes");
-            (ProblemKind::Diverged, "wrong state", format!("{details}; {remedy}"))
+            (ProblemKind::Diverged, "wrong state", format!("{details}; a refill mends it"))
         }
         (None, Some(at)) => {
-            let details = format!("no state at index {at} has a majority; see raft verify");
+            let details = format!("no state at index {at} has a majority");
             (ProblemKind::StateDiffers, "states differ", details)
         }
     })

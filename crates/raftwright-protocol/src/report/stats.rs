@@ -92,13 +92,13 @@ counters! {
     entries_sent, "peer_entries_sent_total", "Entries in the AppendEntries that were sent.";
     socket_reads, "network_reads_total", "Reads from sockets that brought something.";
     socket_writes, "network_writes_total", "Writes to sockets that took something.";
-    peer_bytes_sent, "etcd_network_peer_sent_bytes_total", "Bytes sent to other servers.";
-    peer_bytes_received, "etcd_network_peer_received_bytes_total", "Bytes received from other servers.";
+    peer_bytes_sent, "peer_sent_bytes_total", "Bytes sent to other servers.";
+    peer_bytes_received, "peer_received_bytes_total", "Bytes received from other servers.";
     requests, "client_requests_total", "Requests of clients, forwarded ones included.";
     refused, "client_requests_refused_total", "Requests of clients that were refused.";
     delayed, "client_requests_delayed_total", "Requests of busy clients that had to wait for their turn.";
     wakeups, "wakeups_total", "Times that the server woke up.";
-    leader_changes, "etcd_server_leader_changes_seen_total", "Times that a new leader was seen.";
+    leader_changes, "leader_changes_total", "Times that a new leader was seen.";
 }
 
 /// Metrics of a server: counters since its start, latencies of the last minute, disk usage and

@@ -173,6 +173,22 @@ impl RawFrame {
 }
 
 impl Frame {
+    /// Encodes the frame in one piece, for a protocol that carries it as a message.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        Vec::from_iter(self.encode().into_slices()).concat().into()
+    }
+
+    /// Decodes the result of [`Self::to_bytes`]; `None` unless the bytes are exactly one valid frame.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let mut decoder = super::FrameDecoder::new();
+        decoder.set_frame_bytes_max(bytes.len());
+        decoder.buffer().extend_from_slice(bytes);
+        let frame = decoder.next_frame().ok()??.decode().ok()?;
+        decoder.buffer().is_empty().then_some(frame)
+    }
+
     /// Returns the kind of a message, which its frame's header names.
     #[must_use]
     pub const fn kind(&self) -> Kind {

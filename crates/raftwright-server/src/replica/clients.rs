@@ -299,7 +299,9 @@ impl Replica {
     pub(super) fn propose_own_command(&mut self, now: Time) {
         let is_ready = self.machine.applied() >= self.own_command_at;
         let machine = self.idle_machine().filter(|_| is_ready && self.accepts_entries());
-        if let Some(command) = machine.and_then(|machine| machine.own_command(self.clock.time())) {
+        if let Some(command) =
+            machine.and_then(|machine| machine.leader_proposal(self.clock.time()))
+        {
             self.queue_command(Origin::NOBODY, [0; 3], command);
             self.propose_queued_requests(now);
             self.own_command_at = self.raft.last_log_id().index;

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use raftwright_core::NodeId;
 use raftwright_protocol::{Answer, Outcome, Reason, Reply, Request};
 
-use super::{Forward, Origin, Ready};
-use crate::server::LOCAL;
+use super::{Forward, LOCAL, Origin, Ready};
 
 /// Bit that tells the clients inside this process from those with a connection. [`URGENT`](super::URGENT) has it.
 const INSIDE: u64 = 1 << 63;

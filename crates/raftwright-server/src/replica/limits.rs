@@ -6,7 +6,7 @@ use super::SnapshotLimits;
 
 /// Limits of the work that clients may have in progress at one member. Work is counted in units:
 /// one for each request, one more for each 4 KiB that it carries, and the
-/// [cost](crate::StateMachine::cost) of its command.
+/// [cost](crate::Admission::cost) of its command.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
     /// Units that a client gets in each turn, and that it may have in progress whatever the others do; not zero.

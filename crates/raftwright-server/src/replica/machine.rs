@@ -166,7 +166,7 @@ impl Machine {
     /// Lets the state machine tidy up, and asks for its version and its next time to be woken. Must be called after its
     /// work, on the thread that did it: the program may be reading the state.
     pub(crate) fn refresh(&mut self) {
-        self.is_untidy = self.apply.tidy();
+        self.is_untidy = self.apply.reclaim();
         self.version = self.apply.version(self.applied);
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
@@ -188,8 +188,8 @@ impl Machine {
         })
     }
 
-    pub(super) fn own_command(&self, time_ms: u64) -> Option<Bytes> {
-        self.apply.own_command(time_ms, commands_version(self.format))
+    pub(super) fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
+        self.apply.leader_proposal(time_ms, commands_version(self.format))
     }
 
     pub(super) fn is_full(&self) -> bool {

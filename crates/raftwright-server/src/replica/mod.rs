@@ -68,7 +68,7 @@ pub use log::entry_metadata;
 pub use machine::Machine;
 pub use raftwright_log::Chunk;
 pub use ready::{
-    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+    Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
 pub(crate) use report::known_members;
 pub use snapshots::{Compaction, SnapshotLimits};

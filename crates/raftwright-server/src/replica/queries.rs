@@ -15,8 +15,7 @@ use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition, fill,
 };
 
-use super::{Limits, Machine, Origin, Ready};
-use crate::server::LOCAL;
+use super::{LOCAL, Limits, Machine, Origin, Ready};
 
 /// Approximate memory that a pending read takes besides its query, in bytes.
 const READ_BYTES: u64 = 256;

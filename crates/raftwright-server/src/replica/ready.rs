@@ -18,6 +18,9 @@ use crate::state_machine::Show;
 /// leases. They do not wait for other clients. The window of that client limits their size.
 pub const URGENT: u64 = u64::MAX;
 
+/// Connection number of all clients inside the process of the server.
+pub const LOCAL: u64 = 0;
+
 /// Source of a client's request, and so the destination of its reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {

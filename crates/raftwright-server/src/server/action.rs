@@ -10,7 +10,7 @@ use raftwright_protocol::refused::HelloRefused;
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 
 use crate::notice::Notice;
-use crate::replica::{Compaction, LogRead, Origin};
+use crate::replica::{Compaction, LOCAL, LogRead, Origin};
 use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
@@ -169,9 +169,6 @@ impl Action {
         Self::push(ConnectionId(origin.connection), &frame)
     }
 }
-
-/// Connection number of all clients inside the process of the server.
-pub const LOCAL: u64 = 0;
 
 impl fmt::Display for NoConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -20,7 +20,7 @@ use raftwright_core::Index;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::notice::{Notice, add_command, replace_command};
+use crate::notice::{Notice, Remedy};
 use crate::server::binding::ConnectionId;
 
 /// Domain of this hash: separates it from other hashes, and from other versions of itself.
@@ -197,7 +197,7 @@ impl Bootstrap {
         if !self.list.contains_key(&self.own.address) {
             let list: Vec<&str> = self.list.keys().map(String::as_str).collect();
             let members = if list.is_empty() { "ADDRESS".into() } else { list.join(",") };
-            let remedy = add_command(&self.own.address, &members);
+            let remedy = Remedy::add(&self.own.address, &members);
             return Some(Notice::ChangeNeeded { text: "waiting to be added".into(), remedy });
         }
         let count = self.list.len();
@@ -379,10 +379,10 @@ impl Obstacle {
     }
 
     /// Returns the command that makes this server a member of a cluster that was formed without it.
-    fn suggested_membership_change(&self) -> Option<String> {
+    fn suggested_membership_change(&self) -> Option<Remedy> {
         match self {
-            Self::Replaced { address, member } => Some(replace_command(address, address, member)),
-            Self::NotMember { address, member } => Some(add_command(address, member)),
+            Self::Replaced { address, member } => Some(Remedy::replace(address, address, member)),
+            Self::NotMember { address, member } => Some(Remedy::add(address, member)),
             Self::DifferentLists { .. } | Self::AddressClash { .. } | Self::WrongHash { .. } => {
                 None
             }

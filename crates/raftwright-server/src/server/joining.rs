@@ -22,7 +22,7 @@ use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
-use crate::notice::{Notice, add_command, replace_command};
+use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
 use crate::server::binding::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
@@ -570,7 +570,7 @@ impl Joining {
             (Some(bootstrap), _) => bootstrap.waiting_notice(),
             (None, MembershipState::Removed { at }) => Some(Notice::ChangeNeeded {
                 text: format!("removed from its cluster at index {at}; it can be added again"),
-                remedy: add_command(
+                remedy: Remedy::add(
                     &self.own.address,
                     self.other_initial_member.as_deref().unwrap_or("ADDRESS"),
                 ),
@@ -595,7 +595,7 @@ impl Joining {
                     "waiting to be replaced: {by} looks for its member {id} at this address, and \
                      this server does not have the data of {id}"
                 ),
-                remedy: replace_command(&id.to_string(), &address, by),
+                remedy: Remedy::replace(&id.to_string(), &address, by),
             }),
             Some(AddressClaim { by, .. }) => Some(Notice::LacksSecret { by: by.clone() }),
             None if self.awaits_init() => Some(Notice::AwaitsInit { address }),

@@ -1,4 +1,4 @@
-//! The clients inside the process of a server: its program, and each connection of etcd's API.
+//! The clients inside the process of a server: its program, and each connection of a front end.
 //!
 //! Their operations enter the server like those of a client with a socket: with a client and a user, through
 //! [`Server::handle_request`]. [`ClientCore`] numbers the writes and repeats what was refused.
@@ -15,7 +15,7 @@ use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
-use raftwright_protocol::{ClientId, Reply, Request, UserId};
+use raftwright_protocol::{ClientId, Outcome, Reply, Request, UserId};
 
 use super::{LOCAL, Server};
 use crate::replica::{Origin, URGENT};
@@ -27,6 +27,9 @@ const LANES_MAX: usize = 64;
 const URGENT_LANE: usize = 0;
 const READ_LANE: usize = 1;
 const FIRST_WRITE_LANE: usize = 2;
+
+/// Bit in the number of a relayed request. The other bits are the number of its operation.
+const RELAYED: u64 = 1 << 63;
 
 /// Milliseconds from which a lane derives the interval of its pings. Each operation has a time limit of its own.
 const LANE_TIMEOUT: u64 = 5000;
@@ -48,6 +51,9 @@ pub struct Operation {
     pub wants_token: bool,
     /// Number of further reads of the client that share this one.
     pub sharers: u32,
+    /// A client in another process, whose [`Op::Send`] this is. It has its own sessions, time limit and retries. So the
+    /// request is sent once, and any reply is a success.
+    pub relayed_for: Option<ClientId>,
 }
 
 /// Runs the operations of the clients inside a process. Each has a token `T`, which comes back with its result.
@@ -61,6 +67,7 @@ pub struct LocalClients<T> {
     /// Lane of each client with writes in progress, and their number.
     writers: BTreeMap<u64, (usize, usize)>,
     open: BTreeMap<OpId, Open<T>>,
+    relayed: BTreeMap<OpId, (T, Origin)>,
     outputs: Vec<Output>,
     /// Requests for the server. `None` withdraws one.
     requests: Vec<(Origin, Option<Request>)>,
@@ -87,6 +94,7 @@ impl<T> LocalClients<T> {
             lanes: Vec::new(),
             writers: BTreeMap::new(),
             open: BTreeMap::new(),
+            relayed: BTreeMap::new(),
             outputs: Vec::new(),
             requests: Vec::new(),
             done: Vec::new(),
@@ -97,7 +105,15 @@ impl<T> LocalClients<T> {
 
     /// Begins an operation.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, wants_token, sharers } = operation;
+        let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for } =
+            operation;
+        if let Some(owner) = relayed_for
+            && let Op::Send(request) = op
+        {
+            let origin = Origin { request: RELAYED | id.0, client, user, owner, ..self.origin() };
+            self.relayed.insert(id, (token, origin));
+            return self.requests.push((origin, Some(request)));
+        }
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
             Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
@@ -113,13 +129,21 @@ impl<T> LocalClients<T> {
 
     /// Ends an operation whose caller has gone. It is not carried out if it still waits for its turn.
     pub fn cancel(&mut self, now: Time, id: OpId) {
-        if let Some(lane) = self.open.get(&id).map(|open| open.lane) {
+        if let Some((_, origin)) = self.relayed.remove(&id) {
+            self.requests.push((origin, None));
+        } else if let Some(lane) = self.open.get(&id).map(|open| open.lane) {
             self.in_lane(now, lane, |core, out| core.cancel(now, id, out));
         }
     }
 
     /// Handles the server's reply to a request.
     pub fn handle_reply(&mut self, now: Time, request: u64, reply: Reply) {
+        if request & RELAYED != 0 {
+            let Some((token, _)) = self.relayed.remove(&OpId(request & !RELAYED)) else { return };
+            let Reply { answer, forwarded_to } = reply;
+            let success = Success { answer, contacted: self.address.clone(), forwarded_to };
+            return self.done.push((token, Ok(success)));
+        }
         let (number, lane) = (request / LANES_MAX as u64, request as usize % LANES_MAX);
         self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
     }
@@ -127,6 +151,10 @@ impl<T> LocalClients<T> {
     /// Repeats the open requests, because a new server does not know them.
     pub fn handle_new_server(&mut self, now: Time) {
         self.requests.clear();
+        for (token, _) in mem::take(&mut self.relayed).into_values() {
+            let error = ClientError::new(Outcome::Unknown, None, "the server has started anew");
+            self.done.push((token, Err(error)));
+        }
         self.in_busy_lanes(now, |core, out| core.disconnected(now, out));
     }
 
@@ -283,7 +311,16 @@ mod tests {
             self.1 += 1;
             let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
             let (user, wants_token) = (UserId::ROOT, true);
-            let write = Operation { id, op, client, user, timeout: 5000, wants_token, sharers: 0 };
+            let write = Operation {
+                id,
+                op,
+                client,
+                user,
+                timeout: 5000,
+                wants_token,
+                sharers: 0,
+                relayed_for: None,
+            };
             self.0.submit(Time(0), write, ());
             id
         }
@@ -325,6 +362,28 @@ mod tests {
             panic!("{:?}", clients.0.requests)
         };
         assert_eq!(sent, withdrawn);
+    }
+
+    #[test]
+    fn a_relayed_request_is_sent_once_and_owns_no_session_of_the_process() {
+        let mut clients = Clients::new();
+        let owner = ClientId::of_secret(8);
+        let op = Op::Send(Request::EndSession { session: 2 });
+        let relayed = Operation {
+            id: OpId(1),
+            op,
+            client: 2,
+            user: UserId::ANONYMOUS,
+            timeout: 1,
+            wants_token: false,
+            sharers: 0,
+            relayed_for: Some(owner),
+        };
+        clients.0.submit(Time(0), relayed, ());
+        let (origin, _) = clients.answer(Refusal::not_applied(Reason::NoLeader));
+        assert_eq!((origin.owner, origin.user), (owner, UserId::ANONYMOUS));
+        assert_eq!(clients.0.take_results().count(), 1);
+        assert_eq!(clients.0.next_deadline(), None);
     }
 
     #[test]

@@ -25,7 +25,8 @@ use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
 use crate::server::binding::ConnectionId;
 
-pub use action::{Action, DialId, DialResult, LOCAL, NoConnection, WriteStatus};
+pub use crate::replica::LOCAL;
+pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
 pub use member::{LogSpace, Member, ReplicaHooks, Start, UNIT_BYTES};
@@ -222,7 +223,7 @@ fn limit_request_of_peer(
             Ok((Origin { user: UserId::ROOT, ..origin }, Request::STATUS))
         }
         (UserId::PEER, _) => {
-            let what = "this port is for members; clients need etcd's API, or the secret".into();
+            let what = "this port is for members; clients need a client URL, or the secret".into();
             let answer = Refusal::not_applied(Reason::Denied { what }).into();
             Err(Box::new(Reply { answer, forwarded_to: None }))
         }

@@ -45,10 +45,10 @@ pub trait DynStateMachine: Send {
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
 
     /// Returns the command that the leader proposes by itself, if `version` of the commands has it.
-    fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes>;
+    fn leader_proposal(&self, time_ms: u64, version: u32) -> Option<Bytes>;
 
     /// Does a slice of local work. Returns `true` if more is left.
-    fn tidy(&mut self) -> bool;
+    fn reclaim(&mut self) -> bool;
 
     /// Bumps the revision of a restored state. From then on, the program may read it.
     fn bump_revision(&mut self, date_ms: u64);
@@ -287,14 +287,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         Ok(response.map_err(NotApplied::Failed)?.encode())
     }
 
-    fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes> {
-        let command = self.state.try_read()?.own_command(time_ms)?;
+    fn leader_proposal(&self, time_ms: u64, version: u32) -> Option<Bytes> {
+        let command = (M::EXTENSIONS.leader_proposal)(&*self.state.try_read()?, time_ms)?;
         (M::needed_version(&command) <= version).then(|| command.encode())
     }
 
-    fn tidy(&mut self) -> bool {
+    fn reclaim(&mut self) -> bool {
         // This follows every job, also one that only lets a read begin. So it must not wait for other reads.
-        self.state.try_write().is_none_or(|mut state| state.tidy())
+        self.state.try_write().is_none_or(|mut state| M::EXTENSIONS.reclaim(&mut state))
     }
 
     fn bump_revision(&mut self, date_ms: u64) {
@@ -329,51 +329,52 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
                 "the state machine of the leader is at work".into(),
             ));
         };
-        state.admits(&command, ahead)
+        (M::EXTENSIONS.admits)(&state, &command, ahead)
     }
 
     fn may_be_costly(&self, command: &Bytes) -> bool {
-        M::may_be_costly(command)
+        (M::EXTENSIONS.may_be_costly)(command)
     }
 
     fn cost(&self, command: &Bytes) -> Option<u32> {
-        self.state.try_read().map(|state| state.cost(command))
+        self.state.try_read().map(|state| (M::EXTENSIONS.cost)(&state, command))
     }
 
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let command = M::Command::decode(command);
-        command.is_some_and(|command| M::permits(permissions, &command))
+        command.is_some_and(|command| (M::EXTENSIONS.permits)(permissions, &command))
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
         M::Command::decode(command).is_some_and(|command| {
-            M::permits(permissions, &command)
-                && self.state.read().permits_now(permissions, &command)
+            (M::EXTENSIONS.permits)(permissions, &command)
+                && (M::EXTENSIONS.permits_now)(&self.state.read(), permissions, &command)
         })
     }
 
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool {
-        M::permits_query(permissions, query)
+        (M::EXTENSIONS.permits_query)(permissions, query)
     }
 
     fn query(&self, query: &[u8]) -> Bytes {
-        self.state.read().query(query)
+        (M::EXTENSIONS.query)(&self.state.read(), &Bytes::copy_from_slice(query))
+            .unwrap_or_default()
     }
 
     fn version(&self, applied: Index) -> u64 {
-        self.state.read().version(applied)
+        (M::EXTENSIONS.version)(&self.state.read(), applied)
     }
 
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        self.state.try_read().is_none_or(|state| state.has_changes(query, since))
+        self.state.try_read().is_none_or(|state| (M::EXTENSIONS.has_changes)(&state, query, since))
     }
 
     fn usage(&self) -> Vec<Usage> {
-        self.state.try_read().map_or_else(Vec::new, |state| state.usage())
+        self.state.try_read().map_or_else(Vec::new, |state| (M::EXTENSIONS.usage)(&state))
     }
 
     fn is_full(&self) -> Option<bool> {
-        self.state.try_read().map(|state| state.is_full())
+        self.state.try_read().map(|state| (M::EXTENSIONS.is_full)(&state))
     }
 
     fn is_on_disk(&self) -> bool {

@@ -9,6 +9,7 @@
 //! applied the same commands write the same bytes as their snapshots, part by part.
 
 mod codec;
+mod extensions;
 mod hosted;
 mod state_lock;
 
@@ -17,13 +18,12 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{Index, LogId};
-use raftwright_protocol::stats::Usage;
-use raftwright_protocol::users::{Access, Permissions, Scope};
+use raftwright_core::LogId;
 
 pub use codec::Codec;
 #[cfg(feature = "serde")]
 pub use codec::{from_json, to_json};
+pub use extensions::{Admission, Authorization, Extensions, Maintenance, NotAdmitted, Queries};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 
 /// A replicated state machine: a state, and the effect of each command on it.
@@ -59,11 +59,15 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 ///
 /// The functions that take `&self` run beside the reads of the program. Those that must be fast must not wait for
 /// a lock that a read may hold.
-pub trait StateMachine: Send + Sync + 'static {
+pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
     /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
     /// must stay the same in all releases.
     const NAME: &'static str;
+
+    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`], [`Queries`] and
+    /// [`Maintenance`]. One that is implemented and not named here has no effect.
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE;
 
     /// Command that a client sends.
     type Command: Codec;
@@ -95,83 +99,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// account for.
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
 
-    /// Checks that the command may be appended to the log now. Only the leader calls this; on `Err`
-    /// the client receives the reason, and nothing is appended. Limits that depend on one member, such
-    /// as its memory, belong here; `apply` may only check limits that are the same on all members.
-    /// `ahead` is the encoded size in bytes of all entries that this leader has accepted but not applied.
-    /// Must be fast.
-    ///
-    /// The state may still exceed a limit, by commands that an earlier leader admitted and this one
-    /// has not applied yet.
-    ///
-    /// # Errors
-    /// The reason why the command is not admitted.
-    fn admits(&self, command: &Self::Command, ahead: u64) -> Result<(), NotAdmitted> {
-        let _ = (command, ahead);
-        Ok(())
-    }
-
-    /// Returns `true` if the time to apply an encoded command may be long, depending on the state. This is
-    /// asked instead of [`Self::cost`] while the state is in use. Must be fast.
-    fn may_be_costly(command: &Bytes) -> bool {
-        let _ = command;
-        false
-    }
-
-    /// Estimates the time to apply an encoded command, in units of a small request: about 20 µs, or 4 KiB of its
-    /// response. A client with many units in progress waits for other clients. Must be fast.
-    fn cost(&self, command: &Bytes) -> u32 {
-        let _ = command;
-        0
-    }
-
     /// Returns the version of the program's commands that a member needs to apply this one. The leader
     /// refuses the command until the cluster has agreed on it.
     fn needed_version(command: &Self::Command) -> u32 {
         let _ = command;
         0
-    }
-
-    /// Returns `true` if a user with these permissions may apply the command. By default, this needs
-    /// the permission to write all keys.
-    fn permits(permissions: &Permissions, command: &Self::Command) -> bool {
-        let _ = command;
-        permissions.allow(Access::Write, &Scope::all_keys())
-    }
-
-    /// Returns `true` if the present state also lets this user apply a command that [`Self::permits`]. This is for
-    /// rights that depend on the state, such as those for the keys of a lease. Every member calls it just before
-    /// [`Self::apply`], so it must be deterministic.
-    fn permits_now(&self, permissions: &Permissions, command: &Self::Command) -> bool {
-        let _ = (permissions, command);
-        true
-    }
-
-    /// Returns `true` if a user with these permissions may ask the query. By default, this needs the
-    /// permission to read all keys.
-    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
-        let _ = query;
-        permissions.allow(Access::Read, &Scope::all_keys())
-    }
-
-    /// Answers a query of a client in another process. The answer reports an error in the query.
-    fn query(&self, query: &[u8]) -> Bytes {
-        let _ = query;
-        Bytes::new()
-    }
-
-    /// Returns the version of the state. It must rise whenever the answer to some query may have
-    /// changed. By default this is the index of the last applied entry.
-    fn version(&self, applied: Index) -> u64 {
-        applied.0
-    }
-
-    /// Returns `true` if the answer to `query` may have changed after the version `since`, which is
-    /// older than the current one. A read that waits for changes is answered then, or at the end of its
-    /// time limit. Must be fast, and return `true` when in doubt.
-    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        let _ = (query, since);
-        true
     }
 
     /// Returns the cluster time in milliseconds from which [`Self::wake`] must be called, if any. Must be
@@ -192,20 +124,6 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns a command that the leader proposes by itself at this cluster time, such as a compaction. The
-    /// decision may depend on the settings of one member. The leader asks again when the command is applied, and
-    /// otherwise in each of its steps. Must be fast.
-    fn own_command(&self, time_ms: u64) -> Option<Self::Command> {
-        let _ = time_ms;
-        None
-    }
-
-    /// Does a short slice of work that leaves the replicated state as it is, such as freeing memory. It is
-    /// called after other work, and several times a second while it returns `true`, unless the program reads the state.
-    fn tidy(&mut self) -> bool {
-        false
-    }
-
     /// Moves the numbers that clients keep, such as revisions and fencing tokens, above all that they may have
     /// seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
     ///
@@ -213,17 +131,6 @@ pub trait StateMachine: Send + Sync + 'static {
     /// first leader in milliseconds since 1970. That date may be wrong.
     fn bump_revision(&mut self, date_ms: u64) {
         let _ = date_ms;
-    }
-
-    /// Returns the usage of each part of the state that has a limit, for display.
-    fn usage(&self) -> Vec<Usage> {
-        Vec::new()
-    }
-
-    /// Returns `true` if [`Self::admits`] refuses commands for lack of room. The leader reports this in
-    /// its list of members. Must be fast.
-    fn is_full(&self) -> bool {
-        false
     }
 }
 
@@ -302,19 +209,6 @@ impl Output {
     pub fn into_lines(self) -> Vec<Show> {
         self.lines
     }
-}
-
-/// Reason why a command may not be proposed. Each text tells a person what happened, why, and what
-/// to do next.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum NotAdmitted {
-    /// The state has no room for it.
-    Full(String),
-    /// The state may or may not have room: it depends on commands that are not applied yet.
-    Undecided(String),
-    /// The bytes are no command of this machine.
-    Invalid(String),
 }
 
 /// State of a machine at one point of the log. A small state is simply encoded, as [`Bytes`].

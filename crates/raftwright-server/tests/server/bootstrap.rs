@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::Random;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
-use raftwright_server::notice::Notice;
+use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
@@ -395,7 +395,7 @@ fn a_server_with_a_lost_directory_cannot_vote_and_asks_to_be_replaced() {
     );
     let waiting =
         network.servers[":9991"].running.as_ref().expect("a running server").waiting_notice();
-    let remedy = "raft member replace ':9991' ':9991' --endpoints ':9990'".to_owned();
+    let remedy = Remedy::replace(":9991", ":9991", ":9990");
     let text = "waiting to be replaced".into();
     assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy: remedy.clone() }));
     let text = "the cluster of :9990 has a member with another data directory at :9991: this server \
@@ -434,7 +434,7 @@ fn a_server_outside_the_list_asks_to_be_added() {
     network.start(":9993");
     let waiting =
         network.servers[":9993"].running.as_ref().expect("a running server").waiting_notice();
-    let remedy = "raft -C addserver -m ':9993' -S ':9990'".into();
+    let remedy = Remedy::add(":9993", ":9990");
     let text = "waiting to be added".into();
     assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy }));
     network.start(":9990");

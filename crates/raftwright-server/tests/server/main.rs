@@ -19,7 +19,7 @@ mod write_results;
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
+use raftwright_server::{Codec, Entry, Extensions, Queries, Snapshot, StateMachine};
 
 /// A state machine whose response is the command.
 pub struct Echo;
@@ -48,16 +48,13 @@ pub struct Counter(u64);
 
 impl StateMachine for Counter {
     const NAME: &str = "counter";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
     type Command = u64;
     type Response = u64;
 
     fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
         self.0 += entry.command;
         Ok(self.0)
-    }
-
-    fn query(&self, _: &[u8]) -> Bytes {
-        self.0.encode()
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -67,5 +64,14 @@ impl StateMachine for Counter {
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.0 = u64::read_from(from)?;
         Ok(())
+    }
+}
+
+impl Queries for Counter {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, _: &Bytes) -> Bytes {
+        self.0.encode()
     }
 }

@@ -2,7 +2,7 @@
 
 use raftwright_core::NodeId;
 use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, PeerIdentity};
-use raftwright_server::notice::{Notice, escaped};
+use raftwright_server::notice::{Notice, Remedy, escaped};
 
 #[test]
 fn a_member_without_its_data_is_to_be_replaced() {
@@ -11,7 +11,7 @@ fn a_member_without_its_data_is_to_be_replaced() {
     let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
     let reason = HelloReason::WrongNode { believed };
     let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
-    let remedy = "raft member replace 'n3' ':9992' --endpoints ':9990'".into();
+    let remedy = Remedy::replace("n3", ":9992", ":9990");
     let text = format!("{refusal}; if that is lost, replace the member");
     assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
 }

@@ -6,7 +6,7 @@
 
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::Frame;
-use raftwright_server::StateMachine;
+use raftwright_server::Admission;
 use raftwright_server::replica::{Origin, Replica};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_store::Store;

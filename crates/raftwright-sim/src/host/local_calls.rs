@@ -6,8 +6,8 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_protocol::{Answer, Outcome, Reason, Request, UserId};
-use raftwright_server::StateMachine;
 use raftwright_server::server::{LocalClients, Operation};
+use raftwright_server::{Authorization, Queries};
 
 use super::Process;
 use crate::host::observed_store::ObservedStore;
@@ -79,7 +79,16 @@ impl Process {
         let key = OpId(local.last_id);
         local.open.insert(key, OpenCall { caller, id, query });
         let (client, wants_token) = (number, number.is_multiple_of(2));
-        let operation = Operation { id: key, op, client, user, timeout, wants_token, sharers: 0 };
+        let operation = Operation {
+            id: key,
+            op,
+            client,
+            user,
+            timeout,
+            wants_token,
+            sharers: 0,
+            relayed_for: None,
+        };
         local.clients.submit(world.now(), operation, key);
         self.due = Some(world.now());
     }
@@ -128,7 +137,7 @@ impl Process {
     fn read_state(
         &self,
         user: UserId,
-        query: &[u8],
+        query: &Bytes,
         mut success: Success,
     ) -> Result<Success, ClientError> {
         if let (Answer::Read(answer), Some(member)) = (&mut success.answer, self.server.member()) {

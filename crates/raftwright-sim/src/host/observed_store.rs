@@ -13,7 +13,8 @@ use raftwright_core::LogId;
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
-    Entry, Hosted, Index, NotAdmitted, Part, Permissions, Snapshot, StateMachine, StateView,
+    Admission, Authorization, Entry, Extensions, Hosted, Index, Maintenance, NotAdmitted, Part,
+    Permissions, Queries, Snapshot, StateMachine, StateView,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
@@ -290,6 +291,7 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
 )]
 impl StateMachine for ObservedStore {
     const NAME: &str = "observed-store";
+    const EXTENSIONS: Extensions<Self> = Extensions::all();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -332,64 +334,12 @@ impl StateMachine for ObservedStore {
         Ok(())
     }
 
-    fn own_command(&self, time_ms: u64) -> Option<Bytes> {
-        lock(&self.state).store.own_command(time_ms)
-    }
-
-    fn tidy(&mut self) -> bool {
-        lock(&self.state).store.tidy()
-    }
-
     fn needed_version(command: &Bytes) -> u32 {
         if command.first() == Some(&LEASE_FORMAT) {
             COMMANDS_VERSION
         } else {
             Store::needed_version(command)
         }
-    }
-
-    fn query(&self, query: &[u8]) -> Bytes {
-        lock(&self.state).store.query(query)
-    }
-
-    fn version(&self, applied: Index) -> u64 {
-        StateMachine::version(&lock(&self.state).store, applied)
-    }
-
-    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        lock(&self.state).store.has_changes(query, since)
-    }
-
-    fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        self.with_present_limits().store.admits(command, ahead)
-    }
-
-    fn is_full(&self) -> bool {
-        self.with_present_limits().store.is_full()
-    }
-
-    fn usage(&self) -> Vec<Usage> {
-        self.with_present_limits().store.usage()
-    }
-
-    fn may_be_costly(command: &Bytes) -> bool {
-        Store::may_be_costly(command)
-    }
-
-    fn cost(&self, command: &Bytes) -> u32 {
-        lock(&self.state).store.cost(command)
-    }
-
-    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
-        Store::permits(permissions, command)
-    }
-
-    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        lock(&self.state).store.permits_now(permissions, command)
-    }
-
-    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
-        Store::permits_query(permissions, query)
     }
 
     fn bump_revision(&mut self, date_ms: u64) {
@@ -425,6 +375,73 @@ impl StateMachine for ObservedStore {
         state.activity = MachineActivity { restored: Some(state.contents()), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
         Ok(())
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "as above")]
+impl Admission for ObservedStore {
+    fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        self.with_present_limits().store.admits(command, ahead)
+    }
+
+    fn is_full(&self) -> bool {
+        self.with_present_limits().store.is_full()
+    }
+
+    fn usage(&self) -> Vec<Usage> {
+        self.with_present_limits().store.usage()
+    }
+
+    fn may_be_costly(command: &Bytes) -> bool {
+        Store::may_be_costly(command)
+    }
+
+    fn cost(&self, command: &Bytes) -> u32 {
+        lock(&self.state).store.cost(command)
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "as above")]
+impl Authorization for ObservedStore {
+    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
+        Store::permits(permissions, command)
+    }
+
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        lock(&self.state).store.permits_now(permissions, command)
+    }
+
+    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
+        Store::permits_query(permissions, query)
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "as above")]
+impl Queries for ObservedStore {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, query: &Bytes) -> Bytes {
+        lock(&self.state).store.query(query)
+    }
+
+    fn version(&self, applied: Index) -> u64 {
+        Queries::version(&lock(&self.state).store, applied)
+    }
+
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        lock(&self.state).store.has_changes(query, since)
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "as above")]
+impl Maintenance for ObservedStore {
+    fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
+        lock(&self.state).store.leader_proposal(time_ms)
+    }
+
+    fn reclaim(&mut self) -> bool {
+        lock(&self.state).store.reclaim()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task::Poll};
 
 use bytes::Bytes;
-use raftwright_server::StateMachine;
+use raftwright_server::Queries;
 use raftwright_store::standby::{Cluster, Error, Records, Snapshot, Source, Step};
 use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record};
 

@@ -115,7 +115,7 @@ impl MapImport {
             self.oldest = self.oldest.max(revision);
         }
         map.copy_change(record, revision > self.oldest);
-        if self.store.map_usage(self.store.map.history.bytes()).1 > self.quota {
+        if self.store.map_bytes() > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }

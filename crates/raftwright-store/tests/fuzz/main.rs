@@ -9,7 +9,7 @@ mod support;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use raftwright_server::{Index, StateMachine};
+use raftwright_server::{Index, Queries, StateMachine};
 use raftwright_store::standby::Step;
 use raftwright_store::{Answer, Command, Keys, Query, Range, Record, Refusal, Store, message};
 
@@ -158,7 +158,7 @@ fn check_query(input: &[u8]) -> Verdict {
     let cap = Cap { base: 4096, each: 4 };
     let query = within(cap, input.len(), || Query::decode(&bytes));
     let store = old();
-    let answer = Answer::decode(&store.query(input)).expect("an answer");
+    let answer = Answer::decode(&store.query(&input.to_vec().into())).expect("an answer");
     assert!(saved(&store) == *OLD, "a query changed the store");
     match query {
         Ok(query) => {

@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use raftwright_server::{Entry, LogId, NotAdmitted, Output, Show, StateMachine};
+use raftwright_server::{Admission, Entry, LogId, NotAdmitted, Output, Show, StateMachine};
 use raftwright_store::{
     ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, KEY_BYTES_MAX, Keys, Limits,
     OPS_MAX, Op, RECORD_BYTES, Store, Txn, message, outline, watcher,

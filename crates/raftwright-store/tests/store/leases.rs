@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Entry, Output, StateMachine};
+use raftwright_server::{Admission, Entry, Output, StateMachine};
 use raftwright_store::{
     Answer, Command, Compare, Done, Is, Keys, Limits, NESTED_OPS_MAX, Only, Op, Query, Range,
     Refusal, Store, Test, Txn,

@@ -1,6 +1,8 @@
 //! The permissions that commands and queries need.
 
-use raftwright_server::{Entry, LogId, Output, Permission, Permissions, Scope, StateMachine};
+use raftwright_server::{
+    Authorization, Entry, LogId, Output, Permission, Permissions, Scope, StateMachine,
+};
 use raftwright_store::{Command, Compare, Keys, Op, Query, Range, Store, Test, Txn};
 
 fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {

@@ -7,7 +7,7 @@ use std::future::pending;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use raftwright_server::StateMachine;
+use raftwright_server::Queries;
 use raftwright_store::standby::{
     self, Cluster, Error, Operator, Phase, Probe, Progress, Records, Snapshot, Source, Step,
     StopCommand,

@@ -1,7 +1,9 @@
 //! The rules of a standby and of a fence, one by one. The simulator tests them together, with `raft sim --standby`.
 
 use bytes::Bytes;
-use raftwright_server::{Entry, Index, LogId, NotAdmitted, Output, StateMachine};
+use raftwright_server::{
+    Admission, Entry, Index, LogId, Maintenance, NotAdmitted, Output, Queries, StateMachine,
+};
 use raftwright_store::standby::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use raftwright_store::{Answer, Command, Keys, Limits, Record, Refusal, Store, Txn, message};
 use raftwright_testkit::fuzz::hex;
@@ -80,7 +82,7 @@ fn only_an_unused_store_becomes_a_standby() {
         refuses(store, Step::Begin);
     }
     let new = Store::new(Limits { has_source: true, ..Limits::default() });
-    assert_eq!(new.own_command(0), Some(Command::Standby(Step::Begin).encode()));
+    assert_eq!(new.leader_proposal(0), Some(Command::Standby(Step::Begin).encode()));
     assert!(new.admits(&Command::from(Txn::put("a", "")).encode(), 0).is_err());
 }
 

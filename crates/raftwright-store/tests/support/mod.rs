@@ -9,7 +9,7 @@ use std::io;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_server::{Entry, Output, Snapshot, StateMachine};
+use raftwright_server::{Entry, Maintenance, Output, Snapshot, StateMachine};
 use raftwright_store::{Answer, Command, Found, Limits, Record, Retention, Store, Txn};
 
 /// The fields of a record: key, value, `create_revision`, `mod_revision`, version.
@@ -34,9 +34,9 @@ pub fn try_apply(store: &mut Store, command: &Bytes) -> io::Result<Bytes> {
 /// Applies a command, and then the compaction that a leader would propose.
 pub fn apply(store: &mut Store, command: &Bytes) -> Bytes {
     let answer = try_apply(store, command).expect("no error");
-    if let Some(compaction) = store.own_command(0) {
+    if let Some(compaction) = store.leader_proposal(0) {
         try_apply(store, &compaction).expect("no error");
-        store.tidy();
+        store.reclaim();
     }
     answer
 }

@@ -124,7 +124,7 @@ impl Builder {
 }
 
 impl Recovery {
-    /// Asks the recovered state: see [`StateMachine::query`].
+    /// Asks the recovered state: see [`Queries::query`].
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
         self.machine.query(query)

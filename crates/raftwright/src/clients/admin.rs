@@ -9,7 +9,7 @@ use raftwright_protocol::client_core::{Op, OpId, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
-    Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request,
+    Address, Answer, Changed, ClientId, MemberChange, MemberName, MembersView, NodeStatus, Request,
     RequestToken, Sections, ServerReport, UserId, WriteResult,
 };
 use raftwright_server::server::Operation;
@@ -46,6 +46,7 @@ pub struct Admin {
     /// Number of the client at the node's own server.
     pub(crate) client: u64,
     pub(crate) wants_token: bool,
+    pub(crate) relayed_for: Option<ClientId>,
 }
 
 /// Servers that handled a client's request.
@@ -247,7 +248,7 @@ impl Admin {
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
         let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
         let (user, client) = (UserId::ROOT, PROGRAM);
-        Self { submit, batches: None, timeout, user, client, wants_token: true }
+        Self { submit, batches: None, timeout, user, client, wants_token: true, relayed_for: None }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -258,10 +259,12 @@ impl Admin {
     pub(crate) fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
         let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
-        let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
-        let Self { client, user, wants_token, .. } = *self;
+        let may_cancel = self.relayed_for.is_some()
+            || matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
+        let Self { client, user, wants_token, relayed_for, .. } = *self;
         let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
-        let operation = Operation { id, op, client, user, timeout, wants_token, sharers: 0 };
+        let operation =
+            Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);

@@ -28,6 +28,7 @@ type Delivery = (oneshot::Sender<Outcome>, Vec<oneshot::Sender<Outcome>>, Outcom
 
 /// A change of the operations of a thread.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all calls are submissions")]
 pub(crate) enum Call {
     /// An operation, and the other callers who get its result.
     Submit(Submission, Vec<oneshot::Sender<Outcome>>),
@@ -120,6 +121,7 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
 fn may_share(first: &Operation, next: &Operation) -> bool {
     let terms = |of: &Operation| (of.client, of.user, of.timeout);
     matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
+        && first.relayed_for.or(next.relayed_for).is_none()
         && terms(first) == terms(next)
         && first.op == next.op
 }
@@ -134,7 +136,8 @@ mod tests {
         let (query, consistency) = (bytes::Bytes::new(), Consistency::Linearizable);
         let (id, op) = (next_id(), Op::Send(Request::Read { query, consistency, wait: None }));
         let (client, user, timeout, wants_token) = (2, UserId::ROOT, 5000, true);
-        let mut operation = Operation { id, op, client, user, timeout, wants_token, sharers: 0 };
+        let mut operation =
+            Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for: None };
         change(&mut operation);
         Call::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
     }

@@ -1,26 +1,29 @@
 //! The driver of a client: provides sockets and a clock for [`ClientCore`].
 
 use std::collections::BTreeMap;
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::Time;
-use raftwright_protocol::Address;
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::wire::{COMMAND_BYTES_MAX, Frame};
+use raftwright_protocol::{Address, Refusal, Reply};
 use raftwright_server::server::Operation;
 use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::clients::admin::timeout_ms;
 use crate::clients::remote_client::ClientOptions;
+use crate::clients::tunnel::{Tunnel, TunnelConnection};
 use crate::net::connection::Connection;
-use crate::net::dial::{DialError, dial_and_handshake};
+use crate::net::dial::{DialError, dial_and_handshake, parse};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::runtime::incoming::ReactorEvent;
 use crate::security::policy::Security;
@@ -34,7 +37,12 @@ pub(crate) struct Submission {
 }
 
 /// Number of a client's attempt to connect to a server, and its result.
-type DialResult = (u64, Result<(HandshakeSocket, Welcome), DialError>);
+type DialResult = (u64, Result<Dialled, DialError>);
+
+enum Dialled {
+    Socket(Box<(HandshakeSocket, Welcome)>),
+    Tunnel(Arc<dyn TunnelConnection>),
+}
 
 /// Runs the operations of a [`Client`](crate::client::Client): provides the connection and the clock for
 /// the client logic.
@@ -53,6 +61,10 @@ pub(crate) struct Driver {
     /// Number of the last dial or connection. Events of earlier ones are ignored.
     attempt: u64,
     connection: Option<Arc<Connection>>,
+    tunnel: Option<Arc<dyn Tunnel>>,
+    /// Takes the place of `connection`. Each of its exchanges is a task, which ends with it.
+    tunnelled: Option<Arc<dyn TunnelConnection>>,
+    exchanges: JoinSet<Result<Frame, DialError>>,
     origin: Instant,
     outputs: Vec<Output>,
 }
@@ -96,6 +108,9 @@ impl Driver {
             arrivals: mpsc::unbounded_channel(),
             attempt: 0,
             connection: None,
+            tunnel: options.tunnel,
+            tunnelled: None,
+            exchanges: JoinSet::new(),
             origin: Instant::now(),
             outputs: Vec::new(),
         }
@@ -116,6 +131,7 @@ impl Driver {
                 biased;
                 Some(incoming) = self.arrivals.1.recv() => self.handle_event(incoming),
                 Some(dialled) = self.dials.1.recv() => self.handle_dial_result(dialled),
+                Some(Ok(answer)) = self.exchanges.join_next() => self.handle_exchange(answer),
                 submission = self.submissions.recv() => match submission {
                     Some(submission) => self.handle_submission(submission),
                     None => break,
@@ -160,17 +176,7 @@ impl Driver {
         let now = self.now();
         match incoming {
             ReactorEvent::Frames { connection, frames } if connection.0 == self.attempt => {
-                for frame in frames {
-                    match frame {
-                        Frame::Reply { id, reply } => {
-                            self.core.reply(now, id, reply, &mut self.outputs);
-                        }
-                        Frame::Pong { .. } => self.core.heard(now, &mut self.outputs),
-                        Frame::Ping { nonce } => self.push(&Frame::Pong { nonce }),
-                        // A frame that this version does not support, or that is not for clients.
-                        _ => {}
-                    }
-                }
+                frames.into_iter().for_each(|frame| self.handle_frame(now, frame));
                 if let Some(connection) = &self.connection {
                     connection.resume();
                 }
@@ -193,6 +199,26 @@ impl Driver {
         }
     }
 
+    fn handle_frame(&mut self, now: Time, frame: Frame) {
+        match frame {
+            Frame::Reply { id, reply } => self.core.reply(now, id, reply, &mut self.outputs),
+            Frame::Pong { .. } => self.core.heard(now, &mut self.outputs),
+            Frame::Ping { nonce } => self.push(Frame::Pong { nonce }),
+            // A frame that this version does not support, or that is not for clients.
+            _ => {}
+        }
+    }
+
+    fn handle_exchange(&mut self, answer: Result<Frame, DialError>) {
+        match answer {
+            Ok(frame) => self.handle_frame(self.now(), frame),
+            Err(_) => {
+                self.close_connection();
+                self.core.disconnected(self.now(), &mut self.outputs);
+            }
+        }
+    }
+
     /// Handles the result of connecting to a server.
     fn handle_dial_result(&mut self, (attempt, result): DialResult) {
         if attempt != self.attempt {
@@ -200,7 +226,15 @@ impl Driver {
         }
         let now = self.now();
         match result {
-            Ok((talk, welcome)) => {
+            Ok(Dialled::Tunnel(connection)) => {
+                if let Some(cluster) = connection.cluster() {
+                    self.core.set_cluster(cluster, &mut self.outputs);
+                }
+                self.tunnelled = Some(connection);
+                self.core.connected(now, &mut self.outputs);
+            }
+            Ok(Dialled::Socket(welcomed)) => {
+                let (talk, welcome) = *welcomed;
                 if let Some(cluster) = welcome.from.cluster {
                     self.core.set_cluster(cluster, &mut self.outputs);
                 }
@@ -215,7 +249,9 @@ impl Driver {
                 self.core.connected(now, &mut self.outputs);
             }
             Err(DialError::Denied(reason)) => self.core.denied(now, &reason, &mut self.outputs),
-            Err(DialError::Failed(error)) => self.core.refused(now, &error, &mut self.outputs),
+            Err(DialError::Failed(error) | DialError::NoTunnel(error)) => {
+                self.core.refused(now, &error, &mut self.outputs)
+            }
         }
     }
 
@@ -225,9 +261,9 @@ impl Driver {
             Output::Dial(place) => self.dial(place),
             Output::Close => self.close_connection(),
             Output::Send { request, body, .. } => {
-                self.push(&Frame::Request { id: request, request: body });
+                self.push(Frame::Request { id: request, request: body });
             }
-            Output::Ping(nonce) => self.push(&Frame::Ping { nonce }),
+            Output::Ping(nonce) => self.push(Frame::Ping { nonce }),
             Output::Done(id, result) => {
                 if let Some(done) = self.waiting.remove(&id) {
                     // The requester may have stopped waiting.
@@ -243,9 +279,11 @@ impl Driver {
     }
 
     /// Queues a frame on the client's connection.
-    fn push(&self, frame: &Frame) {
+    fn push(&mut self, frame: Frame) {
         if let Some(connection) = &self.connection {
             connection.push(frame.encode(), None);
+        } else if let Some(connection) = self.tunnelled.clone() {
+            self.exchanges.spawn(exchange(connection, self.identity.incarnation, frame));
         }
     }
 
@@ -253,6 +291,8 @@ impl Driver {
     /// under way, are ignored.
     fn close_connection(&mut self) {
         self.attempt += 1;
+        self.tunnelled = None;
+        self.exchanges = JoinSet::new();
         if let Some(connection) = self.connection.take() {
             connection.close();
         }
@@ -266,6 +306,7 @@ impl Driver {
         let (time_limit, answer) = (self.time_limit, self.dials.0.clone());
         let security = Arc::clone(&self.security);
         let from = self.identity.clone();
+        let tunnel = self.tunnel.clone();
         tokio::spawn(async move {
             let hello = Hello {
                 protocol: Protocols::OURS,
@@ -274,9 +315,49 @@ impl Driver {
                 to: ExpectedIdentity { address: address.clone(), ..ExpectedIdentity::default() },
                 starts: Vec::new(),
             };
-            let result = dial_and_handshake(&address, &security, hello, time_limit).await;
+            let socket = async {
+                let welcomed = dial_and_handshake(&address, &security, hello, time_limit).await;
+                welcomed.map(Box::new).map(Dialled::Socket)
+            };
+            let result = match tunnel {
+                Some(tunnel) => match open_tunnel(&*tunnel, &address, time_limit).await {
+                    Err(error @ DialError::NoTunnel(_)) => socket.await.or(Err(error)),
+                    result => result,
+                },
+                None => socket.await,
+            };
             // The driver may have ended.
             let _told = answer.send((attempt, result));
         });
     }
+}
+
+async fn open_tunnel(
+    tunnel: &dyn Tunnel,
+    address: &str,
+    time_limit: Duration,
+) -> Result<Dialled, DialError> {
+    let connected = timeout(time_limit, tunnel.connect(parse(address)?)).await;
+    connected.map_err(io::Error::from)?.map(Dialled::Tunnel)
+}
+
+/// Sends a request or a ping through a tunnel, and returns the frame that a socket would have brought.
+async fn exchange(
+    connection: Arc<dyn TunnelConnection>,
+    secret: u128,
+    frame: Frame,
+) -> Result<Frame, DialError> {
+    let Frame::Request { id, .. } = frame else {
+        return connection.ping().await.map(|()| Frame::Pong { nonce: 0 });
+    };
+    let answer = connection.send(secret, frame.to_bytes()).await;
+    let reply = match answer.map(|bytes| Frame::from_bytes(&bytes)) {
+        Ok(Some(Frame::Reply { reply, .. })) => reply,
+        Ok(_) => return Err(DialError::Failed("the answer is no reply".into())),
+        Err(DialError::Denied(reason)) => {
+            Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None }
+        }
+        Err(failed) => return Err(failed),
+    };
+    Ok(Frame::Reply { id, reply })
 }

@@ -5,3 +5,5 @@ pub(crate) mod batch;
 pub(crate) mod driver;
 pub(crate) mod pending;
 pub(crate) mod remote_client;
+pub(crate) mod tunnel;
+pub(crate) mod typed_client;

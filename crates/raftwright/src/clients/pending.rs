@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, ready};
 use std::thread::{self, Thread};
 
+use raftwright_protocol::Outcome;
 use raftwright_protocol::client_core::{ClientError, OpId, Success};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 
 use crate::clients::batch::Call;
-use crate::handle::ended_error;
 
 /// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
 #[derive(derive_more::Debug)]
@@ -76,4 +76,33 @@ impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
+}
+
+/// A read of a node's state. Await it as a future, or block on it with [`Reading::wait`]. It begins only then.
+#[derive(derive_more::Debug)]
+#[must_use = "nothing is read until this is awaited"]
+#[debug("Reading")]
+pub struct Reading<T>(pub(crate) Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>);
+
+impl<T> Reading<T> {
+    /// Blocks this thread until the state is read.
+    ///
+    /// # Errors
+    /// Those of [`Node::read`](crate::Node::read).
+    pub fn wait(self) -> Result<T, ClientError> {
+        block_on(self)
+    }
+}
+
+impl<T> Future for Reading<T> {
+    type Output = Result<T, ClientError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(context)
+    }
+}
+
+/// Returns the error of an operation whose node or client has ended.
+pub(crate) fn ended_error(what: &str) -> ClientError {
+    ClientError::new(Outcome::Unknown, None, what)
 }

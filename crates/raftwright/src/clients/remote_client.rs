@@ -1,6 +1,7 @@
 //! The client: passes each operation to its driver, and returns the result.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -13,6 +14,7 @@ use tokio::sync::mpsc;
 use crate::clients::admin::{Admin, Served, take};
 use crate::clients::driver::{Driver, Submission};
 use crate::clients::pending::Pending;
+use crate::clients::tunnel::Tunnel;
 use crate::security::certificates::ClientCertificate;
 use crate::security::policy::PeerTrust;
 use crate::security::secret::Secret;
@@ -38,11 +40,13 @@ pub struct ClientOptions {
     /// Uses servers on other machines without encryption and without a secret. They must run with
     /// [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
-    /// For a member that asks the others for their status: see [`Node::peers`](crate::Node::peers).
+    /// For a member that asks the others for their status: see [`Frontend::peers`](crate::frontend::Frontend::peers).
     pub peers: PeerTrust,
     /// [Name](crate::StateMachine::NAME) of the state machine whose commands and queries the client sends.
     /// Servers of another one refuse the client. By default, any server is used.
     pub state_machine: Option<&'static str>,
+    /// Reaches the servers over another protocol, which brings its own encryption and login.
+    pub tunnel: Option<Arc<dyn Tunnel>>,
 }
 
 impl Default for ClientOptions {
@@ -57,6 +61,7 @@ impl Default for ClientOptions {
             insecure: false,
             peers: PeerTrust::Secret,
             state_machine: None,
+            tunnel: None,
         }
     }
 }

@@ -19,11 +19,13 @@ use crate::security::policy::{DeniedMember, Security};
 /// Time after which the next address of a host is tried, too.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Reason why connecting to a server did not lead to a welcome.
+/// Reason why a client does not get through to a server.
 #[derive(Debug)]
-pub(crate) enum DialError {
+pub enum DialError {
     /// The server does not let this client in, or speaks another protocol.
     Denied(Reason),
+    /// The server does not speak the protocol of a tunnel, so this may be the port of the members. The text is for people.
+    NoTunnel(String),
     /// Any other error, as text for people.
     Failed(String),
 }

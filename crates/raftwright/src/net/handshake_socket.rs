@@ -73,11 +73,12 @@ impl HandshakeSocket {
     }
 }
 
+/// What [`Reason::Invalid`](crate::client::Reason::Invalid) says if a client has dialled a port for HTTP without a tunnel.
+pub const HTTP_AT_ENDPOINT: &str = "this is an address for HTTP, not the one that members dial";
+
 /// Returns the error for an HTTP server at the address that was dialled. Its kind is `Unsupported`.
 pub(crate) fn http_address_error() -> io::Error {
-    let what =
-        "this is an address for HTTP, like --http or --health; use that of the server's --listen";
-    io::Error::new(io::ErrorKind::Unsupported, what)
+    io::Error::new(io::ErrorKind::Unsupported, HTTP_AT_ENDPOINT)
 }
 
 /// Converts an error in a received frame to an I/O error.

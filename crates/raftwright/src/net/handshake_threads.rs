@@ -21,8 +21,8 @@ use tokio::time::{sleep, timeout};
 use crate::budget::{Budget, Place};
 use crate::net::dial;
 use crate::net::transport::NewConnection;
+use crate::notice;
 use crate::runtime::incoming::ReactorEvent;
-use crate::runtime::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
@@ -152,7 +152,10 @@ impl HandshakeThreads {
                 let stream = dial::connect(&address, time_limit).await?;
                 // A partition may begin during the handshake.
                 SockRef::from(&stream).set_tcp_user_timeout(Some(2 * time_limit))?;
-                security.secure_dialled(stream, &address, with_keys).await.map_err(explain_answer)
+                security
+                    .secure_dialled(stream, &address, with_keys)
+                    .await
+                    .map_err(|error| explain_answer(error, security.foreign_peers))
             };
             let result = connect.await;
             if let Err(error) = &result

@@ -11,8 +11,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::net::dial;
+use crate::notice;
 use crate::runtime::context::NodeContext;
-use crate::runtime::notice;
 use crate::{Failure, FailureClass};
 
 /// Connections that may wait to be accepted.

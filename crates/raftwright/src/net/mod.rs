@@ -2,7 +2,7 @@
 
 pub(crate) mod connection;
 pub(crate) mod dial;
-pub(crate) mod etcd_peers;
+pub(crate) mod foreign_peers;
 pub(crate) mod handshake_socket;
 pub(crate) mod handshake_threads;
 pub(crate) mod listen;

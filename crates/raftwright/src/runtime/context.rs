@@ -20,10 +20,10 @@ use crate::clients::batch::Caller;
 use crate::handle::Leadership;
 use crate::monitor::Monitor;
 use crate::net::handshake_threads::HandshakeThreads;
+use crate::notice::{self, Reported};
 use crate::runtime::faults::FaultState;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::JobSlot;
-use crate::runtime::notice::{self, Reported};
 use crate::runtime::observe::Observed;
 
 /// State of a node that outlives its server, which starts anew when the node becomes a member or is

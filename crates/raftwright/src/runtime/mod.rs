@@ -5,7 +5,6 @@ pub(crate) mod context;
 pub(crate) mod faults;
 pub(crate) mod incoming;
 pub(crate) mod node_threads;
-pub(crate) mod notice;
 pub(crate) mod observe;
 mod probes;
 pub(crate) mod reactor;

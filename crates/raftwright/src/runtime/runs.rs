@@ -17,13 +17,12 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::net::listen::ListenAddress;
+use crate::notice;
 use crate::runtime::context::NodeContext;
-use crate::runtime::notice;
 use crate::runtime::reactor::{Reactor, Workers};
-use crate::workers::helper;
 use crate::workers::output::{Lines, OutputThread};
-use crate::workers::snapshots;
 use crate::workers::wal::Wal;
+use crate::workers::{helper, snapshots};
 use crate::{Failure, FailureClass};
 
 /// Pause between two attempts to open the log on a full disk.

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::runtime::notice;
+use crate::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;

@@ -13,7 +13,7 @@ use rustls::{AlertDescription, InvalidMessage};
 use tokio::net::TcpStream;
 
 use crate::net::dial;
-use crate::net::etcd_peers::{NEVER_SHARED, refuse_http};
+use crate::net::foreign_peers::{ForeignPeers, refuse_http};
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{
     ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
@@ -169,7 +169,7 @@ impl Security {
         let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
         match (dialler.purpose, dialler.cluster) {
             (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
-            (_, Some(cluster)) => DeniedMember { cluster, is_etcd: false }.into(),
+            (_, Some(cluster)) => DeniedMember { cluster, foreign: None }.into(),
             (_, None) => denied("it did not prove that it knows the secret"),
         }
     }
@@ -213,7 +213,7 @@ impl Security {
                 (Purpose::RedeemJoinToken, _) => {
                     denied("the join token is not valid, or not any more")
                 }
-                (_, Some(cluster)) => DeniedMember { cluster, is_etcd: false }.into(),
+                (_, Some(cluster)) => DeniedMember { cluster, foreign: None }.into(),
                 (_, None) => denied(
                     "the server did not accept the secret: it has another one, or a newer one",
                 ),
@@ -286,14 +286,17 @@ impl Security {
             _ if offers(KEY_PROTOCOL) || offers(PEER_PROTOCOL) => {
                 self.accept_key(stream, hello, access, address).await
             }
-            // Members of etcd name no protocol.
+            // Members of another system may name no protocol.
             PeerTrust::Certificates(peers) => {
                 let tls = tls::answer_hello(&stream, hello, peers.files.own_port_config()).await?;
                 let connection = new_connection(stream, Some(tls), Credential::default())?;
-                Err(refuse_http(Transport::new(connection)?).await?)
+                Err(refuse_http(Transport::new(connection)?, self.foreign_peers).await?)
             }
             _ => {
-                Err(denied(&format!("it names no protocol, like a member of etcd; {NEVER_SHARED}")))
+                let like = self
+                    .foreign_peers
+                    .map(|it| format!(", like a member of {}; {}", it.name, it.advice));
+                Err(denied(&format!("it names no protocol{}", like.unwrap_or_default())))
             }
         }
     }
@@ -396,14 +399,16 @@ impl Security {
 }
 
 /// Explains the error of a dial that a server with another protocol has answered.
-pub(crate) fn explain_answer(error: io::Error) -> io::Error {
+pub(crate) fn explain_answer(error: io::Error, foreign: Option<&ForeignPeers>) -> io::Error {
+    let other =
+        foreign.map(|it| format!(", or it is {}; {}", it.name, it.advice)).unwrap_or_default();
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)
             | rustls::Error::NoApplicationProtocol
             | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol),
         ) => denied(&format!(
-            "it speaks another protocol: only one of the two has peer certificates, or it is etcd; {NEVER_SHARED}"
+            "it speaks another protocol: only one of the two has peer certificates{other}"
         )),
         _ => error,
     }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::clients::remote_client::ClientOptions;
 use crate::net::dial;
-use crate::runtime::notice;
+use crate::notice;
 use crate::security::policy::{Purpose, Security};
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::threads::{DetachedRuntime, lock};

@@ -3,7 +3,7 @@
 //! Servers prove their keys to each other on every connection. Within a machine the connection goes
 //! on without encryption afterwards, and clients need no key, because the system tells which user
 //! connects. From and to other machines everything is encrypted, and both ends prove that they know
-//! the secret of the cluster. [Other rules](PeerTrust) apply if members recognise each other as in etcd.
+//! the secret of the cluster. [Other rules](PeerTrust) apply if members recognise each other without it.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::net::etcd_peers::{NEVER_SHARED, refuse_http};
+use crate::net::foreign_peers::{ForeignPeers, refuse_http};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{ClientCertificate, ServerCertificates};
@@ -36,12 +36,13 @@ const TLS_START: [u8; 3] = [0x16, 0x03, 0x01];
 /// First bytes of HTTP/2 and of the usual requests of HTTP/1.1. They are too large for that length, too.
 const HTTP_STARTS: [&[u8; 3]; 3] = [b"PRI", b"GET", b"POS"];
 
-/// Reason to refuse an etcd client or a browser.
-pub(crate) const WRONG_PORT: &str = "it speaks HTTP at the port of the members; etcd clients and browsers need the address of --http";
+/// Reason to refuse a client of a front end, or a browser.
+pub(crate) const WRONG_PORT: &str =
+    "it speaks HTTP at the port of the members; clients and browsers need a client URL";
 
 /// Reason to refuse a server or a client where members have certificates.
 const NO_CERTIFICATE: &str =
-    "members need a peer certificate here, and clients etcd's API or the secret";
+    "members need a peer certificate here, and clients a client URL or the secret";
 
 /// Pause before the first bytes are looked at again, if fewer than three have arrived.
 const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
@@ -72,6 +73,7 @@ pub(crate) struct Security {
     /// Other machines may connect without encryption and without the secret.
     pub(crate) insecure: bool,
     pub(crate) peers: PeerTrust,
+    pub(crate) foreign_peers: Option<&'static ForeignPeers>,
     pub(crate) join_tokens: JoinTokens,
     /// Certificates with which clients can log in to this server.
     pub(crate) certificates: Option<Arc<ServerCertificates>>,
@@ -82,12 +84,12 @@ pub(crate) struct Security {
     pub(crate) cluster: Mutex<Option<u128>>,
 }
 
-/// Cause of a denied connection: the other end has another secret or is etcd, and says that it is a
+/// Cause of a denied connection: the other end has another secret or is of another system, and says that it is a
 /// member of this cluster. Nothing proves that.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeniedMember {
     pub(crate) cluster: u128,
-    pub(crate) is_etcd: bool,
+    pub(crate) foreign: Option<&'static ForeignPeers>,
 }
 
 impl DeniedMember {
@@ -100,9 +102,11 @@ impl DeniedMember {
 impl fmt::Display for DeniedMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.cluster;
-        match self.is_etcd {
-            true => write!(f, "it is a member of the etcd cluster {:x}; {NEVER_SHARED}", id >> 64),
-            false => write!(f, "it has another secret, and is a member of cluster {id:032x}"),
+        match self.foreign {
+            Some(ForeignPeers { name, advice, .. }) => {
+                write!(f, "it is a member of the {name} cluster {:x}; {advice}", id >> 64)
+            }
+            None => write!(f, "it has another secret, and is a member of cluster {id:032x}"),
         }
     }
 }
@@ -169,7 +173,9 @@ impl Security {
         let access = self.access_without_secret(&stream).await?;
         match (first_bytes(&stream).await?, &access) {
             (Beginning::Tls, _) => self.accept_tls(stream, &access, address).await,
-            (Beginning::Http, _) => Err(refuse_http(Transport::plain(stream)).await?),
+            (Beginning::Http, _) => {
+                Err(refuse_http(Transport::plain(stream), self.foreign_peers).await?)
+            }
             (Beginning::Frame, LocalAccess::Denied(why)) => {
                 Err(refuse(Transport::plain(stream), address, why.clone()).await?)
             }

@@ -14,7 +14,7 @@ use rand::RngExt;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::runtime::notice;
+use crate::notice;
 use crate::threads::lock;
 
 /// Interval at which the file of the secret is checked for changes.

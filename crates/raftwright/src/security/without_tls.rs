@@ -14,6 +14,7 @@ use raftwright_protocol::credential::{Credential, has_key, incarnation_without_k
 use raftwright_protocol::{Address, UserId};
 use tokio::net::TcpStream;
 
+use crate::net::foreign_peers::ForeignPeers;
 use crate::net::transport::NewConnection;
 use crate::security::local_users::{LocalAccess, is_local};
 use crate::security::policy::{Purpose, Security, denied, new_connection};
@@ -170,6 +171,6 @@ impl TlsStream {
 }
 
 /// No dial fails in a TLS handshake.
-pub(crate) fn explain_answer(error: io::Error) -> io::Error {
+pub(crate) fn explain_answer(error: io::Error, _: Option<&ForeignPeers>) -> io::Error {
     error
 }

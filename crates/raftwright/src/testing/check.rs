@@ -32,7 +32,7 @@ const WAKE_MAX: u64 = 1 << 40;
 /// Checks that all members that run this state machine come to the same state.
 ///
 /// Two machines from `create` apply the same random commands and times, 100 in each of about 40 rounds. One of them is
-/// also restored from snapshots, tidied, and once paused for a second. After each entry, their responses, their
+/// also restored from snapshots, asked to reclaim memory, and once paused for a second. After each entry, their responses, their
 /// [`next_wake`](StateMachine::next_wake) and the bytes of their snapshots must be equal.
 ///
 /// `command` makes a command from random numbers. Let it choose among few keys, so that commands meet the effects of
@@ -45,7 +45,7 @@ pub fn check<M: StateMachine>(
     mut command: impl FnMut(&mut Random) -> M::Command,
 ) -> Result<(), CheckError> {
     let kind = Kind { open: &|_| Ok(create()), disk: None };
-    let rounds = [Disturbance::Restore, Disturbance::Restore, Disturbance::Tidy].repeat(13);
+    let rounds = [Disturbance::Restore, Disturbance::Restore, Disturbance::Reclaim].repeat(13);
     run_rounds(&kind, &rounds, &mut command)
 }
 
@@ -64,7 +64,7 @@ pub fn check_on_disk<M: DiskStateMachine>(
     let kind =
         Kind { open: &open, disk: Some(Disk { commit: M::commit, committed: M::committed }) };
     let mut rounds = [Disturbance::Restore, Disturbance::Crash].repeat(4);
-    rounds.push(Disturbance::Tidy);
+    rounds.push(Disturbance::Reclaim);
     run_rounds(&kind, &rounds, &mut command)
 }
 
@@ -74,7 +74,7 @@ enum Disturbance {
     None,
     /// It gets the next snapshot of the first machine, like a member that lags.
     Restore,
-    Tidy,
+    Reclaim,
     /// It loses the changes since its last commit, and applies those entries again.
     Crash,
     /// It waits once, in the middle, so that both a date and a duration come out differently.
@@ -192,7 +192,7 @@ impl<M: StateMachine> Script<'_, M> {
             match if is_due { disturbance } else { Disturbance::None } {
                 Disturbance::None => {}
                 Disturbance::Pause => thread::sleep(PAUSE),
-                Disturbance::Tidy => _ = second.machine.tidy(),
+                Disturbance::Reclaim => _ = M::EXTENSIONS.reclaim(&mut second.machine),
                 Disturbance::Restore => {
                     jump = (*at..self.steps.len()).find(is_saved);
                     *at = jump.unwrap_or(*at);
@@ -231,7 +231,7 @@ impl<M: StateMachine> Script<'_, M> {
         if replays.iter().all(Option::is_none) {
             return match self.replay(disturbance).map(|_| disturbance) {
                 Some(Disturbance::Restore) => Cause::Restore,
-                Some(Disturbance::Tidy) => Cause::Tidy,
+                Some(Disturbance::Reclaim) => Cause::Reclaim,
                 Some(Disturbance::Crash) => Cause::Reopen,
                 Some(Disturbance::Pause) => Cause::Clock,
                 Some(Disturbance::None) | None => Cause::Chance,
@@ -282,7 +282,7 @@ impl<M: StateMachine> Script<'_, M> {
         };
         let event = match disturbance {
             Disturbance::Restore => "was restored from a snapshot",
-            Disturbance::Tidy => "was tidied",
+            Disturbance::Reclaim => "reclaimed memory",
             Disturbance::Crash => "crashed, and went back to its last commit,",
             Disturbance::Pause | Disturbance::None => "waited for a second",
         };

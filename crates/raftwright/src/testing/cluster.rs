@@ -11,6 +11,7 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 use crate::clients::admin::timeout_ms;
+use crate::frontend::Frontend;
 use crate::{Address, Builder, DiskStateMachine, Faults, Node, ServerRole, StateMachine, block_on};
 
 /// Limit for each wait. It is long, so that a test does not fail because the machine is busy.

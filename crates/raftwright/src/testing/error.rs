@@ -40,9 +40,9 @@ pub enum Cause {
     /// Runs agree unless a snapshot is restored.
     #[display("a field is missing from the snapshot, or restore does not replace the whole state")]
     Restore,
-    /// Runs agree unless [`StateMachine::tidy`](crate::StateMachine::tidy) is called.
-    #[display("tidy changes the replicated state; it may only do work that nobody sees")]
-    Tidy,
+    /// Runs agree unless [`reclaim`](crate::state_machine::Maintenance::reclaim) is called.
+    #[display("reclaim changes the replicated state; it may only do work that nobody sees")]
+    Reclaim,
     /// Runs agree unless the database is opened again.
     #[display(
         "commit does not store the checkpoint and the whole state, or changes are stored without commit"

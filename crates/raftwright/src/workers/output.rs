@@ -11,7 +11,7 @@ use raftwright_log::ShownMark;
 use raftwright_server::Show;
 use raftwright_server::notice::Notice;
 
-use crate::runtime::notice;
+use crate::notice;
 use crate::threads::lock;
 
 /// Bytes of lines that may wait for a reader. Further lines are counted, but not kept.

@@ -61,7 +61,7 @@ fn a_field_that_is_missing_from_the_snapshot_is_found() {
 
 #[test]
 fn a_tidy_that_changes_the_state_is_found() {
-    assert_cause(&find(Flaw::Tidy), &[Cause::Tidy]);
+    assert_cause(&find(Flaw::Reclaim), &[Cause::Reclaim]);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use raftwright::state_machine::{Extensions, Maintenance};
 use raftwright::testing::Random;
 use raftwright::{Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, json_codec};
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ pub(crate) enum Flaw {
     RandomNumber,
     MissingField,
     RandomWake,
-    Tidy,
+    Reclaim,
     Panic,
     RestoreKeepsKeys,
     /// Shows only if a later state is replaced by an earlier one.
@@ -98,6 +99,7 @@ impl Leases {
 
 impl StateMachine for Leases {
     const NAME: &str = "leases";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_maintenance();
     type Command = Command;
     type Response = u64;
 
@@ -137,11 +139,6 @@ impl StateMachine for Leases {
         Ok(())
     }
 
-    fn tidy(&mut self) -> bool {
-        self.state.token += u64::from(self.flaw == Some(Flaw::Tidy));
-        false
-    }
-
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         let State { ends, token, .. } = &self.state;
         let bytes = match self.flaw {
@@ -161,6 +158,13 @@ impl StateMachine for Leases {
         let keeps = self.flaw == Some(Flaw::RestoreKeepsHigherToken);
         self.state.token = if keeps { token.max(self.state.token) } else { token };
         self.store_if(self.flaw == Some(Flaw::RestoreStores))
+    }
+}
+
+impl Maintenance for Leases {
+    fn reclaim(&mut self) -> bool {
+        self.state.token += u64::from(self.flaw == Some(Flaw::Reclaim));
+        false
     }
 }
 

@@ -10,7 +10,7 @@ use raftwright_protocol::{
 };
 
 fn render(status: NodeStatus) -> String {
-    MetricsPage::of_node(&status, &Budget::new(1 << 20, 1024)).into()
+    MetricsPage::default().with_node(&status, &Budget::new(1 << 20, 1024)).into()
 }
 
 fn example_status() -> NodeStatus {
@@ -82,13 +82,13 @@ fn prometheus_can_read_it() {
     let samples = parse_metrics(&render(example_status()));
     let gauge = |value| ("gauge".to_owned(), value);
     let counter = |value| ("counter".to_owned(), value);
-    assert_eq!(samples["etcd_server_has_leader"], gauge(1.0));
-    assert_eq!(samples["etcd_server_is_leader"], gauge(1.0));
+    assert_eq!(samples["raft_has_leader"], gauge(1.0));
+    assert_eq!(samples["raft_is_leader"], gauge(1.0));
     assert_eq!(samples["raft_term"], gauge(4.0));
-    assert_eq!(samples["etcd_server_proposals_committed_total"], counter(10.0));
-    assert_eq!(samples["etcd_server_proposals_pending"], gauge(2.0));
+    assert_eq!(samples["raft_proposals_committed_total"], counter(10.0));
+    assert_eq!(samples["raft_proposals_pending"], gauge(2.0));
     assert_eq!(samples["raft_client_requests_refused_total"], counter(5.0));
-    assert_eq!(samples["etcd_network_peer_sent_failures_total{To=\"1a\"}"], counter(3.0));
+    assert_eq!(samples["raft_peer_probe_failures_total{To=\"1a\"}"], counter(3.0));
     assert_eq!(samples["raft_uptime_seconds"], gauge(1.5));
     assert_eq!(samples["raft_state_bytes{what=\"text log\"}"], gauge(7.0));
     assert_eq!(samples["raft_state_max_bytes{what=\"text log\"}"], gauge(9.0));
@@ -101,12 +101,12 @@ fn prometheus_can_read_it() {
 fn the_histogram_adds_up() {
     let samples = parse_metrics(&render(example_status()));
     let bucket = |le: &str| {
-        samples[&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
+        samples[&format!("raft_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
     };
     assert_eq!((bucket("0.00005"), bucket("0.0001"), bucket("0.0002")), (0, 3, 7));
     assert_eq!((bucket("1.6384"), bucket("+Inf")), (7, 8));
-    assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 8);
-    assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
+    assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 8);
+    assert_eq!(samples["raft_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
 }
 
 #[test]
@@ -115,6 +115,6 @@ fn a_server_without_a_cluster_has_figures_too() {
     (status.id, status.leader, status.cluster) = (None, None, None);
     *status.stats = Stats::default();
     let samples = parse_metrics(&render(status));
-    assert_eq!(samples["etcd_server_is_leader"].1 as u64, 0);
-    assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 0);
+    assert_eq!(samples["raft_is_leader"].1 as u64, 0);
+    assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 0);
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use raftwright::frontend::Frontend;
 use raftwright::metrics::MetricsPage;
 use raftwright::testing::Cluster;
 use raftwright::{
@@ -84,7 +85,7 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
         problems.iter().any(|it| it.to_string().contains("raft member refill")),
         "{problems:?}"
     );
-    let metrics = String::from(MetricsPage::of_node(&status, cluster.node(2).budget()));
+    let metrics = String::from(MetricsPage::default().with_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
     // A member may apply an entry before it has it on disk.

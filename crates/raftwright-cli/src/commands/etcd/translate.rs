@@ -1,4 +1,4 @@
-//! Builds the arguments of `raft server` from etcd's flags.
+//! Builds the configuration of a server from etcd's flags.
 
 use std::net::{TcpListener, ToSocketAddrs};
 use std::os::fd::IntoRawFd;
@@ -8,13 +8,14 @@ use std::{fs, io};
 
 use clap::ValueEnum;
 use raftwright::ClusterState;
-use raftwright_http::{EtcdUrl, HttpAddress};
+use raftwright_http::{HttpAddress, ListenUrl};
 use raftwright_protocol::Address;
 use raftwright_store::Retention;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::settings::{Settings, invalid};
-use crate::commands::server::args::{EtcdOptions, ServerArgs, Tuning, retention};
+use crate::commands::server::args::{ServerOptions, retention};
+use crate::commands::server::config::ServerConfig;
 use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::commands::server::peers::{PeerArgs, cluster_state};
 use crate::errors::Problem;
@@ -34,7 +35,7 @@ struct PeerUrl {
     is_tls: bool,
 }
 
-pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
+pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
     let is_new = !PathBuf::from(&dir).join("NODE").exists();
@@ -44,7 +45,7 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
         election_timeout(&format!("{text}ms"))
             .map_err(|_| "must be a number of milliseconds from 50 to 60000".into())
     };
-    let mut tuning = Tuning {
+    let mut options = ServerOptions {
         name: Some(name),
         data_dir: Some(dir.into()),
         bind: peer_bind(&settings, &own)?,
@@ -60,14 +61,28 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
         peers: peer_args(&settings, &own, cluster.is_some())?,
         log_level: settings.parse("log-level", log_level)?,
         log_format: settings.parse("log-format", log_format)?,
-        ..Tuning::default()
+        ..ServerOptions::default()
     };
-    let mut options = client_options(&settings)?;
-    client_tls(&settings, &mut tuning)?;
-    options.notes = settings.notes;
-    tuning.etcd = Some(options);
-    let (cluster, listen) = (cluster.or(Some(vec![own.address.clone()])), own.address);
-    Ok(ServerArgs { cluster, listen, join: None, tuning, until_stdin_closes: false, flags: FLAGS })
+    let client_urls = client_urls(&settings)?;
+    let tls12_suites = tls12_suites(&settings)?;
+    let metrics_urls = settings.list("listen-metrics-urls", listen_url)?;
+    client_tls(&settings, &mut options)?;
+    Ok(ServerConfig {
+        cluster: cluster.or(Some(vec![own.address.clone()])),
+        listen: own.address,
+        join: None,
+        options,
+        client_urls,
+        metrics_urls,
+        tls12_suites,
+        repairs_file_modes: true,
+        logs_readiness: true,
+        stops_when_removed: true,
+        keeps_output_format: false,
+        until_stdin_closes: false,
+        notes: settings.notes,
+        flags: FLAGS,
+    })
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
@@ -117,7 +132,7 @@ fn log_format(text: &str) -> Result<LogFormat, String> {
 }
 
 /// Parses a URL to listen at.
-fn listen_url(text: &str) -> Result<EtcdUrl, String> {
+fn listen_url(text: &str) -> Result<ListenUrl, String> {
     let (scheme, rest) = text.split_once(':').unwrap_or_default();
     let rest = rest.strip_prefix("//").unwrap_or(rest).trim_end_matches('/');
     let address = match (scheme, rest.rsplit_once(':')) {
@@ -138,7 +153,7 @@ fn listen_url(text: &str) -> Result<EtcdUrl, String> {
         }
         _ => return Err(format!("'{text}' is not a URL such as https://10.0.0.1:2379")),
     };
-    Ok(EtcdUrl { address, needs_tls: scheme.ends_with('s') })
+    Ok(ListenUrl { address, needs_tls: scheme.ends_with('s') })
 }
 
 fn peer_url(text: &str) -> Result<PeerUrl, String> {
@@ -246,25 +261,27 @@ fn peer_args(settings: &Settings, own: &PeerUrl, is_listed: bool) -> Result<Peer
     })
 }
 
-fn client_options(settings: &Settings) -> Result<EtcdOptions, Problem> {
+fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
     let mut urls = settings.list("listen-client-urls", listen_url)?;
     urls.extend(settings.list("listen-client-http-urls", listen_url)?);
     // One port can be listed with http and with https. It then accepts both.
-    let mut client_urls: Vec<EtcdUrl> = Vec::new();
+    let mut client_urls: Vec<ListenUrl> = Vec::new();
     for url in urls {
         match client_urls.iter_mut().find(|known| known.address == url.address) {
             Some(known) => known.needs_tls &= url.needs_tls,
             None => client_urls.push(url),
         }
     }
+    Ok(client_urls)
+}
+
+fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
     let suites = Some(settings.list("cipher-suites", owned)?).filter(|names| !names.is_empty());
-    let tls12_suites = match settings.text("tls-min-version") {
-        Some("TLS1.2") => suites,
-        Some("TLS1.3") => Some(Vec::new()),
-        _ => return Err(invalid("tls-min-version", "must be TLS1.2 or TLS1.3")),
-    };
-    let metrics_urls = settings.list("listen-metrics-urls", listen_url)?;
-    Ok(EtcdOptions { client_urls, metrics_urls, tls12_suites, notes: Vec::new() })
+    match settings.text("tls-min-version") {
+        Some("TLS1.2") => Ok(suites),
+        Some("TLS1.3") => Ok(Some(Vec::new())),
+        _ => Err(invalid("tls-min-version", "must be TLS1.2 or TLS1.3")),
+    }
 }
 
 /// Refuses the first of these flags that is given.
@@ -272,7 +289,7 @@ fn refuse_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Prob
     names.iter().find(|name| settings.is_given(name)).map_or(Ok(()), |name| Err(invalid(name, why)))
 }
 
-fn client_tls(settings: &Settings, tuning: &mut Tuning) -> Result<(), Problem> {
+fn client_tls(settings: &Settings, options: &mut ServerOptions) -> Result<(), Problem> {
     let mut has_tls = false;
     for name in ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"] {
         has_tls |= settings.list(name, listen_url)?.iter().any(|url| url.needs_tls);
@@ -302,9 +319,9 @@ fn client_tls(settings: &Settings, tuning: &mut Tuning) -> Result<(), Problem> {
         }
         _ => return Err(invalid("cert-file", "https URLs need it, together with --key-file")),
     };
-    (tuning.cert, tuning.key) = (Some(cert), Some(key));
-    (tuning.client_ca, tuning.client_crl) = (path("trusted-ca-file"), path("client-crl-file"));
-    tuning.common_name_users = settings.is_on("client-cert-auth");
+    (options.cert, options.key) = (Some(cert), Some(key));
+    (options.client_ca, options.client_crl) = (path("trusted-ca-file"), path("client-crl-file"));
+    options.common_name_users = settings.is_on("client-cert-auth");
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use raftwright_protocol::{MemberChange, MemberRow, MembersView, MembershipState,
 use serde_json::{Value, json};
 
 use crate::client::{ClientConfig, addresses_of, find_member};
+use crate::endpoints::uses_client_urls;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
@@ -72,7 +73,10 @@ pub(super) fn unreachable_server_problem(
 ) -> Problem {
     let what = format!("{address} does not answer ({error}); the cluster is unchanged");
     Problem::new(Exit::Refused, what)
-        .hint(format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members)))
+        .hint(match uses_client_urls() {
+ true => "start it first, with the flags of the other members and --initial-cluster-state existing".into(),
+ false => format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members)),
+})
 }
 
 /// Checks that the server to be added runs, and that it can become a member.

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use raftwright::client::{Client, ClientOptions, answer_within};
+use raftwright::frontend::Frontend;
 use raftwright::{Admin, Node, UserId};
 use raftwright_http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_protocol::client_core::ClientError;

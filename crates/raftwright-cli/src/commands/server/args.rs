@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use raftwright::JoinToken;
-use raftwright::LocalUsers;
-use raftwright_http::{EtcdUrl, HttpAddress};
+use raftwright::{JoinToken, LocalUsers};
+use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
 use raftwright_store::Retention;
 
@@ -43,13 +42,15 @@ pub(crate) struct ServerArgs {
     )]
     pub(crate) join: Option<JoinToken>,
     #[command(flatten)]
-    pub(crate) tuning: Tuning,
+    pub(crate) options: ServerOptions,
     /// End when standard input ends, so that the servers of `raft dev` end with it
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
     /// Names of the flags, for messages.
     #[arg(skip = MODERN)]
     pub(crate) flags: FlagNames,
+    #[arg(skip)]
+    pub(crate) keeps_output_format: bool,
 }
 
 /// Parses a list of addresses that may be empty, as the variable in a file of settings often is.
@@ -74,6 +75,10 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
     count.ok_or_else(|| "expected a number from 1 to 256".into())
 }
 
+fn entry_count(text: &str) -> Result<u64, String> {
+    text.parse().map(NonZero::<u64>::get).map_err(|_| "expected a number above zero".into())
+}
+
 fn client_memory(text: &str) -> Result<usize, String> {
     let bytes = usize::try_from(parse_byte_size(text)?).ok().filter(|bytes| *bytes >= 16 << 20);
     bytes.ok_or_else(|| "the largest requests need at least 16MiB".into())
@@ -94,7 +99,7 @@ pub(crate) fn retention(text: &str) -> Result<Retention, String> {
 
 /// Server options that both syntaxes have.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
-pub(crate) struct Tuning {
+pub(crate) struct ServerOptions {
     /// Data directory of the server [default: ~/.goraft/HOSTNAME_PORT] [env: RAFT_DATA_DIR=]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
@@ -147,8 +152,8 @@ pub(crate) struct Tuning {
     /// [env: RAFT_SNAPSHOT_BYTES=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) snapshot_bytes: Option<u64>,
-    /// Take a snapshot after this many log entries [default: 4000000]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Take a snapshot after this many log entries [default: 4000000] [env: RAFT_SNAPSHOT_ENTRIES=]
+    #[arg(long, value_name = "N", value_parser = entry_count)]
     pub(crate) snapshot_entries: Option<u64>,
     /// Maximum size of the text log; the server refuses messages beyond it [default: 4GiB]
     /// [env: RAFT_TEXT_LOG_MAX=]
@@ -201,26 +206,13 @@ pub(crate) struct Tuning {
     #[arg(long)]
     pub(crate) insecure: bool,
     /// Confirm that the member of this data directory moved to a new address, without
-    /// `raft member update`
+    /// `raft member update` [env: RAFT_MOVED=]
     #[arg(long)]
     pub(crate) moved: bool,
     #[command(flatten)]
     pub(crate) peers: PeerArgs,
     #[command(flatten)]
     pub(crate) source: SourceArgs,
-    #[arg(skip)]
-    pub(crate) etcd: Option<EtcdOptions>,
-}
-
-/// Options that only etcd's command line sets.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct EtcdOptions {
-    /// Like `--http` and `--health`, but with etcd's rules of access.
-    pub(crate) client_urls: Vec<EtcdUrl>,
-    pub(crate) metrics_urls: Vec<EtcdUrl>,
-    pub(crate) tls12_suites: Option<Vec<String>>,
-    /// Lines for the log about flags that are ignored.
-    pub(crate) notes: Vec<String>,
 }
 
 /// Parses an interval, or `off` as zero.
@@ -228,7 +220,7 @@ fn interval_or_off(text: &str) -> Result<Duration, String> {
     if text == "off" { Ok(Duration::ZERO) } else { parse_interval(text) }
 }
 
-impl Tuning {
+impl ServerOptions {
     /// Sets the options that are missing on the command line from environment variables.
     pub(super) fn or_variables(self) -> Result<Self, Problem> {
         Ok(Self {
@@ -247,6 +239,11 @@ impl Tuning {
                 self.snapshot_bytes,
                 "RAFT_SNAPSHOT_BYTES",
                 parse_byte_size,
+            )?,
+            snapshot_entries: or_variable(
+                self.snapshot_entries,
+                "RAFT_SNAPSHOT_ENTRIES",
+                entry_count,
             )?,
             text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
             quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
@@ -274,6 +271,7 @@ impl Tuning {
             common_name_users: self.common_name_users || is_on("RAFT_COMMON_NAME_USERS")?,
             http_allow_plaintext: self.http_allow_plaintext || is_on("RAFT_HTTP_ALLOW_PLAINTEXT")?,
             insecure: self.insecure || is_on("RAFT_INSECURE")?,
+            moved: self.moved || is_on("RAFT_MOVED")?,
             ..self
         })
     }

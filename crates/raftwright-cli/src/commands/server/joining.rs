@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use raftwright::{JoinToken, PeerTrust, Secret};
 use raftwright_protocol::Address;
 
-use super::args::ServerArgs;
+use super::config::ServerConfig;
 use crate::errors::Problem;
 use crate::host::select::Selection;
 use crate::secret;
@@ -26,26 +26,26 @@ pub(super) fn select_address(
 }
 
 /// Returns `true` if these options name no other server.
-pub(super) const fn is_alone(args: &ServerArgs) -> bool {
-    args.cluster.is_none() && args.join.is_none()
+pub(super) const fn is_alone(config: &ServerConfig) -> bool {
+    config.cluster.is_none() && config.join.is_none()
 }
 
 /// Returns `true` if other machines may reach a server with these options.
-pub(super) fn is_reachable(args: &ServerArgs) -> bool {
-    !args.tuning.bind.iter().chain([&args.listen]).all(Address::is_loopback)
+pub(super) fn is_reachable(config: &ServerConfig) -> bool {
+    !config.options.bind.iter().chain([&config.listen]).all(Address::is_loopback)
 }
 
 /// Loads the secret of the cluster, and returns its file. That may be missing if the node fills it: with its join
 /// token, or because it may become the first server of a cluster.
 pub(super) fn load_secret(
-    args: &ServerArgs,
+    config: &ServerConfig,
     named: Option<&Path>,
     is_new: bool,
 ) -> Result<Option<PathBuf>, Problem> {
     let needs_secret =
-        matches!(secret::PEERS.get(), None | Some(PeerTrust::Secret)) && !args.tuning.insecure;
-    let may_be_first = is_new && is_alone(args) && is_reachable(args) && needs_secret;
-    if (may_be_first || args.join.is_some()) && !secret::is_set(named) {
+        matches!(secret::PEERS.get(), None | Some(PeerTrust::Secret)) && !config.options.insecure;
+    let may_be_first = is_new && is_alone(config) && is_reachable(config) && needs_secret;
+    if (may_be_first || config.join.is_some()) && !secret::is_set(named) {
         secret::set_login(None, Secret::default())?;
         return secret::file_to_create(named).map(Some);
     }

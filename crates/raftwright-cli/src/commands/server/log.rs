@@ -9,8 +9,10 @@ use raftwright_server::notice::escaped;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::commands::server::args::ServerArgs;
-use crate::errors::{Problem, how_to_join, init_or_join};
+use crate::commands::server::config::ServerConfig;
+use crate::errors::{
+    Problem, add_command, how_to_join, init_or_join, refill_command, replace_command,
+};
 use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
 
@@ -49,13 +51,13 @@ pub(super) struct LogLine {
 }
 
 impl Log {
-    pub(super) fn new(args: &ServerArgs, output: Printer) -> Self {
-        if args.until_stdin_closes {
+    pub(super) fn new(config: &ServerConfig, output: Printer) -> Self {
+        if config.until_stdin_closes {
             return Self { level: LogLevel::Info, format: None };
         }
         let default = if output.format.is_json() { LogFormat::Json } else { LogFormat::Text };
-        let level = args.tuning.log_level.unwrap_or(LogLevel::Info);
-        Self { level, format: Some(args.tuning.log_format.unwrap_or(default)) }
+        let level = config.options.log_level.unwrap_or(LogLevel::Info);
+        Self { level, format: Some(config.options.log_format.unwrap_or(default)) }
     }
 
     /// Writes a line in one piece. Errors are ignored.
@@ -79,6 +81,7 @@ impl Log {
     pub(super) fn render(self, mut line: LogLine) -> String {
         let remedy = line.remedy();
         line.msg.extend(remedy.iter().map(|remedy| format!(": {remedy}")));
+        line.fields.extend(remedy.iter().map(|remedy| ("remedy", json!(remedy))));
         let label = match line.level {
             LogLevel::Debug => "debug",
             LogLevel::Info => "info",
@@ -119,15 +122,16 @@ impl LogLine {
 
     /// Returns the command or the flag that solves the problem.
     fn remedy(&self) -> Option<String> {
-        if let Some(bind) = self.text_of("bind") {
-            return Some(format!("--bind {bind}"));
-        }
-        if let Some(address) = self.text_of("init") {
-            return Some(init_or_join(address, None));
-        }
-        if self.fields.contains_key("needs_secret") {
-            return Some(how_to_join(None));
-        }
-        self.text_of("remedy").map(Into::into)
+        let field = |name| self.text_of(name).unwrap_or_default();
+        let server = field("server");
+        Some(match field("remedy") {
+            "bind" => format!("--bind {server}"),
+            "init" => init_or_join(server, None),
+            "join" => how_to_join(None),
+            "add_member" => add_command(server, field("contact")),
+            "replace_member" => replace_command(field("replaces"), server, field("contact")),
+            "refill" => refill_command(server, "ADDRESS OF ANOTHER MEMBER"),
+            _ => return None,
+        })
     }
 }

@@ -176,15 +176,15 @@ mod tests {
             info!(target: "raft", term = 2_u64, "listening at {}", ":9990\n");
             info!(target: "another", "not for the operator");
             debug!(target: "raft", "below the level");
-            warn!(target: "raft", bind = "0.0.0.0:9990", "b:9990 cannot reach this server");
-            warn!(target: "raft", remedy = "raft member refill ':9993'", "it is outvoted");
+            warn!(target: "raft", remedy = "bind", server = "0.0.0.0:9990", "b:9990 cannot reach this server");
+            warn!(target: "raft", remedy = "add_member", server = ":9993", contact = ":9990", "it waits");
         };
         assert_eq!(
             lines_after(8, |notices| with_default(notices, emit)),
             [
                 "info: listening at :9990\\n term=2",
                 "warning: b:9990 cannot reach this server: --bind 0.0.0.0:9990",
-                "warning: it is outvoted: raft member refill ':9993'",
+                "warning: it waits: raft -C addserver -m ':9993' -S ':9990'",
             ]
         );
     }

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raftwright::backup::open_saved;
+use raftwright::state_machine::Admission;
 use raftwright::users::UsersView;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
-use raftwright_server::StateMachine;
 use raftwright_server::replica::Machine;
 use raftwright_store::Store;
 use serde_json::{Value, json};

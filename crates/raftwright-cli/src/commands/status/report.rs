@@ -6,14 +6,15 @@ use raftwright_protocol::{
     KnownMember, LostEntries, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
     SnapshotsView, join_words,
 };
-use raftwright_server::notice::{add_command, replace_command};
 
 use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::accept_loss::accept_loss_command;
 use crate::commands::recover;
-use crate::commands::verify::refill_command;
-use crate::errors::{Problem, how_to_join, init_or_join, other_program};
+use crate::endpoints::endpoints_option;
+use crate::errors::{
+    Problem, add_command, how_to_join, init_or_join, other_program, refill_command, replace_command,
+};
 use crate::exit::Exit;
 use crate::output::text::format_size_or_dash;
 use crate::values::address;
@@ -597,7 +598,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     if rows.iter().any(|row| row.answer.as_ref().is_err_and(|error| error.is_wrong_address)) {
         return Some(
-            "give --endpoints the addresses of --listen or --listen-peer-urls, not those for etcd clients".into(),
+            "give --endpoints the addresses of --listen, or client URLs that begin with http:// or https://".into(),
         );
     }
     let silent: Vec<&str> = addresses(rows.iter().filter(|row| has(row, IssueKind::Silent)));
@@ -632,8 +633,9 @@ and start that copy where no client reaches it"
         ));
     }
     let is_manual = status.damage.is_some() && report.format().is_some_and(allows_first_release);
+    let option = endpoints_option(contact);
     is_manual.then(|| format!("until the upgrade is finished, a repair takes two commands: raft member remove '{address}' \
---endpoints '{contact}', then raft member add '{address}' --endpoints '{contact}'"))
+{option}, then raft member add '{address}' {option}"))
 }
 
 /// Returns the next step if no majority of the voters answers. Voters that are only down have to be
@@ -681,7 +683,7 @@ fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String 
         (None, "") => "run `raft recover` on its data directory".to_owned(),
         (None, dir) => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };
-    let add = |other: &&str| format!("`raft member add '{other}' --endpoints '{own}'`");
+    let add = |other: &&str| format!("`raft member add '{other}' {}`", endpoints_option(own));
     let add: Vec<String> = others.iter().map(add).collect();
     format!(
         "stop {own}, {recover}, start it again, then add the others, with empty directories: {}",

@@ -7,6 +7,7 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport, fill};
 
 use crate::client::ClientConfig;
+use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::secret;
@@ -78,10 +79,25 @@ pub(in crate::commands) fn survey_others(
     sections: Sections,
     timeout: Option<Duration>,
 ) -> Result<Vec<SurveyedServer>, Problem> {
+    name_by_member_address(&mut seen);
     for _ in 1..ROUNDS_MAX {
         seen.extend(ask_servers(&members_not_asked(&seen), sections, timeout)?);
     }
     Ok(seen)
+}
+
+/// Gives the servers that were asked at client URLs the addresses by which the members know them.
+fn name_by_member_address(seen: &mut Vec<SurveyedServer>) {
+    let Some(tunnel) = endpoints::tunnel() else { return };
+    // A member that has not answered at its URL is asked again, through one that has.
+    if seen.iter().any(|server| server.answer.is_ok()) {
+        seen.retain(|server| server.answer.is_ok() || tunnel.member_at(&server.address).is_none());
+    }
+    for server in seen {
+        if let Some(Ok(own)) = server.status().map(|status| address(&status.address)) {
+            server.address = own;
+        }
+    }
 }
 
 /// Returns the id of the cluster that `raft status` reports on: the one in most answers, and among

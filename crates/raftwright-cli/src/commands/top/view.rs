@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::io;
 
 use anstyle::{AnsiColor, Style};
-use raftwright_etcd::source::date_ms;
+use raftwright_etcd::date_ms;
 use raftwright_etcd::top::{Amount, ClientName, Group, Load, Prefix, Ranking, Report};
 use raftwright_server::notice::escaped;
 use rustix::termios::tcgetwinsize;

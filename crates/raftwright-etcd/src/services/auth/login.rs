@@ -16,13 +16,14 @@ use aws_lc_rs::hmac;
 use axum::http::HeaderMap;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use raftwright::frontend::Frontend;
 use raftwright::users::{Access, ROOT_ROLE, UsersView};
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::{Keys, Store};
 
 use crate::locked;
-use crate::services::Etcd;
-use crate::services::REQUEST_TIMEOUT;
+use crate::method::{Callers, Method};
+use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
 /// Validity of a token after its creation or its last use. Some clients get a new one every five minutes.
@@ -40,32 +41,6 @@ const USERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes of a token before the name of the user: the signature, and the end of the validity.
 const SIGNATURE_BYTES: usize = 32;
 const END_BYTES: usize = 8;
-
-/// Calls that clients make before they log in. Patroni before version 4.1 lists the members first.
-const BEFORE_LOGIN: [&str; 3] = ["Auth/Authenticate", "Auth/AuthStatus", "Cluster/MemberList"];
-
-/// Calls that show no data, and that an operator needs while there is no leader.
-const REPORTS: [&str; 2] = ["Cluster/MemberList", "Maintenance/Status"];
-
-/// Services and calls for all users: each checks the permissions that it needs. All others are for users with the
-/// role `root`.
-const FOR_USERS: [&str; 15] = [
-    "KV/Range",
-    "KV/Put",
-    "KV/DeleteRange",
-    "KV/Txn",
-    "Watch/",
-    "Lease/",
-    "Lock/",
-    "Election/",
-    "Console/",
-    "Cluster/MemberList",
-    "Maintenance/Status",
-    "Maintenance/Alarm",
-    "Auth/Authenticate",
-    "Auth/UserGet",
-    "Auth/RoleGet",
-];
 
 /// What a connection proves about its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -165,12 +140,6 @@ fn token_of(headers: &HeaderMap) -> Option<&str> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
-/// Returns `true` for the calls that the server makes with its own rights, whoever has asked. A new leader refuses
-/// other users until it has committed an entry. And another member may require logins already.
-pub(crate) fn runs_as_root(call: &str) -> bool {
-    REPORTS.contains(&call) || BEFORE_LOGIN.contains(&call)
-}
-
 /// Returns `true` if the client wants an error from a member that has no leader.
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
@@ -190,15 +159,29 @@ impl Etcd {
     }
 
     async fn learn_users(&self) -> bool {
-        if !self.wait_until_current().await {
-            return false;
+        let knows = self.wait_until_current().await && self.state_has_users().await;
+        self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
+    }
+
+    /// Like [`Self::wait_for_users`], but without a leader the users on the disk of a voter will do. They are as new as
+    /// those of a member that is cut off.
+    async fn has_stored_users(&self) -> bool {
+        if self.knows_users.load(Ordering::Relaxed) || self.is_serving() {
+            return self.wait_for_users().await;
         }
-        // The users of a standby are those of its source. Until it has them, anybody could add a member, for example.
+        let Ok(status) = self.own_status().await else { return false };
+        // A server that has joined gets its vote only when it has caught up.
+        let is_voter = status.members.iter().any(|member| member.voter && member.id == status.id);
+        let has_replayed = status.commit_index.0 > 0 && status.applied_index >= status.commit_index;
+        is_voter && has_replayed && !status.is_out_of_service() && self.state_has_users().await
+    }
+
+    /// The users of a standby are those of its source. Until it has them, anybody could add a member, for example.
+    async fn state_has_users(&self) -> bool {
         let own = self.own.with_timeout(USERS_TIMEOUT);
         let lacks_import =
             own.read_inline(Consistency::Local, Store::awaits_import, |_, _| true).await;
-        let knows = self.requires_logins() || matches!(lacks_import, Ok(false));
-        self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
+        self.requires_logins() || matches!(lacks_import, Ok(false))
     }
 
     /// Returns `true` if this node has all changes of users up to now. What it shows of other members needs that: they
@@ -221,20 +204,24 @@ impl Etcd {
     /// Returns the user of a call, if that user may make it, and `true` if the client has proved to be a user.
     pub(crate) async fn find_user(
         &self,
-        call: &str,
+        call: Method,
         headers: &HeaderMap,
         client: &Client,
     ) -> Result<(UserId, bool), Status> {
-        let is_report = REPORTS.contains(&call);
-        if !self.wait_for_users().await {
+        let knows_users = match call {
+            // These also serve an operator who looks for the reason why there is no leader.
+            Method::Connect | Method::Send => Box::pin(self.has_stored_users()).await,
+            _ => self.wait_for_users().await,
+        };
+        if !knows_users {
             let is_known = !matches!(client, Client::Untrusted(_));
             let refusal = if needs_leader(headers) { Status::no_leader } else { Status::starting };
-            return (is_report && is_known)
+            return (call.is_report() && is_known)
                 .then_some((UserId::ANONYMOUS, false))
                 .ok_or_else(refusal);
         }
         let user = match (self.requires_logins(), token_of(headers)) {
-            (true, token) if BEFORE_LOGIN.contains(&call) => {
+            (true, token) if call.row().callers == Callers::Everybody => {
                 let user = token.and_then(|token| self.user_of_token(token));
                 return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
             }
@@ -320,8 +307,8 @@ impl Etcd {
     }
 
     /// Checks that a user exists, and may make this kind of call.
-    pub(crate) fn authorize(&self, user: UserId, call: &str) -> Result<(), Status> {
-        let is_for_users = |_: &_| FOR_USERS.iter().any(|calls| call.starts_with(calls));
+    pub(crate) fn authorize(&self, user: UserId, call: Method) -> Result<(), Status> {
+        let is_for_users = |_: &_| call.row().callers != Callers::Administrators;
         self.node.users().check(user, is_for_users).map_err(Status::permission_denied)
     }
 

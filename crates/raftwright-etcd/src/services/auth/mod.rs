@@ -22,30 +22,10 @@ use crate::messages::{
     AuthRolesResponse, AuthStatusResponse, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateResponse, ResponseHeader,
 };
+use crate::method::Method;
 use crate::services::auth::login::create_token;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
-
-/// Paths of the JSON gateway below `/v3/`, and the calls behind them.
-pub(crate) const CALLS: [(&str, &str); 17] = [
-    ("auth/enable", "Auth/AuthEnable"),
-    ("auth/disable", "Auth/AuthDisable"),
-    ("auth/status", "Auth/AuthStatus"),
-    ("auth/authenticate", "Auth/Authenticate"),
-    ("auth/user/add", "Auth/UserAdd"),
-    ("auth/user/get", "Auth/UserGet"),
-    ("auth/user/list", "Auth/UserList"),
-    ("auth/user/delete", "Auth/UserDelete"),
-    ("auth/user/changepw", "Auth/UserChangePassword"),
-    ("auth/user/grant", "Auth/UserGrantRole"),
-    ("auth/user/revoke", "Auth/UserRevokeRole"),
-    ("auth/role/add", "Auth/RoleAdd"),
-    ("auth/role/get", "Auth/RoleGet"),
-    ("auth/role/list", "Auth/RoleList"),
-    ("auth/role/delete", "Auth/RoleDelete"),
-    ("auth/role/grant", "Auth/RoleGrantPermission"),
-    ("auth/role/revoke", "Auth/RoleRevokePermission"),
-];
 
 /// Commands that carry out a call, or the reason why it is refused.
 type Plan = Result<Vec<AdminCommand>, Status>;
@@ -110,36 +90,36 @@ pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
 }
 
 /// Returns the new password in a request, and the field with its hash. Either may be empty.
-fn password_of(method: &str, request: Bytes) -> Result<(String, String), Status> {
+fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
     match method {
-        "Auth/UserAdd" => {
+        Method::UserAdd => {
             decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))
         }
-        "Auth/UserChangePassword" => decode(request)
+        Method::UserChangePassword => decode(request)
             .map(|change: AuthPasswordRequest| (change.password, change.hashed_password)),
         _ => Ok(Default::default()),
     }
 }
 
 /// Returns the commands for a call that changes users or roles. `hash` is that of the password in the request.
-fn plan(method: &str, request: Bytes, hash: String, users: &UsersView) -> Plan {
+fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
     match method {
-        "Auth/AuthEnable" => require_logins(users),
-        "Auth/AuthDisable" if users.token_key.is_none() => Ok(Vec::new()),
-        "Auth/AuthDisable" => Ok(vec![AdminCommand::RequireLogins { token_key: None }]),
-        "Auth/UserAdd" => add_user(decode(request)?, hash, users),
-        "Auth/UserDelete" => {
+        Method::AuthEnable => require_logins(users),
+        Method::AuthDisable if users.token_key.is_none() => Ok(Vec::new()),
+        Method::AuthDisable => Ok(vec![AdminCommand::RequireLogins { token_key: None }]),
+        Method::UserAdd => add_user(decode(request)?, hash, users),
+        Method::UserDelete => {
             let AuthNameRequest { name } = decode(request)?;
             keep_root(users, &name)?;
             find_user(users, &name)?;
             Ok(vec![AdminCommand::RemoveUser { name }])
         }
-        "Auth/UserChangePassword" => {
+        Method::UserChangePassword => {
             let AuthPasswordRequest { name, .. } = decode(request)?;
             find_user(users, &name)?;
             Ok(vec![AdminCommand::SetPassword { name, hash }])
         }
-        "Auth/UserGrantRole" => {
+        Method::UserGrantRole => {
             let AuthUserGrantRoleRequest { user: name, role } = decode(request)?;
             let mut roles = find_user(users, &name)?.roles.clone();
             if role != ROOT_ROLE {
@@ -148,7 +128,7 @@ fn plan(method: &str, request: Bytes, hash: String, users: &UsersView) -> Plan {
             roles.insert(role);
             Ok(vec![AdminCommand::SetUser { name, roles }])
         }
-        "Auth/UserRevokeRole" => {
+        Method::UserRevokeRole => {
             let AuthUserRevokeRoleRequest { name, role } = decode(request)?;
             if name == ROOT_ROLE {
                 keep_root(users, &role)?;
@@ -163,9 +143,9 @@ fn plan(method: &str, request: Bytes, hash: String, users: &UsersView) -> Plan {
     }
 }
 
-fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
+fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
     match method {
-        "Auth/RoleAdd" => match decode(request)? {
+        Method::RoleAdd => match decode(request)? {
             AuthNameRequest { name } if name.is_empty() => Err(invalid("role name is empty")),
             AuthNameRequest { name } if users.roles.contains_key(&name) => {
                 Err(refused("role name already exists"))
@@ -174,13 +154,13 @@ fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
                 Ok(vec![AdminCommand::SetRole { name, permissions: Vec::new() }])
             }
         },
-        "Auth/RoleDelete" => {
+        Method::RoleDelete => {
             let AuthRoleRequest { role: name } = decode(request)?;
             keep_root(users, &name)?;
             find_role(users, &name)?;
             Ok(vec![AdminCommand::RemoveRole { name }])
         }
-        "Auth/RoleGrantPermission" => {
+        Method::RoleGrantPermission => {
             let AuthRoleGrantPermissionRequest { name, perm } = decode(request)?;
             let perm = perm.ok_or_else(|| invalid("permission not given"))?;
             let has_keys = matches!(*perm.range_end, [] | [0]) || perm.key < perm.range_end;
@@ -193,7 +173,7 @@ fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
             permissions.push(granted);
             Ok(vec![AdminCommand::SetRole { name, permissions }])
         }
-        "Auth/RoleRevokePermission" => {
+        Method::RoleRevokePermission => {
             let AuthRoleRevokePermissionRequest { role: name, key, range_end } = decode(request)?;
             let scope = scope_of(&key, &range_end);
             let Permissions(before) = find_role(users, &name)?;
@@ -239,11 +219,18 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
 
 impl Etcd {
     /// Answers a call of the service Auth.
-    pub(crate) async fn call_auth(&self, method: &str, request: Bytes) -> Result<Message, Status> {
+    pub(crate) async fn call_auth(
+        &self,
+        method: Method,
+        request: Bytes,
+    ) -> Result<Message, Status> {
         match method {
-            "Auth/Authenticate" => self.authenticate(decode(request)?).await,
-            "Auth/AuthStatus" | "Auth/UserList" | "Auth/UserGet" | "Auth/RoleList"
-            | "Auth/RoleGet" => self.read_users(method, request).await,
+            Method::Authenticate => self.authenticate(decode(request)?).await,
+            Method::AuthStatus
+            | Method::UserList
+            | Method::UserGet
+            | Method::RoleList
+            | Method::RoleGet => self.read_users(method, request).await,
             _ => self.change_users(method, request).await,
         }
     }
@@ -286,7 +273,7 @@ impl Etcd {
         }
     }
 
-    async fn change_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
+    async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
             (password, _) if !password.is_empty() => self.passwords.hash(password).await?,
             (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
@@ -312,27 +299,27 @@ impl Etcd {
         }
     }
 
-    async fn read_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
+    async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let (users, header) = self.newest_users().await?;
         let (view, caller) = (users.whole_view(), self.node.user());
         self.authorize(caller, method)?;
         let check =
             |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
         Ok(match method {
-            "Auth/AuthStatus" => encode(&AuthStatusResponse {
+            Method::AuthStatus => encode(&AuthStatusResponse {
                 header,
                 enabled: view.token_key.is_some(),
                 auth_revision: users.last_change().0,
             }),
-            "Auth/UserList" => {
+            Method::UserList => {
                 let users = view.users.keys().cloned().collect();
                 encode(&AuthUserListResponse { header, users })
             }
-            "Auth/RoleList" => {
+            Method::RoleList => {
                 let roles = view.roles.keys().cloned().collect();
                 encode(&AuthRolesResponse { header, roles })
             }
-            "Auth/UserGet" => {
+            Method::UserGet => {
                 let AuthNameRequest { name } = decode(request)?;
                 check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
                 let roles = find_user(view, &name)?.roles.iter().cloned().collect();

@@ -10,8 +10,6 @@ use crate::services::Etcd;
 use crate::services::kv::range::{FOUND_BYTES, Selected, has_filters, range_of};
 use crate::status::{Code, Status};
 
-pub(crate) const RANGE_STREAM: &str = "KV/RangeStream";
-
 /// Number of the only field of a `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
 

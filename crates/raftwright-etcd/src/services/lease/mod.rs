@@ -3,6 +3,7 @@
 pub(crate) mod renewals;
 
 use raftwright::budget::Charge;
+use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, Refusal, Store};

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raftwright::frontend::Frontend;
 use raftwright::{Node, UserId};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, RENEWED_MAX, Refusal, Store};

@@ -14,18 +14,19 @@ use crate::messages::{
     LockResponse, ProclaimRequest, ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
     UnlockRequest, UnlockResponse,
 };
+use crate::method::{Method, Service};
 use crate::services::kv::{key_value, keys_of};
 use crate::services::lock::queue::{Place, failure, queue_range};
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
 /// Returns `true` if a call belongs to one of these services.
-pub(crate) fn serves(call: &str) -> bool {
-    call.starts_with("Lock/") || call.starts_with("Election/")
+pub(crate) fn serves(call: Method) -> bool {
+    matches!(call.row().service, Service::Lock | Service::Election)
 }
 
 /// Returns the error of a call without a valid login. As in etcd, it has no code in these services.
-pub(crate) fn login_error(call: &str, status: Status) -> Status {
+pub(crate) fn login_error(call: Method, status: Status) -> Status {
     match status.code {
         Code::InvalidArgument | Code::Unauthenticated if serves(call) => {
             Status { code: Code::Unknown, ..status }
@@ -44,17 +45,17 @@ impl Etcd {
     /// Answers a call of the services Lock and Election. As in etcd, their errors have no code.
     pub(crate) async fn call_queue(
         self: &Arc<Self>,
-        method: &str,
+        method: Method,
         request: Bytes,
     ) -> Result<Message, Status> {
         let answer = async {
             Ok(match method {
-                "Lock/Lock" => encode(&self.lock(decode(request)?).await?),
-                "Lock/Unlock" => encode(&self.unlock(decode(request)?).await?),
-                "Election/Campaign" => encode(&self.campaign(decode(request)?).await?),
-                "Election/Proclaim" => encode(&self.proclaim(decode(request)?).await?),
-                "Election/Leader" => encode(&self.leader(&decode(request)?).await?),
-                "Election/Resign" => encode(&self.resign(decode(request)?).await?),
+                Method::Lock => encode(&self.lock(decode(request)?).await?),
+                Method::Unlock => encode(&self.unlock(decode(request)?).await?),
+                Method::Campaign => encode(&self.campaign(decode(request)?).await?),
+                Method::Proclaim => encode(&self.proclaim(decode(request)?).await?),
+                Method::Leader => encode(&self.leader(&decode(request)?).await?),
+                Method::Resign => encode(&self.resign(decode(request)?).await?),
                 _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
             })
         };

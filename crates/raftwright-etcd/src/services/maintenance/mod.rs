@@ -10,6 +10,7 @@ pub(crate) mod snapshot;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftwright::frontend::Frontend;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Record, Store};
 use tokio::time::timeout;

@@ -19,9 +19,9 @@ use tokio::task::spawn_blocking;
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
 use crate::services::Etcd;
+use crate::services::long_responses::STALL_MAX;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::status::{Code, Status};
-use crate::transport::long_responses::STALL_MAX;
 
 /// Maximum bytes of the file in a response.
 const BLOB_BYTES: usize = 64 * 1024;

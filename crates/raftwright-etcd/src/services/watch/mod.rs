@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
 use raftwright::budget::Charge;
+use raftwright::frontend::Frontend;
 use raftwright::users::Access;
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::{

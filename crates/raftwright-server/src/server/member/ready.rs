@@ -6,7 +6,7 @@ use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
 use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
-use crate::notice::{Notice, replace_command};
+use crate::notice::{Notice, Remedy};
 use crate::replica::{
     Divergence, Forward, InstalledSnapshot, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
@@ -202,7 +202,7 @@ impl Member {
     /// Reports that this member differs from others.
     fn report_divergence(&mut self, divergence: Divergence) {
         let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
-        let remedy = replace_command(&self.me.id.to_string(), &self.me.address, &leader);
+        let remedy = Remedy::replace(&self.me.id.to_string(), &self.me.address, &leader);
         if let Divergence::Log(at) = divergence {
             self.actions.push(Action::RecordDivergence(at));
         }

@@ -16,7 +16,9 @@ use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, Wai
 use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
-use raftwright_server::{Codec, Entry, Hosted, NotAdmitted, Show, Snapshot, StateMachine};
+use raftwright_server::{
+    Admission, Codec, Entry, Extensions, Hosted, NotAdmitted, Queries, Show, Snapshot, StateMachine,
+};
 
 pub(crate) const N1: NodeId = NodeId(1);
 pub(crate) const N2: NodeId = NodeId(2);
@@ -28,6 +30,7 @@ struct Counter(u64);
 
 impl StateMachine for Counter {
     const NAME: &str = "counter";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_admission().with_queries();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -45,20 +48,17 @@ impl StateMachine for Counter {
         u32::from(command == "new")
     }
 
-    fn query(&self, _: &[u8]) -> Bytes {
-        self.0.encode()
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
     }
 
-    fn version(&self, _: Index) -> u64 {
-        self.0
+    fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
     }
+}
 
-    /// The query `tens` has changes only at every tenth command.
-    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        let every = if query == "tens" { 10 } else { 1 };
-        self.0 / every > since / every
-    }
-
+impl Admission for Counter {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         match &command[..] {
             b"too much" => Err(NotAdmitted::Full("the counter is full".into())),
@@ -71,14 +71,24 @@ impl StateMachine for Counter {
     fn usage(&self) -> Vec<Usage> {
         vec![Usage { what: "counter".into(), bytes: self.0, bytes_max: 9 }]
     }
+}
 
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+impl Queries for Counter {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, _: &Bytes) -> Bytes {
+        self.0.encode()
     }
 
-    fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
-        Ok(())
+    fn version(&self, _: Index) -> u64 {
+        self.0
+    }
+
+    /// The query `tens` has changes only at every tenth command.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        let every = if query == "tens" { 10 } else { 1 };
+        self.0 / every > since / every
     }
 }
 

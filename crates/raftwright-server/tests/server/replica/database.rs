@@ -16,7 +16,8 @@ use raftwright_server::replica::{Checkpoint, Halt, Limits, Machine};
 use raftwright_server::storage::database::{LoadError, Misfit, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_server::{
-    Codec, DiskStateMachine, DynStateMachine, Entry, Hosted, Output, Snapshot, StateMachine,
+    Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted, Output, Queries, Snapshot,
+    StateMachine,
 };
 use tempfile::TempDir;
 
@@ -34,20 +35,13 @@ struct Tally {
 
 impl StateMachine for Tally {
     const NAME: &str = "tally";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
     type Command = Bytes;
     type Response = u64;
 
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
         self.count += 1;
         if entry.command == "fail" { Err(io::Error::other("half done")) } else { Ok(self.count) }
-    }
-
-    fn query(&self, _: &[u8]) -> Bytes {
-        self.count.encode()
-    }
-
-    fn version(&self, _: Index) -> u64 {
-        self.count
     }
 
     /// Like a read transaction, this sees only what is committed.
@@ -58,6 +52,19 @@ impl StateMachine for Tally {
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.count = u64::read_from(from)?;
         Ok(())
+    }
+}
+
+impl Queries for Tally {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, _: &Bytes) -> Bytes {
+        self.count.encode()
+    }
+
+    fn version(&self, _: Index) -> u64 {
+        self.count
     }
 }
 

@@ -6,7 +6,7 @@ use raftwright_protocol::credential::incarnation_of_key;
 use raftwright_protocol::{
     Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Refusal, Request, UserId,
 };
-use raftwright_server::notice::Notice;
+use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::{ClusterState, LOCAL, Settings};
 
@@ -97,7 +97,7 @@ fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
 }
 
 /// Returns the membership changes that a server has asked for, in order.
-fn remedies(net: &Net, server: &str) -> Vec<String> {
+fn remedies(net: &Net, server: &str) -> Vec<Remedy> {
     let remedy = |(address, notice): &(String, Notice)| match notice {
         Notice::ChangeNeeded { remedy, .. } if address == server => Some(remedy.clone()),
         _ => None,
@@ -159,7 +159,7 @@ fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
     assert!(claimed.contains(&answer), "{answer:?}");
     net.run(LONG);
     assert!(!net.stored.contains_key(A));
-    let remedy = format!("raft member replace 'n1' '{A}' --endpoints '{B}'");
+    let remedy = Remedy::replace("n1", A, B);
     assert_eq!(remedies(&net, A).last(), Some(&remedy));
     change(&mut net, B, MemberChange::Replace { old: MemberName::Id(NodeId(1)), new: A.into() });
     assert_eq!(net.stored[A].cluster(), net.stored[B].cluster());
@@ -201,11 +201,10 @@ fn an_empty_server_is_advised_by_the_current_members() {
     // It was no initial member, and it is a member now.
     lose_data(&mut net, C, &[A, B]);
     net.run(LONG);
-    let replace = format!("raft member replace '{C}' ");
-    assert!(remedies(&net, C).iter().all(|remedy| remedy.starts_with(&replace)));
+    assert!(remedies(&net, C).iter().all(|remedy| remedy.replaces.as_deref() == Some(C)));
     change(&mut net, A, MemberChange::Remove(MemberName::Address(C.into())));
     net.run(LONG);
-    assert!(remedies(&net, C).last().expect("advice").starts_with("raft -C addserver "));
+    assert!(remedies(&net, C).last().expect("advice").replaces.is_none());
 }
 
 /// Starts a server with an empty directory and a key, which is told to create a cluster of one.

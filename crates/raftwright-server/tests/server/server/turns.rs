@@ -14,7 +14,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, End, LocalClients, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
 };
-use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
+use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
 use super::net::{NO_KEY, ROOM, finish_job, member_with, settings, take};
 use super::{hello, identity};
@@ -29,23 +29,12 @@ struct Talker;
 
 impl StateMachine for Talker {
     const NAME: &str = "talker";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_admission().with_queries();
     type Command = Bytes;
     type Response = ();
 
     fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
         Ok(())
-    }
-
-    fn may_be_costly(command: &Bytes) -> bool {
-        command == COSTLY
-    }
-
-    fn cost(&self, command: &Bytes) -> u32 {
-        if command == COSTLY { u32::MAX } else { 0 }
-    }
-
-    fn query(&self, _: &[u8]) -> Bytes {
-        vec![0; ANSWER_BYTES].into()
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -54,6 +43,25 @@ impl StateMachine for Talker {
 
     fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl Admission for Talker {
+    fn may_be_costly(command: &Bytes) -> bool {
+        command == COSTLY
+    }
+
+    fn cost(&self, command: &Bytes) -> u32 {
+        if command == COSTLY { u32::MAX } else { 0 }
+    }
+}
+
+impl Queries for Talker {
+    type Query = Bytes;
+    type Answer = Bytes;
+
+    fn query(&self, _: &Bytes) -> Bytes {
+        vec![0; ANSWER_BYTES].into()
     }
 }
 
@@ -411,8 +419,16 @@ impl Inside {
     fn write(&mut self, client: u64, command: &'static str) -> OpId {
         self.last_op += 1;
         let (id, op, user) = (OpId(self.last_op), Op::Write(command.into()), UserId::ROOT);
-        let write =
-            Operation { id, op, client, user, timeout: 60_000, wants_token: true, sharers: 0 };
+        let write = Operation {
+            id,
+            op,
+            client,
+            user,
+            timeout: 60_000,
+            wants_token: true,
+            sharers: 0,
+            relayed_for: None,
+        };
         self.clients.submit(self.leader.now, write, ());
         id
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::thread::{self, JoinHandle};
 
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
-use raftwright_server::notice::{Notice, escaped};
+use raftwright_server::notice::{Notice, Remedy, escaped};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, debug, dispatcher, error, info, warn};
 
@@ -15,8 +15,8 @@ const REFUSALS_MAX: usize = 256;
 /// Maximum number of other different messages about servers and clients that are reported.
 const MESSAGES_MAX: usize = 64;
 
-/// Emits a notice for the operator as a `tracing` event. The field `remedy` has a command that helps.
-/// With `bind`, `init` and `needs_secret`, a program can name its own settings instead.
+/// Emits a notice for the operator as a `tracing` event. Its field `remedy` names the method of `Admin` or `Builder`
+/// that helps, and `server`, `replaces` and `contact` have the arguments. The program puts that into its own words.
 /// Changes of the leader have the fields `leader` and `term`.
 pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
@@ -28,16 +28,22 @@ pub(crate) fn emit(notice: &Notice) {
         }
         Notice::NoLeader { term } => info!(target: "raft", term, "{text}"),
         Notice::Warning(_) => warn!(target: "raft", "{text}"),
-        Notice::Unreachable { bind, .. } => warn!(target: "raft", bind, "{text}"),
-        Notice::AwaitsInit { address } => {
-            let remedy = format!("a join token, or once: raft init --endpoints '{address}'");
-            warn!(target: "raft", init = address, remedy, "{text}");
+        Notice::Unreachable { bind, .. } => {
+            warn!(target: "raft", remedy = "bind", server = bind, "{text}")
         }
-        Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),
-        Notice::ChangeNeeded { remedy, .. } => warn!(target: "raft", remedy, "{text}"),
-        Notice::Diverged { remedy, .. } => error!(target: "raft", remedy, "{text}"),
+        Notice::AwaitsInit { address } => {
+            warn!(target: "raft", remedy = "init", server = address, "{text}")
+        }
+        Notice::LacksSecret { .. } => warn!(target: "raft", remedy = "join", "{text}"),
+        Notice::ChangeNeeded { remedy: Remedy { server, replaces, contact }, .. } => {
+            let remedy = if replaces.is_some() { "replace_member" } else { "add_member" };
+            warn!(target: "raft", remedy, server, replaces, contact, "{text}");
+        }
+        Notice::Diverged { remedy: Remedy { server, replaces, contact }, .. } => {
+            error!(target: "raft", remedy = "replace_member", server, replaces, contact, "{text}");
+        }
         Notice::Outvoted { address, .. } => {
-            error!(target: "raft", remedy = format!("raft member refill '{address}'"), "{text}");
+            error!(target: "raft", remedy = "refill", server = address, "{text}")
         }
         Notice::NoSpace { .. } | Notice::Damaged(_) | Notice::LostEntries(_) => {
             error!(target: "raft", "{text}")

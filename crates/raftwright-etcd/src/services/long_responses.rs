@@ -63,7 +63,7 @@ fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
 }
 
 /// Returns the chunks of a response. The connection takes turns for those of a read.
-pub(super) fn chunks(
+pub(crate) fn chunks(
     etcd: Arc<Etcd>,
     message: Message,
 ) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {

@@ -1,0 +1,138 @@
+//! The commands of `raft` through the client URLs of servers that have etcd's flags, and no secret.
+
+use raftwright_testkit::e2e::as_etcd::{self, READY};
+use raftwright_testkit::e2e::{Ended, Process, Scene, free_ports, logins, raft, run};
+use serde_json::Value;
+
+/// Three members, and the ports for a fourth.
+struct Members {
+    running: Vec<Process>,
+    clients: [u16; 4],
+    peers: [u16; 4],
+    scene: Scene,
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+impl Members {
+    fn start() -> Self {
+        let mut members = Self {
+            running: Vec::new(),
+            clients: free_ports(),
+            peers: free_ports(),
+            scene: Scene::new(),
+        };
+        members.running = (0..3).map(|at| members.spawn(at)).collect();
+        members.running.iter().for_each(|process| drop(process.wait_err(READY)));
+        members
+    }
+
+    fn spawn(&self, at: usize) -> Process {
+        let list =
+            Vec::from_iter((0..=at.max(2)).map(|at| format!("m{at}={}", url(self.peers[at]))))
+                .join(",");
+        let state = if at < 3 { "new" } else { "existing" };
+        let [client, peer] = [self.clients[at], self.peers[at]].map(url);
+        let flags = format!(
+            "--name m{at} --initial-cluster {list} --initial-cluster-state {state} --listen-peer-urls {peer} \
+             --initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}"
+        );
+        let process = Process::spawn(
+            as_etcd::command(&self.scene, &flags),
+            "etcd",
+            &self.scene.record("etcd"),
+        );
+        process.wait_err("data in");
+        process
+    }
+
+    /// Runs a command at the first member, with the variable of `etcdctl`.
+    fn ask(&self, line: &str) -> Ended {
+        let mut command = raft(line.split(' '));
+        command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{}", self.clients[0]));
+        command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
+        run(&self.scene, command)
+    }
+
+    fn address(&self, at: usize) -> String {
+        format!("127.0.0.1:{}", self.peers[at])
+    }
+}
+
+const ADMINISTRATION: [&str; 9] = [
+    "verify",
+    "top -o json",
+    "audit",
+    "user list",
+    "role set reader --read a",
+    "snapshot now",
+    "upgrade finish",
+    "fence",
+    "fence --lift",
+];
+
+#[test]
+fn one_client_url_is_enough_for_the_commands() {
+    let members = Members::start();
+    for line in ADMINISTRATION.into_iter().chain(["put beer cold", "append text", "member list"]) {
+        members.ask(line).exits(0);
+    }
+    assert_eq!(members.ask("get beer").exits(0).out, "cold\n");
+    let status: Value = serde_json::from_str(&members.ask("status -o json").out).expect("JSON");
+    assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
+
+    // A new server shows nothing at its own URL, so a member asks it.
+    let _fourth = members.spawn(3);
+    let early = members.ask(&format!("status --endpoints {}", url(members.clients[3])));
+    assert!(!early.out.contains(&members.address(0)), "{early:?}");
+    members.ask(&format!("member add {} --dry-run", members.address(3))).exits(0);
+    members.ask(&format!("member add {}", members.address(3))).exits(0);
+    members.ask(&format!("transfer {}", members.address(1))).exits(0);
+    members.ask(&format!("member remove {}", members.address(3))).exits(0);
+
+    // The port of the members admits nobody new.
+    members
+        .ask(&format!("verify --endpoints {}", members.address(0)))
+        .exits(6)
+        .says(["a client URL"]);
+}
+
+#[test]
+fn administration_needs_the_role_root() {
+    let members = Members::start();
+    logins::require_logins(members.clients[0], "app/");
+    let remove = format!("member remove {}", members.address(2));
+    for line in ADMINISTRATION.into_iter().chain([
+        "status",
+        "why",
+        "put app/a 1",
+        "get other",
+        "transfer",
+        &remove,
+    ]) {
+        members.ask(line).exits(6);
+        members.ask(&format!("{line} --user alice:pw")).exits(6);
+    }
+    members.ask("verify --user root:wrong").exits(6).says(["wrong name or password", "--user"]);
+    for line in ADMINISTRATION.into_iter().chain(["put app/a 1"]) {
+        members.ask(&format!("{line} --user root --password pw")).exits(0);
+    }
+    assert_eq!(members.ask("get app/a --user alice:pw").exits(0).out, "1\n");
+}
+
+#[test]
+fn a_member_that_restarts_without_a_majority_says_why_and_shows_no_keys() {
+    let members = Members::start();
+    members.ask("put beer cold").exits(0);
+    members.ask("get beer").exits(0);
+    members.ask("snapshot now").exits(0);
+    members.running.iter().for_each(|process| drop(process.kill()));
+    let _alone = members.spawn(0);
+
+    let hint = format!("raft status --endpoints '{}'", url(members.clients[0]));
+    members.ask("get beer --consistency local --timeout 3s").exits(4).says([hint]);
+    let why = members.ask("why").exits(3);
+    assert!(why.out.contains(&members.address(1)), "{why:?}");
+}

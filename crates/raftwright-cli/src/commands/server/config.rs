@@ -1,0 +1,62 @@
+//! The configuration of a server. All three command lines build it, and differ only in its defaults.
+
+use raftwright::JoinToken;
+use raftwright_http::ListenUrl;
+use raftwright_protocol::Address;
+
+use super::args::{ServerArgs, ServerOptions};
+use crate::context::Context;
+use crate::errors::Problem;
+use crate::host::environment::ignored_variables;
+use crate::host::select::FlagNames;
+
+#[derive(Debug)]
+pub(crate) struct ServerConfig {
+    /// Addresses of the initial members; not empty.
+    pub(crate) cluster: Option<Vec<Address>>,
+    /// Address that the other members dial.
+    pub(crate) listen: Address,
+    pub(crate) join: Option<JoinToken>,
+    pub(crate) options: ServerOptions,
+    /// Listeners beside those of `--http` and `--health`, at which the scheme alone decides who gets in.
+    pub(crate) client_urls: Vec<ListenUrl>,
+    pub(crate) metrics_urls: Vec<ListenUrl>,
+    /// Cipher suites that TLS 1.2 may use; `None` for all.
+    pub(crate) tls12_suites: Option<Vec<String>>,
+    /// Takes the access to existing data away from other users, instead of refusing to start.
+    pub(crate) repairs_file_modes: bool,
+    /// Logs a line when the server can answer a read.
+    pub(crate) logs_readiness: bool,
+    /// Ends after its removal, instead of waiting to be added again.
+    pub(crate) stops_when_removed: bool,
+    /// The lines of `print` and `count` do not follow a log in JSON.
+    pub(crate) keeps_output_format: bool,
+    /// Ends with its standard input, and takes faults from there.
+    pub(crate) until_stdin_closes: bool,
+    /// Lines for the log about settings that have no effect.
+    pub(crate) notes: Vec<String>,
+    /// Names of the flags, for messages.
+    pub(crate) flags: FlagNames,
+}
+
+impl ServerArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let config = ServerConfig {
+            cluster: self.cluster.filter(|cluster| !cluster.is_empty()),
+            listen: self.listen,
+            join: self.join,
+            options: self.options,
+            client_urls: Vec::new(),
+            metrics_urls: Vec::new(),
+            tls12_suites: None,
+            repairs_file_modes: false,
+            logs_readiness: false,
+            stops_when_removed: false,
+            keeps_output_format: self.keeps_output_format,
+            until_stdin_closes: self.until_stdin_closes,
+            notes: ignored_variables(&(context.definition)()),
+            flags: self.flags,
+        };
+        config.run(context)
+    }
+}

@@ -1,0 +1,159 @@
+//! The way to the servers: at the port of the members, or through client URLs with the credentials of `etcdctl`.
+//!
+//! A process has one way. Hints follow it, so that each command in them can be run as it stands.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use clap::Args;
+use raftwright_etcd::client::{AdminTunnel, ClientUrl, Credentials};
+use raftwright_protocol::Address;
+
+use crate::errors::Problem;
+use crate::host::environment::{is_on, or_path_variable, or_variable};
+use crate::input::ask_for_password;
+use crate::values::{address, addresses};
+
+/// Unset if the process uses the port of the members.
+static ROUTE: OnceLock<Route> = OnceLock::new();
+
+const HEADING: &str = "Options for client URLs";
+
+enum Route {
+    /// A command was given client URLs.
+    Tunnel(AdminTunnel),
+    /// This process is a server without a secret, so commands reach it only at this client URL.
+    Server { address: String, url: String },
+}
+
+/// The servers that a user has named; at least one.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Endpoints {
+    Members(Vec<Address>),
+    Urls(Vec<ClientUrl>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(crate) struct CredentialArgs {
+    /// Certificates of the issuers of the servers' certificates [default: those of the system] [env: ETCDCTL_CACERT=]
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
+    cacert: Option<PathBuf>,
+    /// Client certificate [env: ETCDCTL_CERT=]
+    #[arg(long = "cert", value_name = "FILE", help_heading = HEADING)]
+    client_cert: Option<PathBuf>,
+    /// Private key of --cert [env: ETCDCTL_KEY=]
+    #[arg(long = "key", value_name = "FILE", help_heading = HEADING)]
+    client_key: Option<PathBuf>,
+    /// User who logs in; a missing password is asked for [env: ETCDCTL_USER=]
+    #[arg(long = "user", value_name = "NAME[:PASSWORD]", help_heading = HEADING)]
+    login: Option<String>,
+    /// Password of --user [env: ETCDCTL_PASSWORD=]
+    #[arg(long, value_name = "PASSWORD", help_heading = HEADING)]
+    password: Option<String>,
+    /// Accept any certificate of a server [env: ETCDCTL_INSECURE_SKIP_TLS_VERIFY=]
+    #[arg(long, help_heading = HEADING)]
+    insecure_skip_tls_verify: bool,
+}
+
+/// Parses a list of addresses, or of URLs if one of them has a scheme.
+pub(crate) fn parse_endpoints(text: &str) -> Result<Endpoints, String> {
+    let members = addresses(text)?;
+    if !text.contains("://") {
+        return Ok(Endpoints::Members(members));
+    }
+    let has_https = text.contains("https://");
+    let url = |(part, address): (&str, Address)| ClientUrl {
+        address,
+        is_tls: has_https && !part.contains("http://"),
+    };
+    Ok(Endpoints::Urls(text.split(',').zip(members).map(url).collect()))
+}
+
+impl Endpoints {
+    pub(crate) fn addresses(&self) -> Vec<Address> {
+        match self {
+            Self::Members(addresses) => addresses.clone(),
+            Self::Urls(urls) => urls.iter().map(|url| url.address.clone()).collect(),
+        }
+    }
+
+    /// Lets all clients of this process go through these endpoints as client URLs. As in `etcdctl`, one without a scheme
+    /// has TLS if there is an option for that.
+    pub(crate) fn open_tunnel(self, args: CredentialArgs) -> Result<(), Problem> {
+        let credentials = args.load()?;
+        let is_tls = credentials.ca.is_some()
+            || credentials.certificate.is_some()
+            || credentials.skips_verification;
+        let urls = match self {
+            Self::Urls(urls) => urls,
+            Self::Members(addresses) => {
+                addresses.into_iter().map(|address| ClientUrl { address, is_tls }).collect()
+            }
+        };
+        let tunnel = AdminTunnel::new(urls, credentials).map_err(|why| {
+            Problem::usage(format!("cannot use {why}"))
+                .hint("correct --cacert, --cert and --key, or their variables ETCDCTL_*")
+        })?;
+        ROUTE.get_or_init(|| Route::Tunnel(tunnel));
+        Ok(())
+    }
+}
+
+impl CredentialArgs {
+    fn load(self) -> Result<Credentials, Problem> {
+        let cert = or_path_variable(self.client_cert, "ETCDCTL_CERT");
+        let key = or_path_variable(self.client_key, "ETCDCTL_KEY");
+        if cert.is_some() != key.is_some() {
+            return Err(
+                Problem::usage("--cert and --key belong together").hint("give both, or neither")
+            );
+        }
+        let text = |given, name| or_variable(given, name, |text| Ok(text.to_owned()));
+        let user = text(self.login, "ETCDCTL_USER")?;
+        let password = text(self.password, "ETCDCTL_PASSWORD")?;
+        let login = |user: String| match (password, user.split_once(':')) {
+            (Some(password), _) => Ok((user, password)),
+            (None, Some((name, password))) => Ok((name.into(), password.into())),
+            (None, None) => ask_for_password().map(|password| (user, password)),
+        };
+        Ok(Credentials {
+            ca: or_path_variable(self.cacert, "ETCDCTL_CACERT"),
+            skips_verification: self.insecure_skip_tls_verify
+                || is_on("ETCDCTL_INSECURE_SKIP_TLS_VERIFY")?,
+            certificate: cert.zip(key),
+            login: user.map(login).transpose()?,
+        })
+    }
+}
+
+/// Lets the hints of the server at `address` name client URLs.
+pub(crate) fn set_own_url(address: &Address, url: &str) {
+    ROUTE.get_or_init(|| Route::Server { address: address.to_string(), url: url.into() });
+}
+
+pub(crate) fn uses_client_urls() -> bool {
+    ROUTE.get().is_some()
+}
+
+pub(crate) fn tunnel() -> Option<&'static AdminTunnel> {
+    match ROUTE.get()? {
+        Route::Tunnel(tunnel) => Some(tunnel),
+        Route::Server { .. } => None,
+    }
+}
+
+/// Returns the option with which a command in a hint reaches these servers, which have commas between them.
+pub(crate) fn endpoints_option(servers: &str) -> String {
+    let endpoints = match ROUTE.get() {
+        None => servers.to_owned(),
+        Some(Route::Server { address, url }) if address == servers => url.clone(),
+        Some(Route::Server { .. }) => "CLIENT URL OF ANOTHER MEMBER".into(),
+        Some(Route::Tunnel(tunnel)) => {
+            let url_of = |server| tunnel.urls_of(&address(server).ok()?).into_iter().next();
+            let known: Option<Vec<_>> = servers.split(',').map(url_of).collect();
+            let urls = known.as_deref().unwrap_or(tunnel.urls());
+            Vec::from_iter(urls.iter().map(ToString::to_string)).join(",")
+        }
+    };
+    format!("--endpoints '{endpoints}'")
+}

@@ -1,0 +1,95 @@
+//! The TLS settings of a gRPC client.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use super::channel::Failure;
+
+/// Returns the settings of a client that trusts these issuers. `own` has the files of its certificate and its key.
+pub(crate) fn client_config(
+    issuers: RootCertStore,
+    own: Option<&(PathBuf, PathBuf)>,
+) -> Result<ClientConfig, Failure> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(issuers);
+    let mut config = match own {
+        None => builder.with_no_client_auth(),
+        Some((chain, file)) => {
+            let key = PrivateKeyDer::from_pem_file(file).map_err(in_file(file))?;
+            builder.with_client_auth_cert(certificates(chain)?, key).map_err(in_file(file))?
+        }
+    };
+    config.alpn_protocols = vec![b"h2".into()];
+    Ok(config)
+}
+
+pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let all = Some(all.map_err(in_file(file))?).filter(|all| !all.is_empty());
+    all.ok_or_else(|| in_file(file)("it has no certificate in the format PEM"))
+}
+
+pub(crate) fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
+    move |why| format!("{}: {why}", file.display()).into()
+}
+
+/// Lets a client go on with any server. `inspect` gets its certificate, the rest of its chain, and the dialled name.
+pub(crate) fn accept_any_server(config: &mut ClientConfig, inspect: Inspect) {
+    let algorithms = config.crypto_provider().signature_verification_algorithms;
+    config.dangerous().set_certificate_verifier(Arc::new(AnyServer { algorithms, inspect }));
+}
+
+type Inspect =
+    Box<dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], &ServerName<'_>) + Send + Sync>;
+
+#[derive(derive_more::Debug)]
+#[debug("AnyServer")]
+struct AnyServer {
+    algorithms: WebPkiSupportedAlgorithms,
+    inspect: Inspect,
+}
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        (self.inspect)(certificate, chain, name);
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,228 @@
+//! The table of all gRPC methods, and the rules that differ between them.
+
+use std::fmt;
+
+/// A gRPC service. etcd has all but the last two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    Kv,
+    Watch,
+    Lease,
+    Cluster,
+    Maintenance,
+    Auth,
+    Lock,
+    Election,
+    Health,
+    Console,
+    Admin,
+}
+
+/// Number of messages in each direction of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shape {
+    /// One request, and one response.
+    Unary,
+    /// One request, and one response that is sent as several messages.
+    Pieces,
+    /// One request, and a stream of responses.
+    Stream,
+    /// A stream in each direction.
+    Bidi,
+}
+
+/// Who may call a method while the cluster requires logins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Callers {
+    /// Clients call it before they log in. Patroni before version 4.1 lists the members first.
+    Everybody,
+    /// All users. The handler checks the permissions that the request needs.
+    Users,
+    /// Users with the role `root`.
+    Administrators,
+}
+
+/// One row of the table.
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    pub(crate) service: Service,
+    pub(crate) shape: Shape,
+    pub(crate) callers: Callers,
+    /// Paths of the JSON gateway, below `/v3/`.
+    json_paths: &'static [&'static str],
+}
+
+macro_rules! methods {
+    ($($name:ident $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
+        /// A gRPC method, with its name in `proto/`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Method {
+            $($name,)*
+        }
+
+        impl Method {
+            pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
+
+            pub(crate) const fn row(self) -> &'static Row {
+                match self {
+                    $(Self::$name => &Row {
+                        name: stringify!($name),
+                        service: Service::$service,
+                        shape: Shape::$shape,
+                        callers: Callers::$callers,
+                        json_paths: &$json_paths,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+methods! {
+    Range                 Kv           Unary   Users           ["kv/range"]
+    Put                   Kv           Unary   Users           ["kv/put"]
+    DeleteRange           Kv           Unary   Users           ["kv/deleterange"]
+    Txn                   Kv           Unary   Users           ["kv/txn"]
+    Compact               Kv           Unary   Administrators  ["kv/compaction"]
+    RangeStream           Kv           Pieces  Users           []
+    Watch                 Watch        Bidi    Users           ["watch"]
+    LeaseGrant            Lease        Unary   Users           ["lease/grant"]
+    LeaseRevoke           Lease        Unary   Users           ["lease/revoke", "kv/lease/revoke"]
+    LeaseKeepAlive        Lease        Bidi    Users           ["lease/keepalive"]
+    LeaseTimeToLive       Lease        Unary   Users           ["lease/timetolive", "kv/lease/timetolive"]
+    LeaseLeases           Lease        Unary   Users           ["lease/leases", "kv/lease/leases"]
+    MemberAdd             Cluster      Unary   Administrators  ["cluster/member/add"]
+    MemberRemove          Cluster      Unary   Administrators  ["cluster/member/remove"]
+    MemberUpdate          Cluster      Unary   Administrators  ["cluster/member/update"]
+    MemberList            Cluster      Unary   Everybody       ["cluster/member/list"]
+    MemberPromote         Cluster      Unary   Administrators  ["cluster/member/promote"]
+    Alarm                 Maintenance  Unary   Users           ["maintenance/alarm"]
+    Status                Maintenance  Unary   Users           ["maintenance/status"]
+    Defragment            Maintenance  Unary   Administrators  ["maintenance/defragment"]
+    Hash                  Maintenance  Unary   Administrators  ["maintenance/hash"]
+    HashKV                Maintenance  Unary   Administrators  ["maintenance/hashkv"]
+    MoveLeader            Maintenance  Unary   Administrators  ["maintenance/transfer-leadership"]
+    Snapshot              Maintenance  Stream  Administrators  ["maintenance/snapshot"]
+    AuthEnable            Auth         Unary   Administrators  ["auth/enable"]
+    AuthDisable           Auth         Unary   Administrators  ["auth/disable"]
+    AuthStatus            Auth         Unary   Everybody       ["auth/status"]
+    Authenticate          Auth         Unary   Everybody       ["auth/authenticate"]
+    UserAdd               Auth         Unary   Administrators  ["auth/user/add"]
+    UserGet               Auth         Unary   Users           ["auth/user/get"]
+    UserList              Auth         Unary   Administrators  ["auth/user/list"]
+    UserDelete            Auth         Unary   Administrators  ["auth/user/delete"]
+    UserChangePassword    Auth         Unary   Administrators  ["auth/user/changepw"]
+    UserGrantRole         Auth         Unary   Administrators  ["auth/user/grant"]
+    UserRevokeRole        Auth         Unary   Administrators  ["auth/user/revoke"]
+    RoleAdd               Auth         Unary   Administrators  ["auth/role/add"]
+    RoleGet               Auth         Unary   Users           ["auth/role/get"]
+    RoleList              Auth         Unary   Administrators  ["auth/role/list"]
+    RoleDelete            Auth         Unary   Administrators  ["auth/role/delete"]
+    RoleGrantPermission   Auth         Unary   Administrators  ["auth/role/grant"]
+    RoleRevokePermission  Auth         Unary   Administrators  ["auth/role/revoke"]
+    Lock                  Lock         Unary   Users           ["lock/lock"]
+    Unlock                Lock         Unary   Users           ["lock/unlock"]
+    Campaign              Election     Unary   Users           ["election/campaign"]
+    Proclaim              Election     Unary   Users           ["election/proclaim"]
+    Leader                Election     Unary   Users           ["election/leader"]
+    Resign                Election     Unary   Users           ["election/resign"]
+    Observe               Election     Stream  Users           ["election/observe"]
+    Check                 Health       Unary   Everybody       []
+    KeyList               Console      Unary   Users           ["console/keys"]
+    LeaseList             Console      Unary   Users           ["console/leases"]
+    Connect               Admin        Unary   Users           []
+    Send                  Admin        Unary   Users           []
+    MemberStatus          Admin        Unary   Administrators  []
+}
+
+impl Service {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Kv => "KV",
+            Self::Watch => "Watch",
+            Self::Lease => "Lease",
+            Self::Cluster => "Cluster",
+            Self::Maintenance => "Maintenance",
+            Self::Auth => "Auth",
+            Self::Lock => "Lock",
+            Self::Election => "Election",
+            Self::Health => "Health",
+            Self::Console => "Console",
+            Self::Admin => "Admin",
+        }
+    }
+
+    pub(crate) const fn package(self) -> &'static str {
+        match self {
+            Self::Lock => "v3lockpb",
+            Self::Election => "v3electionpb",
+            Self::Health => "grpc.health.v1",
+            _ => "etcdserverpb",
+        }
+    }
+}
+
+impl Method {
+    /// Finds the method behind a path of the JSON gateway, such as `kv/put`.
+    pub(crate) fn of_json_path(path: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|method| method.row().json_paths.contains(&path))
+    }
+
+    /// Returns `true` if the handler produces responses for as long as the call lasts.
+    pub(crate) const fn is_stream(self) -> bool {
+        matches!(self.row().shape, Shape::Stream | Shape::Bidi)
+    }
+
+    /// Returns `true` if the method shows no data, and an operator needs it while there is no leader.
+    pub(crate) const fn is_report(self) -> bool {
+        matches!(self, Self::MemberList | Self::Status)
+    }
+
+    /// Returns `true` if the server makes the call with its own rights, whoever has asked. A new leader refuses other
+    /// users until it has committed an entry. And another member may require logins already.
+    pub(crate) fn runs_as_root(self) -> bool {
+        self.is_report() || self.row().callers == Callers::Everybody
+    }
+
+    /// Returns `true` if a learner answers the method, as in etcd. A range must also be serializable.
+    pub(crate) fn is_served_by_learners(self) -> bool {
+        matches!(self, Self::Check | Self::Range | Self::Status | Self::Snapshot)
+            || self.row().service == Service::Admin
+    }
+
+    /// Returns `true` for a write that etcd's Go client sends again after a timeout, although a second one has an
+    /// effect or another answer.
+    pub(crate) const fn is_repeated_by_go_client(self) -> bool {
+        matches!(self, Self::LeaseGrant | Self::LeaseRevoke)
+    }
+
+    /// Returns `true` if the call waits by design, so that its duration says nothing about the server.
+    pub(crate) const fn waits(self) -> bool {
+        matches!(self, Self::Lock | Self::Campaign | Self::Send)
+    }
+
+    /// Returns `true` for a method outside of the service KV that changes nothing, and whose response may be long.
+    pub(crate) const fn is_long_read(self) -> bool {
+        matches!(
+            self,
+            Self::LeaseTimeToLive
+                | Self::LeaseLeases
+                | Self::MemberList
+                | Self::UserGet
+                | Self::UserList
+                | Self::RoleGet
+                | Self::RoleList
+                | Self::Leader
+                | Self::KeyList
+                | Self::LeaseList
+                | Self::MemberStatus
+        )
+    }
+}
+
+/// Writes service and method, as in `KV/Put`.
+impl fmt::Display for Method {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.row().service.name(), self.row().name)
+    }
+}

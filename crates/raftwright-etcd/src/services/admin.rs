@@ -1,0 +1,90 @@
+//! The service Admin, which carries the requests of `raft` through a client URL.
+//!
+//! It adds no rights. Each call gets its user like any other, and the server checks that user as it does at its own
+//! port. The client keeps its sessions and repeats its requests itself, so a write still takes effect once.
+
+use raftwright::frontend::Frontend;
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{Answer, Reply, Request, Sections, UserId};
+
+use crate::message::{Kind, Message};
+use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
+use crate::services::{Etcd, encode};
+use crate::status::{Code, Status};
+
+pub(super) struct AdminService<'a>(pub(super) &'a Etcd);
+
+impl AdminService<'_> {
+    pub(super) async fn connect(&self) -> Result<ConnectResponse, Status> {
+        let status = self.0.own.status().await?;
+        let cluster = status.cluster.ok_or_else(Status::starting)?;
+        Ok(ConnectResponse {
+            address: status.address,
+            cluster: cluster.to_be_bytes().to_vec().into(),
+        })
+    }
+
+    pub(super) async fn send(&self, sent: SendRequest) -> Result<Message, Status> {
+        let secret = sent.secret[..].try_into().map_err(Status::malformed)?;
+        let Some(Frame::Request { request, .. }) = Frame::from_bytes(&sent.frame) else {
+            return Err(Status::malformed("the frame is no request"));
+        };
+        self.check(&request).await?;
+        let kind = if request.rules().needs_sessions { Kind::Write } else { Kind::Read };
+        // A new leader refuses all but root until it has committed an entry, which may be just what the operator looks into.
+        let node =
+            if is_diagnosis(&request) { &self.0.node.as_user(UserId::ROOT) } else { &self.0.node };
+        let frame = node.relay(u128::from_be_bytes(secret), &sent.frame)?.await?;
+        let mut response = encode(&SendResponse { frame });
+        response.kind = kind;
+        Ok(response)
+    }
+
+    /// Adds the rules of this port to those of the server.
+    async fn check(&self, request: &Request) -> Result<(), Status> {
+        let etcd = self.0;
+        let knows_users = match request {
+            // An operator needs these while there is no leader. They show no keys.
+            Request::AcceptLoss => true,
+            _ if is_diagnosis(request) => true,
+            // As for a range.
+            Request::Read { .. } => etcd.wait_for_users().await,
+            // The leader does not see these. A member that is cut off may still know a removed administrator.
+            _ if request.rules().is_local => {
+                etcd.wait_for_users().await && etcd.has_latest_users().await
+            }
+            // The leader checks the user, and a member without a leader says so.
+            _ => !etcd.is_serving() || etcd.wait_for_users().await,
+        };
+        if !knows_users {
+            return Err(Status::starting());
+        }
+        match request {
+            // As for `/v1/status`.
+            Request::Report(_) => etcd.check_administrator(etcd.node.user()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the status of a server that cannot tell who may see it, such as a new or a damaged one.
+    pub(super) async fn member_status(
+        &self,
+        request: MemberStatusRequest,
+    ) -> Result<Message, Status> {
+        // This server asks with its own rights, so it must still learn of changes of the users.
+        if self.0.own.status().await?.is_out_of_service() {
+            return Err(Status::starting());
+        }
+        let address = request.address.parse().map_err(Status::malformed)?;
+        let unavailable = |why| Status::with_text(Code::Unavailable, why);
+        let client = (self.0.connect)(address).map_err(|error| unavailable(error.to_string()))?;
+        let report =
+            client.report(Sections::STATUS).await.map_err(|error| unavailable(error.what))?;
+        let reply = Reply { answer: Answer::Report(Box::new(report)), forwarded_to: None };
+        Ok(encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() }))
+    }
+}
+
+const fn is_diagnosis(request: &Request) -> bool {
+    matches!(request, Request::Report(Sections::STATUS | Sections::DIAGNOSIS))
+}

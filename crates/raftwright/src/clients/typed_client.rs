@@ -1,0 +1,61 @@
+//! A client with the types of one state machine.
+
+use std::io;
+use std::marker::PhantomData;
+
+use raftwright_protocol::client_core::Op;
+use raftwright_protocol::{Address, Answer, Consistency, Request};
+use raftwright_server::{Codec, Queries, StateMachine};
+
+use crate::clients::pending::Pending;
+use crate::clients::remote_client::{Client, ClientOptions};
+
+/// A [`Client`] that takes the commands and queries of `M`, and returns its responses and answers. Servers of another
+/// state machine refuse it.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("TypedClient")]
+pub struct TypedClient<M> {
+    #[deref]
+    client: Client,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M: StateMachine> TypedClient<M> {
+    /// Creates a client like [`Client::new`].
+    ///
+    /// # Errors
+    /// The operating system cannot provide another thread.
+    pub fn new(
+        endpoints: impl IntoIterator<Item = Address>,
+        options: ClientOptions,
+    ) -> io::Result<Self> {
+        let options = ClientOptions { state_machine: Some(M::NAME), ..options };
+        Ok(Self { client: Client::new(endpoints, options)?, machine: PhantomData })
+    }
+
+    /// Sends a command like [`Node::write`](crate::Node::write).
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
+    pub fn write(&self, command: M::Command) -> Pending<M::Response> {
+        self.submit(Op::Write(command.encode()), |success| match success.answer {
+            Answer::Written { response, .. } => M::Response::decode(&response),
+            _ => None,
+        })
+    }
+
+    /// Sends a query to any member. Its encoding may have 64 KiB.
+    ///
+    /// # Errors
+    /// The time limit has passed, the user may not ask this query, or the member does not know it.
+    pub fn query(&self, consistency: Consistency, query: M::Query) -> Pending<M::Answer>
+    where
+        M: Queries,
+    {
+        let request = Request::Read { query: query.encode(), consistency, wait: None };
+        self.send(request, |success| match success.answer {
+            Answer::Read(answer) => M::Answer::decode(&answer.response),
+            _ => None,
+        })
+    }
+}

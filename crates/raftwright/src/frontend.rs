@@ -1,0 +1,189 @@
+//! What a program needs that serves many clients at a port of its own: fair turns, batches, a budget and monitoring.
+//!
+//! Most programs need none of it. Import [`Frontend`] to get these methods on a [`Node`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::users::Permissions;
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{ClientId, Consistency, Reason, Reply};
+use raftwright_server::replica::URGENT;
+use raftwright_server::{Codec, StateMachine};
+use tokio::sync::mpsc;
+
+use crate::budget::Budget;
+use crate::clients::batch;
+use crate::clients::remote_client::{Written, written_from};
+pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
+use crate::monitor::Monitor;
+pub use crate::net::dial::DialError;
+pub use crate::net::foreign_peers::ForeignPeers;
+pub use crate::net::handshake_socket::HTTP_AT_ENDPOINT;
+use crate::runtime::incoming::NodeRequest;
+use crate::{Faults, Node, PeerTrust, Pending};
+
+/// The methods of a [`Node`] for a front end.
+pub trait Frontend<M: StateMachine>: Sized {
+    /// Returns a handle for another client of this program, such as a connection to its own port. The server gives
+    /// turns to clients, so that one with much work does not delay the others. Its local reads take turns, too.
+    #[must_use]
+    fn for_new_client(&self) -> Self;
+
+    /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
+    ///
+    /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
+    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come. Up to 32 reads of one client
+    /// share one request to the server, which takes its turn even if all of them are dropped.
+    fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<Self, M>);
+
+    /// Returns a handle for few or small writes that other clients must not delay, such as renewals of leases.
+    /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
+    /// also accepts them if [`admits`](crate::state_machine::Admission::admits) is undecided.
+    #[must_use]
+    fn urgent(&self) -> Self;
+
+    /// Returns a handle for callers that never use [`Admin::result`](crate::Admin::result). Its errors have no [`ClientError::request`],
+    /// so a write with an unknown outcome costs no new session.
+    #[must_use]
+    fn without_request_tokens(&self) -> Self;
+
+    /// Like [`Node::write`], but completes with the position of the command in the log and the encoded response.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the command may have been applied.
+    fn append(&self, command: M::Command) -> Pending<Written>;
+
+    /// Like [`Node::read`], but `read` runs on this thread, which saves two switches between threads. It blocks the
+    /// caller's runtime, so it should take only microseconds, like cloning an `Arc`.
+    ///
+    /// `permits` tells if a user with limited permissions may see the result. Those permissions are never older than
+    /// the state that was read.
+    ///
+    /// # Errors
+    /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
+    #[expect(
+        async_fn_in_trait,
+        reason = "callers know the only implementation, and so if its future is Send"
+    )]
+    async fn read_inline<T>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T,
+        permits: impl FnOnce(&Permissions, &T) -> bool,
+    ) -> Result<T, ClientError>;
+
+    /// Returns the budget for the clients of this node. A program charges its own listeners to it.
+    #[must_use]
+    fn budget(&self) -> &Arc<Budget>;
+
+    /// Returns how this node recognises the other members.
+    #[must_use]
+    fn peers(&self) -> &PeerTrust;
+
+    /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
+    /// replicated. Use a few short names, because the whole status has to fit into one report.
+    fn set_gauge(&self, name: &'static str, value: u64);
+
+    /// Tells a monitor about the calls of clients in other processes from now on, and adds its part to reports. The
+    /// node keeps it until it ends. So if it holds a handle, only [`Node::stop`] ends the node.
+    fn set_monitor(&self, monitor: Arc<dyn Monitor>);
+
+    /// Sends a probe to each other member. The status of this node has the results in `stats.probes`.
+    fn probe_members(&self);
+
+    /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
+    /// it needs no root privileges. The faults are not stored.
+    fn set_faults(&self, faults: Faults);
+
+    /// Asks a leader to hand its role to another member, and returns at once. The node goes on serving, so a program
+    /// can call this before it sends its own clients away.
+    fn hand_over(&self);
+
+    /// Passes a request that came through a [`Tunnel`] to the server, with the permissions of this handle's user.
+    /// Completes with the reply for the client, which may be a refusal. It has no time limit.
+    ///
+    /// # Errors
+    /// The bytes are no request.
+    fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError>;
+}
+
+impl<M: StateMachine> Frontend<M> for Node<M> {
+    fn for_new_client(&self) -> Self {
+        let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
+        self.with(|admin| admin.client = client)
+    }
+
+    fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<M>) {
+        let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
+        let (batches, calls) = mpsc::unbounded_channel();
+        node.admin.batches = Some(batches);
+        (
+            node,
+            batch::carry(calls, move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox))),
+        )
+    }
+
+    fn urgent(&self) -> Self {
+        self.with(|admin| admin.client = URGENT)
+    }
+
+    fn without_request_tokens(&self) -> Self {
+        self.with(|admin| admin.wants_token = false)
+    }
+
+    fn append(&self, command: M::Command) -> Pending<Written> {
+        self.submit(Op::Write(command.encode()), written_from)
+    }
+
+    async fn read_inline<T>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T,
+        permits: impl FnOnce(&Permissions, &T) -> bool,
+    ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
+        self.finish_read(until, read, permits).await
+    }
+
+    fn budget(&self) -> &Arc<Budget> {
+        &self.shared.budget
+    }
+
+    fn peers(&self) -> &PeerTrust {
+        &self.shared.security.peers
+    }
+
+    fn set_gauge(&self, name: &'static str, value: u64) {
+        self.shared.observed.set_gauge(name, value);
+    }
+
+    fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
+        self.shared.send(NodeRequest::SetMonitor(monitor));
+    }
+
+    fn probe_members(&self) {
+        self.shared.send(NodeRequest::Probe);
+    }
+
+    fn set_faults(&self, faults: Faults) {
+        self.shared.send(NodeRequest::SetFaults(faults));
+    }
+
+    fn hand_over(&self) {
+        self.shared.send(NodeRequest::HandOver);
+    }
+
+    fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
+        let Some(Frame::Request { request, .. }) = Frame::from_bytes(request) else {
+            return Err(ClientError::refused(Reason::Invalid("the bytes are no request".into())));
+        };
+        let node = self.with(|admin| admin.relayed_for = Some(ClientId::of_secret(secret)));
+        Ok(node.send(request, |success| {
+            let reply = Reply { answer: success.answer, forwarded_to: success.forwarded_to };
+            Some(Frame::Reply { id: 0, reply }.to_bytes())
+        }))
+    }
+}
