@@ -135,11 +135,8 @@ class Cluster:
         self.log.close()
 
     def start(self, member):
-        if self.kind == "etcd":
-            return self.spawn(member, ["etcd", *self.etcd_flags(member)], ETCD_INITIAL_CLUSTER=self.initial_cluster())
-        peers = [f":{port + 1}" for port in self.ports]
-        return self.spawn(member, ["raft", "-c", ",".join(peers), "-p", peers[member],
-                                   "--http", f":{self.ports[member]}", "--election-timeout", "1s", "--local-users", "all"])
+        # Under this name, raft takes etcd's flags.
+        return self.spawn(member, ["etcd", *self.etcd_flags(member)], ETCD_INITIAL_CLUSTER=self.initial_cluster())
 
     def peer_urls(self):
         return [f"http://127.0.0.1:{port + 1}" for port in self.ports]

@@ -47,7 +47,8 @@ func run() error {
 	}
 	if !options.IsEtcd {
 		// The store is sometimes full, and the restart at the end reads a snapshot.
-		options.Flags = []string{"--quota", "128MiB", "--snapshot-entries", "1000"}
+		options.Flags = []string{"--quota-backend-bytes", fmt.Sprint(128 << 20)}
+		options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=1000"}
 	}
 	fmt.Printf("--seed %d --duration %v\n", *seed, *duration)
 	return cluster.With(options, func(c *cluster.Cluster) error {

@@ -60,7 +60,7 @@ func runAll() error {
 		return fmt.Errorf("cannot create namespaces: %w", err)
 	}
 	if *memory != "" {
-		options.Flags = []string{"--client-memory", *memory}
+		options.Variables = []string{"RAFT_CLIENT_MEMORY=" + *memory}
 	}
 	fmt.Print(legend)
 	fmt.Printf(columns, "greedy client", "done", "failed", "polite/s", "p99 ms", "livez ms", "RSS MiB", "store", "budget")

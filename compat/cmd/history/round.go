@@ -39,10 +39,9 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 		}
 	}
 	// Frequent snapshots make a member that was away catch up from one.
-	options.Dir, options.Flags = dir, []string{"--snapshot-entries", "300"}
-	if options.IsEtcd {
-		options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
-	}
+	options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
+	options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
+	options.Dir = dir
 	h, err := record(options, play, seed, length)
 	// A round that broke off may show the cause in its history, too.
 	result := history.Check(h)

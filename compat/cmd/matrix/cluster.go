@@ -65,13 +65,6 @@ func startCluster(site *site, kind kind, run run) (c *cluster, err error) {
 			return c, err
 		}
 	}
-	if kind == raft && c.access == certificate {
-		// etcd lets in every certificate of its issuer. Here the user needs a role.
-		grant := exec.Command(site.raft, "user", "set", "client", "--role", "root", "--timeout", "2m", "--endpoints", c.peer(0))
-		if output, err := grant.CombinedOutput(); err != nil {
-			return c, fmt.Errorf("raft user set: %w: %s", err, output)
-		}
-	}
 	return c, waitFor("a leader", c.findLeader)
 }
 
@@ -81,10 +74,7 @@ func (c *cluster) start(member int, logPath string) error {
 		return err
 	}
 	defer log.Close()
-	command := c.raftCommand(member)
-	if c.kind == etcd {
-		command = c.etcdCommand(member)
-	}
+	command := c.command(member)
 	name := fmt.Sprint("n", member)
 	command.Args = append(command.Args, "--name", name, "--data-dir", filepath.Join(c.data, name))
 	command.Stdout, command.Stderr = log, log
@@ -95,13 +85,18 @@ func (c *cluster) start(member int, logPath string) error {
 	return nil
 }
 
-func (c *cluster) etcdCommand(member int) *exec.Cmd {
+// command returns the command line of a member. Both kinds get the same flags.
+func (c *cluster) command(member int) *exec.Cmd {
+	command := exec.Command(c.site.etcd)
+	if c.kind == raft {
+		command = exec.Command(c.site.raft, "etcd")
+	}
 	var peers []string
 	for other := range size {
 		peers = append(peers, fmt.Sprintf("n%d=http://%s", other, c.peer(other)))
 	}
 	url, peer := c.url(member), "http://"+c.peer(member)
-	command := exec.Command(c.site.etcd, "--initial-cluster", strings.Join(peers, ","),
+	command.Args = append(command.Args, "--initial-cluster", strings.Join(peers, ","),
 		"--listen-client-urls", url, "--advertise-client-urls", url,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 		"--election-timeout", fmt.Sprint(electionTimeout.Milliseconds()),
@@ -109,21 +104,6 @@ func (c *cluster) etcdCommand(member int) *exec.Cmd {
 	if c.access == certificate {
 		command.Args = append(command.Args, "--cert-file", c.site.file("server.pem"), "--key-file", c.site.file("server.key"),
 			"--trusted-ca-file", c.site.file("issuer.pem"), "--client-cert-auth")
-	}
-	return command
-}
-
-func (c *cluster) raftCommand(member int) *exec.Cmd {
-	var peers []string
-	for other := range size {
-		peers = append(peers, c.peer(other))
-	}
-	command := exec.Command(c.site.raft, "server", "--cluster", strings.Join(peers, ","), "--listen", c.peer(member),
-		"--http", c.address(member), "--election-timeout", electionTimeout.String(),
-		"--quota", fmt.Sprint(quotaBytes>>20, "MiB"))
-	if c.access == certificate {
-		command.Args = append(command.Args, "--cert", c.site.file("server.pem"), "--key", c.site.file("server.key"),
-			"--client-ca", c.site.file("issuer.pem"), "--common-name-users")
 	}
 	return command
 }

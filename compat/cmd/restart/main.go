@@ -70,6 +70,8 @@ func run() error {
 	}
 	var errs []error
 	for _, options.Access = range []cluster.Access{cluster.Plain, cluster.Password, cluster.Certificate} {
+		// This is the one run with raft's own flags. Only with those does a removed server go on running.
+		options.IsNative = options.Access == cluster.Certificate && !options.IsEtcd
 		selected := slices.DeleteFunc(checks[options.Access], func(c check) bool {
 			return !pattern.MatchString(c.fullName(options.Access))
 		})

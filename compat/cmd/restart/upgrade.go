@@ -26,6 +26,8 @@ type upgrade struct {
 func checkUpgrade(s settings, options cluster.Options, previous string) error {
 	u := upgrade{previous: previous, current: options.Program}
 	// With frequent snapshots, each program also reads those of the other one.
+	// The previous release takes no commands at a client URL.
+	options.IsNative = true
 	options.Program, options.Access, options.Flags = previous, cluster.Password, []string{"--snapshot-entries", "300"}
 	return cluster.With(options, func(c *cluster.Cluster) error {
 		u.Cluster = c

@@ -62,7 +62,7 @@ func run() error {
 	if !options.IsEtcd {
 		// With the default, this light load would fill the log for the first time after twenty minutes,
 		// and the warm-up would need most of the run.
-		options.Flags = []string{"--snapshot-bytes", "32MiB"}
+		options.Variables = []string{"RAFT_SNAPSHOT_BYTES=32MiB"}
 	}
 	s.results = options.Dir
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)

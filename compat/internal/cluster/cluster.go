@@ -54,6 +54,10 @@ type Options struct {
 	Dir     string   // new folder for data directories, certificates and logs
 	Flags   []string // further flags of each server
 	Access  Access
+	// Settings of raft for which etcd has no flag, such as RAFT_SNAPSHOT_ENTRIES=300. etcd ignores them.
+	Variables []string
+	// Whether raft gets its own flags and a secret. Otherwise it gets those of etcd.
+	IsNative bool
 }
 
 // Cluster is a running cluster. Only one goroutine at a time may use it and its members.
@@ -191,7 +195,7 @@ func (c *Cluster) start() (err error) {
 			return err
 		}
 	}
-	if !c.options.IsEtcd {
+	if c.options.IsNative {
 		if err := run(c.options.Program, "secret", "--secret-file", c.path("secret")); err != nil {
 			return err
 		}
@@ -204,7 +208,7 @@ func (c *Cluster) start() (err error) {
 	return c.startMembers()
 }
 
-// requirePasswords runs the servers once with client certificates, because raft refuses clients
+// requirePasswords runs the servers once with client certificates, because a native raft refuses clients
 // that have none until logins are required.
 func (c *Cluster) requirePasswords() error {
 	c.options.Access = Certificate
@@ -251,15 +255,15 @@ func (c *Cluster) connectProbes() error {
 	return nil
 }
 
-// createUser gives all rights to the user of the client certificate. In etcd, it has them already.
+// createUser gives all rights to the user of the client certificate. With etcd's flags, it has them already.
 func (c *Cluster) createUser() error {
-	if c.options.IsEtcd || c.options.Access != Certificate {
+	if !c.options.IsNative || c.options.Access != Certificate {
 		return nil
 	}
 	return c.Run(c.options.Program, "user", "set", clientName, "--role", "root")
 }
 
-// Run runs a command of a program raft as a client of this cluster.
+// Run runs a command of a program raft as a client of this cluster, which must be native.
 func (c *Cluster) Run(command ...string) error {
 	return run(c.withAccess(command)...)
 }
@@ -276,11 +280,15 @@ func (c *Cluster) withAccess(command []string) []string {
 
 // command returns the command line of a server.
 func (c *Cluster) command(m *Member) []string {
-	program, own := []string{cmp.Or(m.Program, c.options.Program)}, c.raftArguments
-	if c.source != nil {
-		program, own = c.standbyProgram(m), c.etcdArguments
-	} else if c.options.IsEtcd {
-		own = c.etcdArguments
+	program := slices.Concat([]string{"env"}, c.options.Variables, []string{cmp.Or(m.Program, c.options.Program)})
+	own := c.etcdArguments
+	switch {
+	case c.source != nil:
+		program = c.standbyProgram(m)
+	case c.options.IsNative:
+		own = c.raftArguments
+	case !c.options.IsEtcd:
+		program = append(program, "etcd")
 	}
 	return slices.Concat(program, []string{"--name", m.Name, "--data-dir", m.DataDir()}, c.options.Flags, own(m))
 }
