@@ -14,7 +14,7 @@ use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
-use raftwright_server::server::{ClusterState, Settings};
+use raftwright_server::server::{ClusterState, LEADER_PRIORITY, Settings};
 use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
@@ -158,7 +158,7 @@ impl Builder {
     }
 
     /// Lets this node call [`Admin::verify`](crate::Admin::verify) at this interval while it leads. By default,
-    /// and with zero, it never does. Equal states must have equal snapshots, byte for byte.
+    /// and with zero, it never does. Equal states must have an equal [`Snapshot::hash`](crate::Snapshot::hash).
     #[must_use]
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.verify_interval = interval;
@@ -256,6 +256,14 @@ impl Builder {
     pub fn member_data(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.member_data.insert(name.into(), value.into());
         self
+    }
+
+    /// Sets this member's priority for leadership, zero by default. A leader hands over to the voter with the highest
+    /// priority above its own, once that has kept up for five election timeouts. Elections ignore priorities, so they
+    /// never delay a failover. The priority is [member data](Self::member_data).
+    #[must_use]
+    pub fn leader_priority(self, priority: u32) -> Self {
+        self.member_data(LEADER_PRIORITY, priority.to_string())
     }
 
     /// Sets the [budget](crate::budget) for clients. By default it follows from the limits of the process.

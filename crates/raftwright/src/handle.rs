@@ -10,11 +10,11 @@ use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
 use raftwright_server::replica::URGENT;
 use raftwright_server::users::Users;
-use raftwright_server::{Codec, StateMachine, StateView};
+use raftwright_server::{Codec, DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
 use crate::budget::Budget;
-use crate::clients::admin::{Admin, PROGRAM, take};
+use crate::clients::admin::{Admin, PROGRAM, take, timeout_ms};
 use crate::clients::driver::Submission;
 use crate::clients::pending::{Pending, Reading, block_on, ended_error};
 use crate::clients::remote_client::ClientOptions;
@@ -138,8 +138,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// `read` runs on a reader thread of the node, beside other reads. Up to 32 run at a time; further ones wait,
     /// without a time limit. The next command waits for the reads that have begun, and later reads wait for that
-    /// command. So for a long scan, return an `Arc` of the state. A read transaction of a database is no
-    /// substitute: it sees only the last commit, and so misses acknowledged writes.
+    /// command. So for a long scan, return an `Arc` of the state. For a database, use [`Node::scan`]: a read transaction
+    /// that begins here sees only the last commit, and so misses acknowledged writes.
     ///
     /// # Errors
     /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
@@ -153,18 +153,63 @@ impl<M: StateMachine> Node<M> {
         read: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Reading<T> {
         let node = self.clone();
-        Reading(Box::pin(async move { node.read_on_thread(consistency, read).await }))
+        Reading(Box::pin(async move {
+            let until = node.begin_read(consistency).await?;
+            node.read_on_thread(until, read, |result| result).await
+        }))
     }
 
-    async fn read_on_thread<T: Send + 'static>(
+    /// Reads the database of this node for as long as it takes, while commands go on. The scan is linearizable.
+    ///
+    /// It first waits until the database has committed every write that was acknowledged before the call: about 50 ms and
+    /// one commit, if there are changes. Then `begin` opens a read transaction; commands wait only for that. `scan` uses
+    /// the transaction on a reader thread, without a time limit.
+    ///
+    /// # Errors
+    /// The same as for [`Node::read`].
+    pub fn scan<V, T: Send + 'static>(
         &self,
-        consistency: Consistency,
-        read: impl FnOnce(&M) -> T + Send + 'static,
-    ) -> Result<T, ClientError> {
-        let until = self.begin_read(consistency).await?;
-        let permits = |user: &Permissions, _: &T| user.allow(Access::Read, &Scope::all_keys());
+        begin: impl FnOnce(&M) -> V + Send + 'static,
+        scan: impl FnOnce(V) -> T + Send + 'static,
+    ) -> Reading<T>
+    where
+        M: DiskStateMachine,
+    {
         let node = self.clone();
-        let read = move || block_on(node.finish_read(until, read, permits));
+        Reading(Box::pin(async move {
+            let until = Instant::now() + node.timeout;
+            node.await_commit(until).await?;
+            node.read_on_thread(until, begin, scan).await
+        }))
+    }
+
+    /// Waits until the database has committed all writes that were acknowledged before.
+    async fn await_commit(&self, until: Instant) -> Result<(), ClientError> {
+        let applied = take!(Answer::Read(answer), _ => answer.applied);
+        let index = self.send(barrier(Consistency::Linearizable), applied).await?;
+        let timeout = timeout_ms(until.saturating_duration_since(Instant::now()));
+        let (committed, answer) = tokio::sync::oneshot::channel();
+        self.shared.send(NodeRequest::AwaitCommit { index, timeout, committed });
+        let late = |_| {
+            ClientError::new(
+                Outcome::NotApplied,
+                None,
+                "the database has not committed in time, or the node has ended",
+            )
+        };
+        answer.await.map_err(late)
+    }
+
+    /// Runs `read` with the state, and `then` without it, on a reader thread.
+    async fn read_on_thread<V, T: Send + 'static>(
+        &self,
+        until: Instant,
+        read: impl FnOnce(&M) -> V + Send + 'static,
+        then: impl FnOnce(V) -> T + Send + 'static,
+    ) -> Result<T, ClientError> {
+        let permits = |user: &Permissions, _: &V| user.allow(Access::Read, &Scope::all_keys());
+        let node = self.clone();
+        let read = move || block_on(node.finish_read(until, read, permits)).map(then);
         let result = self.shared.readers.run(read).await;
         result.unwrap_or_else(|| Err(ended_error("the node has ended")))
     }

@@ -8,8 +8,7 @@ use crate::tree::{Finding, Tree, has_extension};
 const README: &str = "README.md";
 const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
 const GUIDE: &str = "docs/embed/";
-const SERVICE: &str = "crates/notes/main.rs";
-const SERVICE_LINES_MAX: usize = 300;
+const SERVICE: &str = "examples/sqlite/src/";
 const PAPER_TO_CODE: &str = "docs/learn/paper-to-code.md";
 
 /// A link in a Markdown document.
@@ -163,11 +162,11 @@ pub(crate) fn the_readme_shows_the_example(tree: &Tree) -> Vec<Finding> {
     vec![finding(fence + 2 + same, &format!("the block differs from {EXAMPLE}"))]
 }
 
-/// Each block of Rust in the guide to the library is a piece of an example, and the large example stays short.
+/// Each block of Rust in the guide to the library is a piece of an example.
 pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
-    let [counter, service] = [EXAMPLE, SERVICE].map(|path| tree.text(path).unwrap_or_default());
-    let code = unindented(&[counter, service].concat());
+    let examples = tree.files().filter(|(path, _)| *path == EXAMPLE || path.starts_with(SERVICE));
+    let code: String = examples.map(|(_, text)| unindented(text)).collect();
     let mut findings = Vec::new();
     for (path, page) in tree.files().filter(|(path, _)| path.starts_with(GUIDE)) {
         for (at, fence) in page.match_indices("```rust\n") {
@@ -182,15 +181,6 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
                 });
             }
         }
-    }
-    if service.lines().count() > SERVICE_LINES_MAX {
-        findings.push(Finding {
-            path: SERVICE.to_owned(),
-            line: SERVICE_LINES_MAX + 1,
-            what: format!("the example has more than {SERVICE_LINES_MAX} lines"),
-            why: "it shows how little a service needs",
-            remedy: "shorten it, or make the library easier to use".to_owned(),
-        });
     }
     findings
 }

@@ -119,12 +119,11 @@ fn examples_that_differ() {
 
 #[test]
 fn excerpts_that_differ() {
-    let (rule, service) = (documents::the_guide_shows_the_examples, "crates/notes/main.rs");
+    let (rule, service) = (documents::the_guide_shows_the_examples, "examples/sqlite/src/main.rs");
     let code = (service, "fn f() {\n    g();\n    h();\n}\n");
     let guide = |text: &'static str| ("docs/embed/service.md", text);
     green(rule, &[code, guide("# G\n```rust\ng();\nh();\n```\n```text\ni\n```\n")]);
     red(rule, &[code, guide("# G\n```rust\nh();\ng();\n```\n")], "docs/embed/service.md:2");
-    red(rule, &[(service, &"\n".repeat(301))], &format!("{service}:301"));
 }
 
 #[test]

@@ -309,6 +309,9 @@ fn node_builder(
     if let Some(http) = config.options.http.iter().flatten().find_map(HttpAddress::tcp) {
         builder = builder.member_data("http", http.to_string());
     }
+    if let Some(priority) = config.options.leader_priority {
+        builder = builder.leader_priority(priority);
+    }
     if let Some(name) = &config.options.name {
         builder = builder.member_data(http::MEMBER_NAME, name);
     }

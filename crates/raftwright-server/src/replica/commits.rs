@@ -18,6 +18,9 @@ pub(super) const RETRY_INTERVALS: u64 = 3;
 /// Commit intervals for which a stop waits for the last commit.
 const STOP_INTERVALS: u64 = 10;
 
+/// Commits that scans can cause in one commit interval. Commands wait during each.
+const HURRIED_PER_INTERVAL: u64 = 20;
+
 /// The commits of a state machine on disk, and its snapshot files.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
@@ -54,6 +57,20 @@ impl Replica {
     /// Returns the time of the next commit, with or without a snapshot file after it.
     pub(super) fn commit_due_at(&self) -> Option<Time> {
         self.commits.as_ref()?.due.into_iter().chain(self.snapshots.file_due_at()).min()
+    }
+
+    /// Returns the last entry in the database; `None` if the state is in memory.
+    #[must_use]
+    pub fn database_index(&self) -> Option<Index> {
+        self.commits.as_ref().map(|commits| commits.at.index)
+    }
+
+    /// Brings the next commit forward, if there are changes.
+    pub(crate) fn hurry_commit(&mut self, now: Time) {
+        let soon = now + self.limits.commit_interval / HURRIED_PER_INTERVAL;
+        if let Some(Commits { due: Some(due), .. }) = &mut self.commits {
+            *due = soon.min(*due);
+        }
     }
 
     /// Returns the time at which snapshot files are removed.

@@ -94,7 +94,7 @@ impl FrozenState {
         let mut hasher = Xxh3Default::new();
         // Members that different programs have restored from one backup have different formats, and the same state.
         hasher.write_all(&ReplicaStateBody { format: 0, ..self.body() }.encode_to_vec())?;
-        (0..self.state.parts().len()).try_for_each(|part| self.state.write(part, &mut hasher))?;
+        self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
     }
 

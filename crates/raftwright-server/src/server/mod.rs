@@ -29,7 +29,7 @@ pub use crate::replica::LOCAL;
 pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
-pub use member::{LogSpace, Member, ReplicaHooks, Start, UNIT_BYTES};
+pub use member::{LEADER_PRIORITY, LogSpace, Member, ReplicaHooks, Start, UNIT_BYTES};
 
 /// Bytes of unread replies at which nothing more is read from a connection.
 const REPLY_BYTES_MAX: usize = 256 * 1024;

@@ -6,7 +6,7 @@
 //!
 //! **Invariant:** `apply` is deterministic. It receives every committed command exactly once and in
 //! the same order on every member. It must not depend on a clock or on randomness. Two members that
-//! applied the same commands write the same bytes as their snapshots, part by part.
+//! applied the same commands have snapshots with the same [hash](Snapshot::hash).
 
 mod codec;
 mod extensions;
@@ -141,6 +141,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 /// once, and a crash or a drop undoes them until `commit` has stored them. `snapshot` is called directly after
 /// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds;
 /// `commit` follows it, before any command, read or snapshot.
+///
+/// Each member chooses its own times for commits, so no response and no state may depend on where they fall.
 pub trait DiskStateMachine: StateMachine {
     /// Returns the argument of the last [`Self::commit`]; `None` for a new database.
     ///
@@ -229,6 +231,15 @@ pub trait Snapshot: Send {
     /// # Errors
     /// Any error of `to`.
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()>;
+
+    /// Writes the bytes whose hash the members compare: equal states must give equal bytes. By default these are all
+    /// parts. A snapshot whose parts differ between members, such as the file of a database, writes its rows in order.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
+        (0..self.parts().len()).try_for_each(|part| self.write(part, hasher))
+    }
 }
 
 impl fmt::Debug for dyn Snapshot {

@@ -14,23 +14,25 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
     Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
 };
-use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
+use raftwright_server::server::{
+    End, Joining, LEADER_PRIORITY, LogSpace, Member, Next, Server, Settings, Start,
+};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 
-use super::NEWEST_FORMAT;
 use super::database::is_disk_fault;
 use super::local_calls::LocalCalls;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
-use super::{Host, Incoming, Process};
+use super::{Host, Incoming, NEWEST_FORMAT, Process};
 use crate::checkers::error_of_start;
 use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
 use crate::faults::disk::{probe_newest_segment, record_misdirected_write};
 use crate::host::observed_store::{ObservedStore, StoreObserver};
 use crate::probes::Probe;
+use crate::schedule::Schedule;
 use crate::world::World;
 
 /// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
@@ -260,6 +262,9 @@ impl Process {
         mut dir: DataDir,
     ) -> Result<Self, OpenError> {
         dir.set_has_database(world.settings.commit_interval.is_some());
+        // Here the transfers that priorities cause meet requested ones, and changes of members.
+        let has_priority = world.settings.schedule == Schedule::ChurnWhileTransferring;
+        let priority = has_priority.then(|| (LEADER_PRIORITY.into(), (host.index % 3).to_string()));
         let settings = Settings {
             address: host.address.parse().expect("an address"),
             bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
@@ -268,7 +273,7 @@ impl Process {
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             moved: host.moved,
-            member_data: Default::default(),
+            member_data: priority.into_iter().collect(),
             state_machine: ObservedStore::NAME,
         };
         let (store_observer, index) = (StoreObserver::default(), host.index);

@@ -487,6 +487,11 @@ impl ObservedSnapshot {
     reason = "a default would run in place of the wrapped method"
 )]
 impl Snapshot for ObservedSnapshot {
+    fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
+        (0..=self.sealed() + 1).try_for_each(|part| self.write(part, hasher))?;
+        self.store.hash(hasher)
+    }
+
     fn parts(&self) -> Vec<Part> {
         let sealed = (0..self.sealed() as u64).map(|number| Part::Sealed(FIRST_NAME + number));
         let own = [Part::Changing].into_iter().chain(sealed).chain([Part::Changing]);

@@ -62,8 +62,10 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     for name in ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml"] {
         files.insert(PathBuf::from(name));
     }
-    for krate in list(&root().join("crates")) {
-        let krate = Path::new("crates").join(krate);
+    let members = |folder: &'static str| {
+        list(&root().join(folder)).into_iter().map(move |name| Path::new(folder).join(name))
+    };
+    for krate in members("crates").chain(members("examples")) {
         let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
         files.extend(single.into_iter().filter(|file| root().join(file).exists()));
         // The manifest of the testkit is valid without its sources.

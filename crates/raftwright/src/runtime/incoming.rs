@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use raftwright_core::Index;
 use raftwright_log::SpareSegmentError;
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
@@ -88,6 +89,8 @@ pub(crate) enum NodeRequest {
     SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
     /// Tell this monitor about the calls of clients from now on.
     SetMonitor(Arc<dyn Monitor>),
+    /// Report when the database has committed this entry, within this many milliseconds.
+    AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
     /// Send a probe to each other member.
     Probe,
     /// Return the snapshots in the data directory.

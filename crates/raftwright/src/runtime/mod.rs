@@ -9,4 +9,5 @@ pub(crate) mod observe;
 mod probes;
 pub(crate) mod reactor;
 pub(crate) mod runs;
+pub(crate) mod scans;
 pub(crate) mod stopping;

@@ -38,6 +38,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::observe::count;
 use crate::runtime::probes::Prober;
+use crate::runtime::scans::{WaitingScan, WaitingScans};
 use crate::security::policy::DeniedMember;
 use crate::workers::helper::HelperJob;
 use crate::workers::output::OutputThread;
@@ -70,6 +71,7 @@ pub(crate) struct Reactor<'a> {
     actions: Vec<Action>,
     prober: Prober,
     calls: CallTracker,
+    scans: WaitingScans,
     /// Start of the last job of the state machine.
     job_began: Instant,
     failure: Option<Failure>,
@@ -95,6 +97,7 @@ impl<'a> Reactor<'a> {
             actions: Vec::new(),
             prober: Prober::default(),
             calls: CallTracker::default(),
+            scans: WaitingScans::default(),
             job_began: Instant::now(),
             failure: None,
         }
@@ -112,7 +115,11 @@ impl<'a> Reactor<'a> {
             if let Some(end) = self.server.take_end() {
                 return Ok(self.server.into_next(end));
             }
-            let deadlines = [self.server.next_deadline(), self.context.clients.next_deadline()];
+            let deadlines = [
+                self.server.next_deadline(),
+                self.context.clients.next_deadline(),
+                self.scans.next_deadline(),
+            ];
             let deadline = deadlines.into_iter().flatten().min();
             self.wait(deadline).await;
             if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
@@ -236,6 +243,9 @@ impl<'a> Reactor<'a> {
         if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
         }
+        let database =
+            self.server.member_mut().and_then(|member| member.replica().database_index());
+        self.scans.advance(self.context.now(), database);
         deliver(self.context.clients.take_results());
         if let Some(monitor) = self.context.monitor.as_deref() {
             self.calls.record(monitor);
@@ -399,6 +409,12 @@ impl<'a> Reactor<'a> {
                 if let Some(member) = self.server.member_mut() {
                     // The test may have failed.
                     let _sent = applied.send(member.skip_time_to(now, time));
+                }
+            }
+            NodeRequest::AwaitCommit { index, timeout, committed } => {
+                self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
+                if let Some(member) = self.server.member_mut() {
+                    member.hurry_commit(now);
                 }
             }
             NodeRequest::Probe => {

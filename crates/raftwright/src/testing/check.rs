@@ -11,8 +11,8 @@ use bytes::Bytes;
 use raftwright_core::Random;
 
 use super::error::{Cause, CheckError, SEED_VARIABLE};
-use super::replay::{Disk, Kind, Seen, Step, Subject, guarded};
-use crate::{Codec, DiskStateMachine, StateMachine};
+use super::replay::{Disk, Kind, Seen, Step, Subject, guarded, hashed_bytes, written_bytes};
+use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
 
 /// Entries of a round.
 const ENTRIES: u64 = 100;
@@ -33,7 +33,8 @@ const WAKE_MAX: u64 = 1 << 40;
 ///
 /// Two machines from `create` apply the same random commands and times, 100 in each of about 40 rounds. One of them is
 /// also restored from snapshots, asked to reclaim memory, and once paused for a second. After each entry, their responses, their
-/// [`next_wake`](StateMachine::next_wake) and the bytes of their snapshots must be equal.
+/// [`next_wake`](StateMachine::next_wake) and the [hashes](Snapshot::hash) of their snapshots must be equal. A snapshot
+/// that is written after further entries must not have changed.
 ///
 /// `command` makes a command from random numbers. Let it choose among few keys, so that commands meet the effects of
 /// earlier ones. The seed is random, unless the environment variable `RAFTWRIGHT_SEED` has one.
@@ -49,9 +50,10 @@ pub fn check<M: StateMachine>(
     run_rounds(&kind, &rounds, &mut command)
 }
 
-/// Like [`check`], for a state on disk, in about ten rounds. `open` gets a directory for the database of one machine.
+/// Like [`check`], for a state on disk, in about 15 rounds. `open` gets a directory for the database of one machine.
 ///
-/// The machines commit after about every tenth entry, and their snapshots are compared then. One of them also crashes:
+/// The machines commit after about every tenth entry, and their snapshots are compared then. One of them also commits
+/// in between, which must change nothing. And it crashes:
 /// it is dropped and opened again, and must have the state of its last commit. This cannot show that a commit
 /// survives a loss of power.
 ///
@@ -64,6 +66,7 @@ pub fn check_on_disk<M: DiskStateMachine>(
     let kind =
         Kind { open: &open, disk: Some(Disk { commit: M::commit, committed: M::committed }) };
     let mut rounds = [Disturbance::Restore, Disturbance::Crash].repeat(4);
+    rounds.extend([Disturbance::Commit; 3]);
     rounds.push(Disturbance::Reclaim);
     run_rounds(&kind, &rounds, &mut command)
 }
@@ -77,6 +80,10 @@ enum Disturbance {
     Reclaim,
     /// It loses the changes since its last commit, and applies those entries again.
     Crash,
+    /// It commits where the first machine does not.
+    Commit,
+    /// It writes each snapshot only when it takes the next one.
+    LateSnapshot,
     /// It waits once, in the middle, so that both a date and a duration come out differently.
     Pause,
 }
@@ -110,7 +117,7 @@ fn run_rounds<M: StateMachine>(
     let seed = env::var(SEED_VARIABLE).ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(rand::random);
     let mut random = Random::new(seed);
-    for &disturbance in rounds.iter().chain(&[Disturbance::Pause]) {
+    for &disturbance in rounds.iter().chain(&[Disturbance::LateSnapshot, Disturbance::Pause]) {
         let mut script = Script {
             kind,
             steps: Vec::new(),
@@ -156,10 +163,15 @@ impl<M: StateMachine> Script<'_, M> {
             let command = wake.is_none().then(|| command(random).encode());
             let is_saved =
                 self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
-            let (step, seen) =
-                self.steps.push_mut((Step { index, time_ms, command, is_saved }, Seen::default()));
+            let (step, seen) = self.steps.push_mut((
+                Step { index, time_ms, command, is_saved, snapshot: Bytes::new() },
+                Seen::default(),
+            ));
             *seen = first.apply(step)?;
-            self.last_snapshot = seen.snapshot.clone();
+            if is_saved {
+                step.snapshot = written_bytes(&*first.machine.snapshot()?)?;
+                self.last_snapshot = step.snapshot.clone();
+            }
         }
         Ok(())
     }
@@ -167,7 +179,13 @@ impl<M: StateMachine> Script<'_, M> {
     /// Lets a new machine apply the entries, up to the first at which it differs.
     fn replay(&self, disturbance: Disturbance) -> Option<Difference> {
         let (mut at, mut disturbed_at) = (0, None);
-        let seen = guarded(|| self.follow(disturbance, &mut at, &mut disturbed_at)).transpose()?;
+        let follow = || match disturbance {
+            Disturbance::LateSnapshot => {
+                self.follow_with_late_snapshots(&mut at, &mut disturbed_at)
+            }
+            _ => self.follow(disturbance, &mut at, &mut disturbed_at),
+        };
+        let seen = guarded(follow).transpose()?;
         Some(Difference { at, seen, disturbed_at })
     }
 
@@ -183,6 +201,7 @@ impl<M: StateMachine> Script<'_, M> {
         while *at < self.steps.len() {
             let is_due = match disturbance {
                 Disturbance::None => false,
+                Disturbance::Commit => random.below(3) == 0,
                 Disturbance::Pause => *at == ENTRIES as usize / 2,
                 _ => random.below(INTERVAL) == 0 && disturbed_at.is_none_or(|last| last < *at),
             };
@@ -190,7 +209,8 @@ impl<M: StateMachine> Script<'_, M> {
             let mut jump = None;
             *disturbed_at = is_due.then_some(*at).or(*disturbed_at);
             match if is_due { disturbance } else { Disturbance::None } {
-                Disturbance::None => {}
+                Disturbance::None | Disturbance::LateSnapshot => {}
+                Disturbance::Commit => second.commit(*at as u64)?,
                 Disturbance::Pause => thread::sleep(PAUSE),
                 Disturbance::Reclaim => _ = M::EXTENSIONS.reclaim(&mut second.machine),
                 Disturbance::Restore => {
@@ -201,7 +221,7 @@ impl<M: StateMachine> Script<'_, M> {
                         second.restore(&self.last_snapshot)?;
                         second.look(&self.steps[*at].0)?;
                     }
-                    jump.map_or(Ok(()), |to| second.restore(&self.steps[to].1.snapshot))?;
+                    jump.map_or(Ok(()), |to| second.restore(&self.steps[to].0.snapshot))?;
                 }
                 Disturbance::Crash => {
                     if random.below(2) == 0 {
@@ -225,6 +245,36 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(None)
     }
 
+    /// Like [`Self::follow`], but looks at each snapshot only after the next commit, as a slow thread would.
+    fn follow_with_late_snapshots(
+        &self,
+        at: &mut usize,
+        disturbed_at: &mut Option<usize>,
+    ) -> io::Result<Option<Seen>> {
+        let mut second = Subject::new(self.kind)?;
+        let mut receiver = Subject::new(self.kind)?;
+        let mut held: Option<(usize, Box<dyn Snapshot>)> = None;
+        for (position, (step, _)) in self.steps.iter().enumerate() {
+            *at = position;
+            second.apply(step)?;
+            if let Some((taken_at, snapshot)) = held.take_if(|_| step.is_saved) {
+                *at = taken_at;
+                *disturbed_at = Some(position + 1);
+                let (taken, expected) = &self.steps[taken_at];
+                // The written bytes may differ between machines, so only a restore shows what they contain.
+                receiver.restore(&written_bytes(&*snapshot)?)?;
+                let both = [hashed_bytes(&*snapshot)?, receiver.look(taken)?.hashed];
+                if let Some(hashed) = both.into_iter().find(|hashed| *hashed != expected.hashed) {
+                    return Ok(Some(Seen { hashed, ..expected.clone() }));
+                }
+            }
+            if step.is_saved {
+                held = Some((position, second.machine.snapshot()?));
+            }
+        }
+        Ok(None)
+    }
+
     /// Finds out why a replay with this disturbance has differed.
     fn find_cause(&self, disturbance: Disturbance) -> Cause {
         let mut replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
@@ -233,6 +283,8 @@ impl<M: StateMachine> Script<'_, M> {
                 Some(Disturbance::Restore) => Cause::Restore,
                 Some(Disturbance::Reclaim) => Cause::Reclaim,
                 Some(Disturbance::Crash) => Cause::Reopen,
+                Some(Disturbance::Commit) => Cause::Commit,
+                Some(Disturbance::LateSnapshot) => Cause::NotFrozen,
                 Some(Disturbance::Pause) => Cause::Clock,
                 Some(Disturbance::None) | None => Cause::Chance,
             };
@@ -276,13 +328,14 @@ impl<M: StateMachine> Script<'_, M> {
                 compare("results of next_wake", first.as_bytes(), second.as_bytes())
             }
             Ok(second) => {
-                compare("snapshots", &first.snapshot, &second.snapshot)
-                    + &self.suspects(difference.at)
+                compare("snapshots", &first.hashed, &second.hashed) + &self.suspects(difference.at)
             }
         };
         let event = match disturbance {
             Disturbance::Restore => "was restored from a snapshot",
             Disturbance::Reclaim => "reclaimed memory",
+            Disturbance::Commit => "made an extra commit",
+            Disturbance::LateSnapshot => "wrote that snapshot only",
             Disturbance::Crash => "crashed, and went back to its last commit,",
             Disturbance::Pause | Disturbance::None => "waited for a second",
         };

@@ -48,6 +48,16 @@ pub enum Cause {
         "commit does not store the checkpoint and the whole state, or changes are stored without commit"
     )]
     Reopen,
+    /// Runs agree unless the database commits at other entries.
+    #[display(
+        "a result depends on where commits fall, as after a rollback of the whole transaction"
+    )]
+    Commit,
+    /// Runs agree unless a snapshot is written after further entries.
+    #[display(
+        "the snapshot is not frozen: it must keep the state of the moment in which it was taken"
+    )]
+    NotFrozen,
     /// The state machine returned an error or panicked, or a command cannot be decoded.
     #[display(
         "a command that cannot be carried out needs a response; after an error or a panic, a member stops"

@@ -9,7 +9,7 @@ use raftwright_core::LogId;
 use raftwright_server::Output;
 use tempfile::TempDir;
 
-use crate::{Codec, Entry, StateMachine};
+use crate::{Codec, Entry, Snapshot, StateMachine};
 
 /// Date of the cluster time zero, in milliseconds since 1970.
 const FIRST_DATE_MS: u64 = 1_800_000_000_000;
@@ -36,6 +36,8 @@ pub(super) struct Step {
     pub(super) command: Option<Bytes>,
     /// A commit and a snapshot follow the entry.
     pub(super) is_saved: bool,
+    /// That snapshot, as the first machine has written it.
+    pub(super) snapshot: Bytes,
 }
 
 /// What can be seen of a state machine after an entry.
@@ -43,8 +45,8 @@ pub(super) struct Step {
 pub(super) struct Seen {
     pub(super) response: Bytes,
     pub(super) next_wake: Option<u64>,
-    /// Empty unless the entry is saved.
-    pub(super) snapshot: Bytes,
+    /// What its snapshot gives for a hash; empty unless the entry is saved.
+    pub(super) hashed: Bytes,
 }
 
 /// A state machine with its directory.
@@ -77,15 +79,18 @@ impl<'a, M: StateMachine> Subject<'a, M> {
 
     /// Returns all but the response. The state is that after `step`.
     pub(super) fn look(&mut self, step: &Step) -> io::Result<Seen> {
-        let mut bytes = Vec::new();
+        let mut hashed = Bytes::new();
         if step.is_saved {
-            if let Some(disk) = &self.kind.disk {
-                (disk.commit)(&mut self.machine, &step.index.encode())?;
-            }
-            let snapshot = self.machine.snapshot()?;
-            (0..snapshot.parts().len()).try_for_each(|part| snapshot.write(part, &mut bytes))?;
+            self.commit(step.index)?;
+            hashed = hashed_bytes(&*self.machine.snapshot()?)?;
         }
-        Ok(Seen { next_wake: self.machine.next_wake(), snapshot: bytes.into(), ..Seen::default() })
+        Ok(Seen { next_wake: self.machine.next_wake(), hashed, ..Seen::default() })
+    }
+
+    /// Commits the database, if there is one. `index` is that of the last entry.
+    pub(super) fn commit(&mut self, index: u64) -> io::Result<()> {
+        let Some(disk) = &self.kind.disk else { return Ok(()) };
+        (disk.commit)(&mut self.machine, &index.encode())
     }
 
     /// Restores a snapshot as a member does: into a new machine, or into the database that is in use.
@@ -113,7 +118,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
 impl Seen {
     /// Returns what is left if the order of the bytes does not count.
     pub(super) fn sorted(&self) -> (Vec<u8>, Option<u64>) {
-        let mut bytes = [&self.response[..], &self.snapshot[..]].concat();
+        let mut bytes = [&self.response[..], &self.hashed[..]].concat();
         bytes.sort_unstable();
         (bytes, self.next_wake)
     }
@@ -125,6 +130,18 @@ impl Step {
         (entry.time_ms, entry.date_ms) = (self.time_ms, FIRST_DATE_MS + self.time_ms);
         entry
     }
+}
+
+pub(super) fn written_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    (0..snapshot.parts().len()).try_for_each(|part| snapshot.write(part, &mut bytes))?;
+    Ok(bytes.into())
+}
+
+pub(super) fn hashed_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    snapshot.hash(&mut bytes)?;
+    Ok(bytes.into())
 }
 
 /// Calls functions of a state machine. Returns the text of their error or panic.

@@ -1,6 +1,13 @@
 //! `testing::check` passes a correct state machine, and finds each flaw.
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::{fs, io};
+
 use raftwright::testing::{Cause, CheckError, check, check_on_disk};
+use raftwright::{Bytes, Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
 
 use crate::leases::{Flaw, Leases, random_command};
 
@@ -81,5 +88,65 @@ fn the_flaws_of_a_database_are_found() {
     ] {
         let checked = check_on_disk(|dir| Ok(Leases::open(dir)?.with(flaw)), random_command);
         assert_cause(&checked.expect_err("the flaw is not found"), &[cause]);
+    }
+}
+
+/// A sum whose snapshots share its memory, and whose response may tell the additions since the last commit.
+struct Careless {
+    sum: Arc<AtomicU64>,
+    uncommitted: u64,
+    tells_commits: bool,
+    file: PathBuf,
+}
+
+struct SharedSum(Arc<AtomicU64>);
+
+impl Snapshot for SharedSum {
+    fn write(&self, _: usize, to: &mut dyn io::Write) -> io::Result<()> {
+        to.write_all(&self.0.load(Relaxed).encode())
+    }
+}
+
+impl StateMachine for Careless {
+    const NAME: &str = "careless";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.sum.fetch_add(entry.command, Relaxed);
+        self.uncommitted += u64::from(self.tells_commits);
+        Ok(self.uncommitted)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(SharedSum(Arc::clone(&self.sum))))
+    }
+
+    fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
+        u64::read_from(from).map(|sum| self.sum.store(sum, Relaxed))
+    }
+}
+
+impl DiskStateMachine for Careless {
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        Ok(fs::read(&self.file).ok().map(|bytes| Bytes::from(bytes).slice(8..)))
+    }
+
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        self.uncommitted = 0;
+        fs::write(&self.file, [&self.sum.load(Relaxed).encode()[..], checkpoint].concat())
+    }
+}
+
+#[test]
+fn results_that_depend_on_commits_and_snapshots_that_change_are_found() {
+    for (tells_commits, cause) in [(true, Cause::Commit), (false, Cause::NotFrozen)] {
+        let open = |dir: &Path| {
+            let file = dir.join("sum");
+            let sum = fs::read(&file).map_or(Ok(0), |bytes| u64::read_from(&mut &bytes[..8]))?;
+            Ok(Careless { sum: Arc::new(sum.into()), uncommitted: 0, tells_commits, file })
+        };
+        let error = check_on_disk(open, |random| 1 + random.below(9)).expect_err("a mistake");
+        assert_cause(&error, &[cause]);
     }
 }

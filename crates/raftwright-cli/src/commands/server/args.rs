@@ -75,6 +75,10 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
     count.ok_or_else(|| "expected a number from 1 to 256".into())
 }
 
+fn priority(text: &str) -> Result<u32, String> {
+    text.parse().map_err(|_| "expected a number from 0 on".into())
+}
+
 fn entry_count(text: &str) -> Result<u64, String> {
     text.parse().map(NonZero::<u64>::get).map_err(|_| "expected a number above zero".into())
 }
@@ -111,6 +115,10 @@ pub(crate) struct ServerOptions {
     /// [env: RAFT_ELECTION_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
+    /// A leader hands over to the voter with the highest priority above its own [default: 0]
+    /// [env: RAFT_LEADER_PRIORITY=]
+    #[arg(long, value_name = "N", value_parser = priority)]
+    pub(crate) leader_priority: Option<u32>,
     /// Serve etcd's API, the console, metrics and health checks on these addresses; unix:PATH is a unix
     /// socket [env: RAFT_HTTP=]
     #[arg(long, value_name = "ADDRESSES", value_parser = http_addresses)]
@@ -245,6 +253,7 @@ impl ServerOptions {
                 "RAFT_SNAPSHOT_ENTRIES",
                 entry_count,
             )?,
+            leader_priority: or_variable(self.leader_priority, "RAFT_LEADER_PRIORITY", priority)?,
             text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
             quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
             history: or_variable(self.history, "RAFT_HISTORY", retention)?,

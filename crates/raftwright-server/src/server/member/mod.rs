@@ -8,6 +8,7 @@ mod events;
 mod fair_queue;
 mod frames;
 mod moves;
+mod priority;
 mod published;
 mod ready;
 mod removal;
@@ -36,6 +37,8 @@ use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
 use moves::MovedMembers;
+pub use priority::LEADER_PRIORITY;
+use priority::Succession;
 use published::Published;
 use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
@@ -61,6 +64,7 @@ pub struct Member {
     removed_peers: RemovedPeers,
     moves: MovedMembers,
     published: Published,
+    succession: Succession,
     removal: RemovalEvidence,
     /// Client requests whose turn has come. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
@@ -154,6 +158,7 @@ impl Member {
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
             moves: MovedMembers::new(settings.moved.then_some(now)),
+            succession: Succession::default(),
             published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
             settings,
@@ -243,6 +248,7 @@ impl Member {
         self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
         self.check_snapshot_transfers(now);
+        self.follow_priorities(now);
         // Their results may change the replica, so they come before the end of its step.
         if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {
             self.update_bindings(now, |binding, out| binding.handle_timeouts(now, out));
@@ -351,6 +357,11 @@ impl Member {
     /// Starts to hand leadership over, if this member leads.
     pub fn hand_over(&mut self, now: Time) {
         self.replica.give_up_leadership(now);
+    }
+
+    /// Brings the next commit of a database forward, because a scan waits for it.
+    pub fn hurry_commit(&mut self, now: Time) {
+        self.replica.hurry_commit(now);
     }
 
     /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for

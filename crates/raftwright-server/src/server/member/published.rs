@@ -1,7 +1,7 @@
 //! The data that members publish, and the list of members for the program.
 //!
 //! The data is fixed for a start of its member, and all members connect to each other. So the handshake carries it,
-//! and it needs neither a log entry nor a leader. No decision depends on it.
+//! and it needs neither a log entry nor a leader. No rule of safety depends on it.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +22,10 @@ pub(super) struct Published {
 impl Published {
     pub(super) fn new(me: NodeId, own: MemberData) -> Self {
         Self { data: [(me, own)].into(), taken: None }
+    }
+
+    pub(super) fn get(&self, member: NodeId, name: &str) -> Option<&str> {
+        self.data.get(&member)?.get(name).map(String::as_str)
     }
 
     /// Gives each of these members its data.

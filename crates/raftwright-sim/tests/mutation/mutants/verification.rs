@@ -12,8 +12,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "verdicts",
         edits: &[Edit {
             file: "raftwright-server/src/replica/frozen_state.rs",
-            find: "(0..self.state.parts().len())",
-            replace: "(usize::from(MUTATED)..self.state.parts().len())",
+            find: "self.state.hash(&mut hasher)?;",
+            replace: "(usize::from(MUTATED)..self.state.parts().len())
+                .try_for_each(|part| self.state.write(part, &mut hasher))?;",
         }],
     },
     Mutant {

@@ -68,14 +68,14 @@ impl Guide {
                 assert!(in_project(path).join("Cargo.toml").exists(), "{line}");
             }
             ["export", ..] => self.shells[place].exports += &format!("{line}\n"),
-            ["notes", address, .., "&"] => {
+            ["sqlite-service", address, .., "&"] => {
                 let command = self.command(place, &format!("exec {}", line.trim_end_matches('&')));
                 let job = Process::spawn(command, &line, &self.scene.record(NAMES[place]));
                 job.wait("that it serves", |seen| seen.out.first().map(drop));
                 self.shells[place].job = Some(job);
                 self.shells[place].starting = Some(address.to_owned());
             }
-            ["kill", .., "%notes;", "wait"] => self.kill(place, line.contains("-9")),
+            ["kill", .., "%sqlite-service;", "wait"] => self.kill(place, line.contains("-9")),
             // A job waits for these.
             ["raft", "init", ..] | ["raft", "member", "replace", ..] => {
                 self.expect(place, &line, shown);
@@ -95,7 +95,7 @@ impl Guide {
         assert_eq!(end.code(), (!is_crash).then_some(0), "{}", end.story());
     }
 
-    /// Runs a command, compares its output, and notes what later commands need.
+    /// Runs a command, compares its output, and sqlite-service what later commands need.
     fn expect(&mut self, place: usize, line: &str, shown: &[&str]) {
         let fails = shown.iter().any(|line| line.starts_with("Error:"));
         let ended = self.execute(place, line).exits(fails.into());

@@ -1,0 +1,153 @@
+//! A replicated SQLite database: an HTTP service that runs fixed statements with parameters.
+//! docs/embed/service.md explains the program, and shows how to run it.
+
+#![expect(clippy::print_stdout, reason = "a program prints its results")]
+
+mod database;
+mod statements;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path as Name, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use clap::{Parser, Subcommand};
+use raftwright::{Address, Consistency, JoinToken, Membership, MembershipState, Node, Outcome};
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+
+use database::{Command, Database, Response, respond};
+use statements::{Statement, run};
+
+type Service = State<Node<Database>>;
+type Reply = Result<String, (StatusCode, String)>;
+
+fn routes(node: &Node<Database>, dir: &Path) -> Router {
+    let file = dir.join("backup.snap");
+    let backup = async |State(node): Service| -> Reply {
+        Ok(format!("saved {}\n", node.save_snapshot(file).await.map_err(unavailable)?))
+    };
+    Router::new()
+        .route("/sql/{statement}", post(execute))
+        .route("/backup", post(backup))
+        .route("/metrics", get(async |node: Service| node.metrics().await.map_err(unavailable)))
+        .route("/livez", get(async |node: Service| node.liveness().await.map_err(unavailable)))
+        .route("/readyz", get(async |node: Service| node.readiness().await.map_err(unavailable)))
+        .with_state(node.with_timeout(Duration::from_secs(30)))
+}
+
+/// Runs a statement. The body is the list of its parameters, and the answer that of its rows, both as JSON.
+async fn execute(node: Service, Name(statement): Name<String>, body: String) -> Reply {
+    let no_list = |error| (StatusCode::BAD_REQUEST, format!("send a JSON list: {error}\n"));
+    let parameters: Vec<Value> = serde_json::from_str(&body).map_err(no_list)?;
+    let rows = match statements::find(&statement) {
+        None => return Err((StatusCode::NOT_FOUND, "no such statement\n".into())),
+        Some(Statement::Write(_)) => {
+            let written = node.write(Command { statement, parameters }).await;
+            return reply(written.map_err(not_written)?);
+        }
+        Some(Statement::Read(sql)) => {
+            node.read(Consistency::Linearizable, move |db| run(&db.connection(), sql, &parameters))
+        }
+        Some(Statement::Scan(sql)) => {
+            node.scan(Database::begin_read, move |reader| run(&reader?, sql, &parameters))
+        }
+    };
+    reply(respond(rows.await.map_err(unavailable)?).map_err(unavailable)?)
+}
+
+fn reply(response: Response) -> Reply {
+    match response {
+        Response::Rows(rows) => Ok(format!("{}\n", json!(rows))),
+        Response::Refused(why) => {
+            Err((StatusCode::CONFLICT, format!("nothing was changed: {why}\n")))
+        }
+    }
+}
+
+fn not_written(error: raftwright::ClientError) -> (StatusCode, String) {
+    match error.outcome {
+        Outcome::NotSent | Outcome::NotApplied => unavailable(error),
+        Outcome::Unknown => (StatusCode::GATEWAY_TIMEOUT, format!("may be applied: {error}\n")),
+    }
+}
+
+fn unavailable(why: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
+}
+
+/// A member of a replicated SQLite database
+#[derive(Parser)]
+struct Args {
+    /// Address at which the other members reach this one
+    address: Address,
+    /// Directory for the log, the database and the secret
+    #[arg(long, default_value = "sqlite-data")]
+    dir: PathBuf,
+    /// Address for HTTP. Everybody who reaches it may read and write
+    #[arg(long, default_value = "127.0.0.1:8080")]
+    http: SocketAddr,
+    /// Join token from a member. Without one, a new member waits for `raft init`
+    #[arg(long)]
+    join: Option<JoinToken>,
+    #[command(subcommand)]
+    repair: Option<Repair>,
+}
+
+#[derive(Subcommand)]
+enum Repair {
+    /// Create a new cluster from a backup
+    Restore { file: PathBuf },
+    /// Create a new cluster from this member, after the loss of the cluster with this id
+    Recover { id: Option<String> },
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    let Args { address, dir, http, join, repair } = Args::parse();
+    tracing_subscriber::fmt().with_writer(io::stderr).init();
+    std::fs::create_dir_all(&dir)?;
+    let database = Database::open(&dir)?;
+    let builder = raftwright::node(dir.join("raft"))
+        .listen(address.clone())
+        .secret_file(dir.join("secret"))
+        .member_data("http", http.to_string());
+    let builder = match join {
+        Some(token) => builder.join(token),
+        None => builder.cluster([address]),
+    };
+    match repair {
+        None => serve(builder.start_on_disk(database)?, http, &dir).await?,
+        Some(Repair::Restore { file }) => {
+            println!("restored {}", builder.restore_on_disk(file, "", &database)?.create()?);
+        }
+        Some(Repair::Recover { id }) => {
+            let recovery = builder.recover_on_disk(database)?;
+            let Some(id) = id else { anyhow::bail!("nothing was changed: add the id\n{recovery}") };
+            println!("recovered, and kept {:?}", recovery.confirm(&id)?);
+        }
+    }
+    Ok(())
+}
+
+/// Serves until SIGTERM, the removal of this member, or a failure of the node.
+async fn serve(node: Node<Database>, http: SocketAddr, dir: &Path) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let listener = tokio::net::TcpListener::bind(http).await?;
+    println!("serving http://{http}");
+    let mut changes = node.membership();
+    let is_removed = |now: Membership| matches!(now.state, MembershipState::Removed { .. });
+    let removed = async { while changes.next().await.is_some_and(|now| !is_removed(now)) {} };
+    tokio::select! {
+        served = axum::serve(listener, routes(&node, dir)) => served?,
+        () = removed => {}
+        _ = terminate.recv() => {}
+    }
+    Ok(node.shutdown().await?)
+}
