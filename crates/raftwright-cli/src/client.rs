@@ -119,7 +119,9 @@ impl ClientConfig {
         output: &Printer,
         options: ClientOptions,
     ) -> Result<Client, Problem> {
-        let (notes, begun, mut told) = (*output, Instant::now(), BTreeSet::new());
+        let notes = *output;
+        let begun = Instant::now();
+        let mut told = BTreeSet::new();
         // Short problems are not worth a notice, and no notice is shown twice.
         let notice = move |notice: ClientNotice| {
             let text = notice.to_string();

@@ -109,7 +109,8 @@ pub fn control_sockets_dir() -> PathBuf {
 
 /// Returns an error if other users can access the directory.
 pub fn check_dir_is_private(dir: &Path) -> io::Result<()> {
-    let (found, user) = (fs::symlink_metadata(dir)?, rustix::process::getuid().as_raw());
+    let found = fs::symlink_metadata(dir)?;
+    let user = rustix::process::getuid().as_raw();
     if !found.is_dir() || found.uid() != user || found.mode() & 0o077 != 0 {
         let what = format!("{} is accessible to other users", dir.display());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));

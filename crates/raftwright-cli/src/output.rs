@@ -211,7 +211,8 @@ impl Table {
     /// Returns the table as text, with two spaces between columns and none at the end of a line.
     /// Columns of numbers are aligned to the right.
     pub fn format_aligned(&self) -> String {
-        let (mut head, mut lines) = (String::new(), vec![String::new(); self.rows.len()]);
+        let mut head = String::new();
+        let mut lines = vec![String::new(); self.rows.len()];
         for (place, heading) in self.headings.iter().enumerate() {
             let cells = || self.rows.iter().filter_map(|row| row.get(place));
             let width = cells().map(|cell| cell.chars().count()).fold(heading.len(), usize::max);

@@ -26,7 +26,8 @@ More: raft COMMAND -h, and raft --help for the classic flags and the exit codes"
 
 /// Replaces the help of the program, but not that of its commands.
 pub(crate) fn with_overview(program: Command) -> Command {
-    let (header, name) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let name = program.get_styles().get_literal();
     let about = program.get_about().cloned().unwrap_or_default();
     let mut text = format!("{about}\n\n{header}Usage:{header:#} raft <COMMAND> [OPTIONS]\n\n");
     for (title, names) in GROUPS {

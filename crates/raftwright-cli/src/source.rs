@@ -52,10 +52,8 @@ impl SourceArgs {
     pub(crate) fn load(self) -> Result<Option<SourceConfig>, Problem> {
         let file = |given, name| or_variable(given, name, |text| Ok(PathBuf::from(text)));
         let ca = file(self.source_ca, "RAFT_SOURCE_CA")?;
-        let (cert, key) = (
-            file(self.source_cert, "RAFT_SOURCE_CERT")?,
-            file(self.source_key, "RAFT_SOURCE_KEY")?,
-        );
+        let cert = file(self.source_cert, "RAFT_SOURCE_CERT")?;
+        let key = file(self.source_key, "RAFT_SOURCE_KEY")?;
         let certificate = both((cert, key), "--source-cert and --source-key")?;
         let user = or_variable(self.source_user, "RAFT_SOURCE_USER", |text| Ok(text.into()))?;
         let password = file(self.source_password_file, "RAFT_SOURCE_PASSWORD_FILE")?;

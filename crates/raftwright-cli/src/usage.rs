@@ -74,7 +74,8 @@ fn parser_message(error: &Error) -> String {
 /// Returns the verb at the beginning of the command line's arguments, if there is one, and its full
 /// name.
 fn find_verb<'a>(root: &'a Command, args: &[String]) -> (&'a Command, String) {
-    let (mut command, mut path) = (root, "raft".to_owned());
+    let mut command = root;
+    let mut path = "raft".to_owned();
     for word in args.iter().take_while(|word| !word.starts_with('-')) {
         let Some(found) = command.find_subcommand(word) else { break };
         path = format!("{path} {word}");

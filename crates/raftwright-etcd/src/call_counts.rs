@@ -151,7 +151,8 @@ impl CallCounts {
     /// Returns their sums as metrics. Those of a gRPC method appear with its first call.
     #[must_use]
     pub fn render(&self) -> String {
-        let (threads, mut page) = (locked(&self.0).clone(), metrics_page());
+        let threads = locked(&self.0).clone();
+        let mut page = metrics_page();
         let total = |of: fn(&CallCounters) -> &AtomicU64| sum(threads.iter().map(|one| of(one)));
         let help = "Writes that found no leader, or timed out.";
         page.counter("etcd_server_proposals_failed_total", help, total(|it| &it.failed_writes));
@@ -159,7 +160,9 @@ impl CallCounts {
         page.counter(name, "Bytes of gRPC requests.", total(|it| &it.received_bytes));
         let name = "etcd_network_client_grpc_sent_bytes_total";
         page.counter(name, "Bytes of gRPC responses.", total(|it| &it.sent_bytes));
-        let (mut started, mut handled, mut durations) = (Vec::new(), Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut handled = Vec::new();
+        let mut durations = Vec::new();
         for (method, call) in Method::ALL.iter().enumerate() {
             let all = || threads.iter().map(|thread| &thread.methods[method]);
             // The ends are read before the starts, so that they are never more.
@@ -177,7 +180,8 @@ impl CallCounts {
                 durations.push((labels, times));
             }
         }
-        let (started, handled) = (started.into_iter(), handled.into_iter());
+        let started = started.into_iter();
+        let handled = handled.into_iter();
         page.counters("grpc_server_started_total", "gRPC calls that have begun.", started);
         page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
         page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);

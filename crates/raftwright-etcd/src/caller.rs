@@ -52,8 +52,8 @@ impl Caller {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let meter = || Meter(Mutex::new(0));
         let renewals = Semaphore::new(RENEWALS_MAX);
-        let (watcher_account, renewal_account) =
-            (account.budget().account(), account.budget().account());
+        let watcher_account = account.budget().account();
+        let renewal_account = account.budget().account();
         Self {
             account,
             watcher_account,
@@ -97,7 +97,8 @@ impl Etcd {
         message: &Message,
         bytes: usize,
     ) -> Result<Charge, Status> {
-        let (mut charge, total) = (self.caller.account.empty_charge(), RESPONSE_BYTES + bytes);
+        let mut charge = self.caller.account.empty_charge();
+        let total = RESPONSE_BYTES + bytes;
         match message.kind {
             Kind::Read => charge.resize(total)?,
             Kind::Write if message.len() > KEPT_BYTES_MAX => charge.resize(total).map_err(|error| {

@@ -108,7 +108,8 @@ fn put_field_head(field: u32, bytes: usize, to: &mut Vec<u8>) {
 
 /// Returns the fields of a `KeyValue` that are numbers. Protobuf leaves out zeros.
 fn numbers(record: &Record) -> impl Iterator<Item = (u32, u64)> {
-    let (created, modified) = (record.create_revision(), record.mod_revision());
+    let created = record.create_revision();
+    let modified = record.mod_revision();
     let numbers = [(2, created), (3, modified), (4, record.version()), (6, record.lease())];
     numbers.into_iter().filter(|(_, number)| *number != 0)
 }
@@ -141,7 +142,8 @@ impl Records {
 
     pub(crate) fn push(&mut self, record: &Record) {
         let len = field_len(record_len(record, self.has_values));
-        (self.len, self.largest) = (self.len + len, self.largest.max(len));
+        self.len += len;
+        self.largest = self.largest.max(len);
         self.list.push(record.clone());
     }
 
@@ -180,8 +182,9 @@ impl Message {
     }
 
     fn count(&mut self, len: usize, items: usize, largest: usize) {
-        (self.len, self.items, self.largest) =
-            (self.len + len, self.items + items, self.largest.max(largest));
+        self.len += len;
+        self.items += items;
+        self.largest = self.largest.max(largest);
     }
 
     /// Adds records as a repeated field.
@@ -266,7 +269,8 @@ impl Message {
 impl From<Vec<u8>> for Message {
     fn from(encoded: Vec<u8>) -> Self {
         // Room for the frame before it, and for records after it.
-        let (len, mut parts) = (encoded.len(), VecDeque::with_capacity(3));
+        let len = encoded.len();
+        let mut parts = VecDeque::with_capacity(3);
         parts.push_back(Part::Encoded(encoded));
         Self { len, parts, ..Self::default() }
     }
@@ -335,7 +339,8 @@ impl Buf for Chunk {
             let of_gap = count.min(value.gap);
             let of_value = (count - of_gap).min(value.left);
             self.bytes.advance(of_gap);
-            (value.gap, value.left) = (value.gap - of_gap, value.left - of_value);
+            value.gap -= of_gap;
+            value.left -= of_value;
             count -= of_gap + of_value;
             if value.left > 0 {
                 return;

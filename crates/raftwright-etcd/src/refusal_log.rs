@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_refusals_takes_few_lines() {
-        let (mut limit, now) = (RateLimit::new(), Instant::now());
+        let mut limit = RateLimit::new();
+        let now = Instant::now();
         assert_eq!(["a", "a", "b"].map(|cause| limit.admit(now, cause)), [Some(0), None, Some(1)]);
         let lines = (0..100).filter_map(|number| limit.admit(now, &number.to_string()));
         assert_eq!(lines.count(), CAUSES_MAX - 2);

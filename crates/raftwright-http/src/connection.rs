@@ -72,7 +72,8 @@ pub(crate) async fn serve(
     site: Arc<Site>,
     etcd: Option<Arc<Etcd>>,
 ) {
-    let (peer, etcd) = (socket.peer(), etcd.as_deref());
+    let peer = socket.peer();
+    let etcd = etcd.as_deref();
     let begin = async {
         let is_open = etcd.is_none_or(|etcd| etcd.phase() == Phase::Open);
         let (stream, proof) =
@@ -161,7 +162,8 @@ async fn open(
         let (encrypted, proved) =
             tls::accept(site.tls.as_ref(), stream, peer, offers_http2).await?;
         // The session has a buffer of its own. This one only shows the first bytes.
-        (stream, proof) = (BufReader::with_capacity(2, encrypted), proved);
+        stream = BufReader::with_capacity(2, encrypted);
+        proof = proved;
         stream.fill_buf().await.ok()?.first()?;
     }
     if let Some(users) = users {

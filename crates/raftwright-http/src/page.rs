@@ -58,7 +58,8 @@ pub fn page_file(path: &str) -> Option<&'static str> {
 
 /// Converts a JavaScript module to a block in which only its exports are visible to the later ones.
 pub fn inline_module(module: &str) -> String {
-    let (mut body, mut exports) = (String::new(), Vec::new());
+    let mut body = String::new();
+    let mut exports = Vec::new();
     for line in module.lines().filter(|line| !line.starts_with("import ")) {
         let declaration = line.strip_prefix("export ");
         let words = declaration.map(|it| it.trim_start_matches("async ").split([' ', '(']));

@@ -128,7 +128,9 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
     if only.is_some() && names.is_empty() {
         return text_response(StatusCode::NOT_FOUND, "there is no such check");
     }
-    let (status, mut lines, mut is_ok) = (etcd.own_status().await, Vec::new(), true);
+    let status = etcd.own_status().await;
+    let mut lines = Vec::new();
+    let mut is_ok = true;
     for name in names {
         let result = async { etcd.check(name, status.as_ref()?).await }.await;
         is_ok &= result.is_ok();

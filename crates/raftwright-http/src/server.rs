@@ -105,7 +105,8 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
     let interval = source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL);
     let options = source.client_options;
     let connect = move |member| create_client(options, vec![member], TIMEOUT);
-    let (mut workers, mut etcd) = (Vec::new(), None);
+    let mut workers = Vec::new();
+    let mut etcd = None;
     for _ in 0..count {
         let runtime = new_runtime()?;
         let entered = runtime.enter();
@@ -228,8 +229,9 @@ impl Acceptor {
                 );
                 continue;
             };
-            let (site, etcd, open) =
-                (Arc::clone(&self.site), worker.etcd.clone(), self.open.clone());
+            let site = Arc::clone(&self.site);
+            let etcd = worker.etcd.clone();
+            let open = self.open.clone();
             worker.runtime.spawn(async move {
                 connection::serve(socket, place, site, etcd).await;
                 drop(open);

@@ -99,7 +99,8 @@ impl Site {
         connection: &'a Connection,
         head: &Parts,
     ) -> Result<Admitted<'a>, Status> {
-        let (protocol, etcd) = (Protocol::of(head), self.etcd.as_deref());
+        let protocol = Protocol::of(head);
+        let etcd = self.etcd.as_deref();
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
         // A reverse proxy sends any host. A browser sends `Origin` with each call, and health checks show no data.
         if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
@@ -170,7 +171,8 @@ impl Site {
         if let Some(etcd) = &self.etcd {
             response = end_when_denied(response, Arc::clone(etcd), head.headers.clone(), client);
         }
-        let (account, version) = (Arc::clone(connection.place.account()), head.version);
+        let account = Arc::clone(connection.place.account());
+        let version = head.version;
         // All connections share the bytes of the page itself.
         let is_shared = is_page_path(head.uri.path());
         let charged = move |piece: Result<Bytes, axum::Error>| {

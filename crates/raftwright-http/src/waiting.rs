@@ -28,7 +28,9 @@ pub(crate) async fn open_when_promoted(
 ) -> HttpListeners {
     let cluster = StandbyCluster::Node(node.with_timeout(TIMEOUT).without_request_tokens());
     let read = |store: &Store| (store.is_standby(), store.standby().map(|it| (it.phase, it.epoch)));
-    let (mut held, mut told, mut has_warned) = (None, None, false);
+    let mut held = None;
+    let mut told = None;
+    let mut has_warned = false;
     loop {
         match node.read_inline(Consistency::Local, read, |_, _| true).await {
             Ok((false, _)) => match held.take().map_or_else(|| closed.open(), Ok) {

@@ -325,7 +325,8 @@ mod tests {
 
     #[test]
     fn the_logins_follow_from_the_view_in_a_snapshot() {
-        let (mut users, roles) = (Users::default(), [ROOT_ROLE.into()].into());
+        let mut users = Users::default();
+        let roles = [ROOT_ROLE.into()].into();
         let set_user = AdminCommand::SetUser { name: "alice".into(), roles };
         for command in [set_user, AdminCommand::RequireLogins { token_key: Some("key".into()) }] {
             users.apply(Index(1), 0, UserId::ROOT, command).unwrap();

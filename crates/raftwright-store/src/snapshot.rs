@@ -109,8 +109,10 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
     }
     let mut map = VersionedMap::read(from)?;
     map.marked = from.u64()?;
-    let (alarms, fences) = (Alarms::read(from)?, Alarms::read(from)?);
-    let (standby, mut staged) = (read_standby(from.piece()?)?, Staged::default());
+    let alarms = Alarms::read(from)?;
+    let fences = Alarms::read(from)?;
+    let standby = read_standby(from.piece()?)?;
+    let mut staged = Staged::default();
     for _ in 0..from.u64()? {
         staged.push(Bytes::copy_from_slice(from.piece()?));
     }

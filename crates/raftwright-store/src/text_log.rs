@@ -117,7 +117,8 @@ impl Messages {
         while let [first, rest @ ..] = sealed
             && first.count() <= skip
         {
-            (skip, sealed) = (skip - first.count(), rest);
+            skip -= first.count();
+            sealed = rest;
         }
         let rest = sealed.iter().flat_map(|segment| segment.iter()).chain(self.open.iter());
         rest.skip(usize::try_from(skip).unwrap_or(usize::MAX))
@@ -207,7 +208,8 @@ impl Render for View {
 impl View {
     /// Writes as many of the first and of the last messages as fit into one half of the limit each.
     fn render_ends(&self, to: &mut dyn Write) -> io::Result<()> {
-        let (count, room) = (self.messages.count(), self.bytes_max / 2);
+        let count = self.messages.count();
+        let room = self.bytes_max / 2;
         let first = count_fitting(self.messages.iter(), room);
         // Each message takes at least one byte, so no more than `room` messages can fit.
         let last: Vec<&[u8]> = self.messages.iter_from(count.saturating_sub(room)).collect();

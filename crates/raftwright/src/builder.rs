@@ -342,8 +342,8 @@ impl Builder {
         let handshakes = handshakes.map_err(Failure::cannot("start a thread"))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
-        let (events, checks) =
-            (context.outside_sender.clone(), Checks::new(context.handshakes.runtime().clone()));
+        let events = context.outside_sender.clone();
+        let checks = Checks::new(context.handshakes.runtime().clone());
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
@@ -361,7 +361,8 @@ impl Builder {
         let run = runs::run(context, dir, Box::new(machine), self.lines, limits, listen_address);
         let end = node_threads::start(jobs, heartbeat, close_after(run, database));
         let end = end.map_err(Failure::cannot("start a thread"))?;
-        let (last_client, readers) = (PROGRAM.into(), Default::default());
+        let last_client = PROGRAM.into();
+        let readers = Default::default();
         let shared = SharedHandle {
             events,
             end,

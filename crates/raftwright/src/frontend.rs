@@ -117,7 +117,8 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     }
 
     fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<M>) {
-        let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
+        let mut node = self.clone();
+        let shared = Arc::clone(&self.shared);
         let (batches, calls) = mpsc::unbounded_channel();
         node.admin.batches = Some(batches);
         (

@@ -257,7 +257,8 @@ impl<M: StateMachine> Node<M> {
     pub fn changed(&self, version: u64) -> Pending<u64> {
         let within = u32::try_from(self.timeout.as_millis() / 2).unwrap_or(u32::MAX);
         let wait = Some(WaitCondition { after: version, within });
-        let (query, consistency) = (bytes::Bytes::new(), Consistency::Local);
+        let query = bytes::Bytes::new();
+        let consistency = Consistency::Local;
         let request = Request::Read { query, consistency, wait };
         self.send(request, take!(Answer::Read(answer), _ => answer.version))
     }
@@ -435,7 +436,8 @@ impl Drop for SharedHandle {
 
 impl<M> Clone for Node<M> {
     fn clone(&self) -> Self {
-        let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
+        let shared = Arc::clone(&self.shared);
+        let state = self.state.clone();
         Self { shared, state, admin: self.admin.clone() }
     }
 }

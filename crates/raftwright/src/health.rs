@@ -96,7 +96,8 @@ impl<M: StateMachine> Node<M> {
         limit: Duration,
         ask: fn(&Self) -> Pending<T>,
     ) -> Result<T, String> {
-        let (node, permits) = (self.urgent().with_timeout(limit), Arc::clone(permits));
+        let node = self.urgent().with_timeout(limit);
+        let permits = Arc::clone(permits);
         let answer = answer_with_permit(permits, limit, move || ask(&node));
         let answer = self.checks().runtime.spawn(answer).await.or(Err("the node has ended"))?;
         answer.map_err(|error| error.what)
@@ -154,7 +155,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
-        let (permits, mut sent) = (Arc::new(Semaphore::new(3)), 0);
+        let permits = Arc::new(Semaphore::new(3));
+        let mut sent = 0;
         for _ in 0..6 {
             let ask = || {
                 sent += 1;

@@ -40,7 +40,8 @@ pub(crate) fn prepare_secret(
     is_new: bool,
     is_alone: bool,
 ) -> Result<(), Failure> {
-    let (secret, file) = (&security.secret, security.secret_file.as_deref());
+    let secret = &security.secret;
+    let file = security.secret_file.as_deref();
     if let Some(file) = file.filter(|file| file.exists() || (join.is_none() && secret.is_empty())) {
         if is_new && is_alone && !file.exists() {
             create_unused_secret(file).map_err(|error| file_failure("create", file, error))?;
@@ -103,7 +104,8 @@ pub(crate) fn mark_as_used(file: &Path) {
 }
 
 fn create_unused_secret(file: &Path) -> io::Result<()> {
-    let (secret, mark) = (Secret::single(&Secret::create()), mark_of(file));
+    let secret = Secret::single(&Secret::create());
+    let mark = mark_of(file);
     // The mark comes first, so that a crash leaves no secret without it.
     remove(&mark)?;
     secret.save(&mark)?;

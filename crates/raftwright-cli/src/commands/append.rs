@@ -51,7 +51,8 @@ pub(crate) fn run_word(word: &[u8], client: ClientArgs, context: &Context) -> Re
 }
 
 fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let (config, output) = (&client.load(context)?, &context.output);
+    let config = &client.load(context)?;
+    let output = &context.output;
     let name = message.name();
     let message = message.load("message")?;
     if message.is_empty() {

@@ -53,7 +53,9 @@ fn help() -> String {
 
 /// Tools read the first line, and some the others by their position.
 fn version() -> String {
-    let (own, os, arch) = (env!("CARGO_PKG_VERSION"), consts::OS, consts::ARCH);
+    let own = env!("CARGO_PKG_VERSION");
+    let os = consts::OS;
+    let arch = consts::ARCH;
     let arch = arch.replace("x86_64", "amd64").replace("aarch64", "arm64");
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: raft-{own}\nGo Version: none\nGo OS/Arch: {os}/{arch}\n"

@@ -14,7 +14,8 @@ use crate::secret;
 const JOINERS: u16 = 2;
 
 pub(crate) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem> {
-    let (config, output) = (&client.load(context)?, &context.output);
+    let config = &client.load(context)?;
+    let output = &context.output;
     // With several, a second run could reach another server, and create a second cluster.
     let [server] = &config.endpoints[..] else {
         return Err(Problem::usage("raft init needs the address of exactly one server")

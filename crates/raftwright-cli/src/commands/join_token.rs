@@ -80,14 +80,18 @@ pub(crate) struct JoinTokenArgs {
 impl JoinTokenArgs {
     /// Creates a join token at the first server that answers.
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
-        let (user, uses, valid) = (&self.user, self.uses, self.valid.unwrap_or(JOIN_TOKEN_VALID));
+        let config = &self.client.load(context)?;
+        let output = &context.output;
+        let user = &self.user;
+        let uses = self.uses;
+        let valid = self.valid.unwrap_or(JOIN_TOKEN_VALID);
         let client = secret::client_options();
         let id = match user {
             Some(name) => user_id(config, name, output)?,
             None => UserId::ROOT,
         };
-        let (mut failures, mut is_denied) = (Vec::new(), false);
+        let mut failures = Vec::new();
+        let mut is_denied = false;
         for server in &config.endpoints {
             match create_join_token(server, &client, id, uses, valid) {
                 Ok(join_token) => {
@@ -126,7 +130,8 @@ pub(crate) struct LoginArgs {
 impl LoginArgs {
     /// Gets the secret of a cluster and the addresses of its members, for all further commands.
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (join_token, output) = (&self.join_token, &context.output);
+        let join_token = &self.join_token;
+        let output = &context.output;
         let file = secret::file_to_create(context.secret_file.as_deref())?;
         if file.exists() {
             return Err(Problem::new(Exit::Identity, format!("{} exists already", file.display()))
@@ -136,8 +141,8 @@ impl LoginArgs {
             ));
         }
         let join_token: JoinToken = join_token.parse().map_err(join_token_problem)?;
-        let (cluster_secret, server) =
-            (redeem_join_token(&join_token).map_err(join_token_problem)?, join_token.server());
+        let cluster_secret = redeem_join_token(&join_token).map_err(join_token_problem)?;
+        let server = join_token.server();
         cluster_secret.save(&file).map_err(|error| secret::creation_problem(&file, &error))?;
         let options = fill!(ClientOptions { cluster_secret, one_shot: true });
         // Without a leader, the server of the join token is the only one that is known.

@@ -126,7 +126,8 @@ impl MemberCommand {
                 (MemberChange::Update { member, address: address.to_string() }, how)
             }
         };
-        let (config, output) = (&how.client.load(context)?, &context.output);
+        let config = &how.client.load(context)?;
+        let output = &context.output;
         let members = config.members_before_change(output);
         let members = members.map_err(|problem| add_leader_hint(config, problem))?;
         if let id @ MemberName::Id(_) = change.subject() {
@@ -307,7 +308,8 @@ mod tests {
         let change = MemberChange::Add(":9993".into());
         let members = MembersView::default();
         let told = |outcome| {
-            let (address, error) = (":9993".into(), "connection refused".into());
+            let address = ":9993".into();
+            let error = "connection refused".into();
             let reason = Some(Reason::Unreachable { address, error });
             let error = ClientError::new(outcome, reason, "it failed");
             change_failed_problem(&config, &change, &error, &members)

@@ -48,7 +48,8 @@ impl RecoverArgs {
         meter.clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
-        let (new, others) = (recovery.new.clone(), recovery.other_voters.clone());
+        let new = recovery.new.clone();
+        let others = recovery.other_voters.clone();
         let holding = ItemCounts::of(|query| recovery.query(query));
         let mut facts = recovery.warnings.clone();
         facts.insert(1, format!("it holds {holding}; its last entry is {}", new.at));
@@ -56,7 +57,8 @@ impl RecoverArgs {
         facts.iter().for_each(|fact| output.write_note(fact));
         confirm_recovery(&self, output)?;
 
-        let (old_id, committed) = (format!("{:032x}", recovery.old_id), recovery.committed);
+        let old_id = format!("{:032x}", recovery.old_id);
+        let committed = recovery.committed;
         let has_diverged = recovery.has_diverged;
         let kept = recovery.confirm(&old_id)?;
         let object = json!({
@@ -75,7 +77,8 @@ impl RecoverArgs {
         output
             .write_line(&format!("recovered {} in {}: {new}", new.at, new.dir.display()), object)?;
         output.write_note(&format!("the old directory is now {}", kept.display()));
-        let (address, dir) = (&new.address, new.dir.display());
+        let address = &new.address;
+        let dir = new.dir.display();
         if has_diverged {
             output.write_note(&format!(
                 "next, with a port that no client or member knows: raft server --listen ':PORT' \
@@ -96,7 +99,8 @@ impl RecoverArgs {
 
 /// Describes why the member in `dir` cannot be recovered.
 fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
-    let (class, problem) = (failure.class, Problem::from(failure));
+    let class = failure.class;
+    let problem = Problem::from(failure);
     match class {
         FailureClass::Locked => problem.hint(
             "stop its server first, but only if a majority of the members is permanently lost",

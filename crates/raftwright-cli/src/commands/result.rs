@@ -27,7 +27,8 @@ pub(crate) struct ResultArgs {
 
 impl ResultArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let token = self.request;
         let request = token.name;
         let client = config

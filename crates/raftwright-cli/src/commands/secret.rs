@@ -12,7 +12,8 @@ use crate::secret;
 
 /// Creates the file, unless it exists. It is never overwritten: the cluster may use the secret.
 pub(crate) fn run(context: &Context) -> Result<(), Problem> {
-    let (file, output) = (secret::file_to_create(context.secret_file.as_deref())?, &context.output);
+    let file = secret::file_to_create(context.secret_file.as_deref())?;
+    let output = &context.output;
     let create = |_as_owner| Secret::create_file(&file);
     let created = match AsOwner::of(&file, None).and_then(create) {
         Ok(()) => true,

@@ -99,7 +99,8 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
             find_own_address(cluster, &config.listen, config.flags, machine::locate_host)?
         }
     };
-    let (said, home) = (config.options.data_dir.as_deref(), env::var_os("HOME").map(PathBuf::from));
+    let said = config.options.data_dir.as_deref();
+    let home = env::var_os("HOME").map(PathBuf::from);
     let dir = datadir::choose_data_dir(
         said,
         home.as_deref(),

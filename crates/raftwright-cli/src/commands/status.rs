@@ -40,7 +40,8 @@ pub(crate) struct StatusArgs {
 
 impl StatusArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let Some(interval) = self.watch else {
             let report = look(config, output)?;
             show_status_report(&report, output)?;

@@ -99,7 +99,8 @@ struct Terminal<'a> {
 
 impl FenceArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let state = read_standby(config, output, Consistency::Linearizable)?;
         if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
             let what = "this cluster is a standby, and a fence would outlast its promotion; nothing was changed";
@@ -155,7 +156,8 @@ fn own_urls(config: &ClientConfig) -> Result<Vec<ClientUrl>, Problem> {
 
 impl TakeOverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (mut config, output) = (self.client.load(context)?, &context.output);
+        let mut config = self.client.load(context)?;
+        let output = &context.output;
         let source = self.source.load()?;
         if source.is_none() && !self.source_lost {
             let hint = "give the source's client URLs in --source or RAFT_SOURCE; if it is lost for good, --source-lost";
@@ -296,7 +298,8 @@ async fn promote_without_source(
     if let Some(why) = state.trouble() {
         output.write_note(&format!("the standby's last problem was: {why}"));
     }
-    let (revision, lag_ms) = (state.revision, state.lag_ms(date_ms()));
+    let revision = state.revision;
+    let lag_ms = state.lag_ms(date_ms());
     let text = format!(
         "{} without the source. These may be missing:\n\
          - all changes after revision {revision}; the source had at least {} more\n\

@@ -115,7 +115,8 @@ fn explain_no_report(said: &ServerReport) -> &'static str {
 
 impl TopArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (self.client.load(context)?, &context.output);
+        let config = self.client.load(context)?;
+        let output = &context.output;
         let ask = || survey_servers(&config, sections(self.last));
         // Only the first look must succeed: a cluster may be away for a moment.
         let first = ClusterTop::with_sizes(ask, self.depth)?;
@@ -143,7 +144,8 @@ impl TopArgs {
 impl ClusterTop {
     /// Adds up the reports in these answers.
     pub(super) fn of(heard: &[SurveyedServer], depth: Option<usize>) -> Self {
-        let (mut top, cluster) = (Self::default(), choose_cluster(heard));
+        let mut top = Self::default();
+        let cluster = choose_cluster(heard);
         for SurveyedServer { address, answer } in heard {
             let report = match answer {
                 Err(error) => Err(error.to_string()),

@@ -21,7 +21,8 @@ pub(crate) struct TransferArgs {
 
 impl TransferArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let to = match self.to {
             Some(id @ MemberName::Id(_)) => {
                 Some(find_member(&config.members_before_change(output)?, &id)?.address.clone())

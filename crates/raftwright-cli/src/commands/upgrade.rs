@@ -18,7 +18,8 @@ pub(crate) enum UpgradeCommand {
 impl UpgradeCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let Self::Finish(client) = self;
-        let (config, output) = (&client.load(context)?, &context.output);
+        let config = &client.load(context)?;
+        let output = &context.output;
         let client = config.client(output)?;
         let (format, served) = config.wait(client.finish_upgrade(), "upgraded")?;
         client::note_forwarded(&served, output);

@@ -136,7 +136,8 @@ impl RoleCommand {
 
 impl AuditArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         list_audit_records(&view(config, self.last, output)?.audit_records, output)
     }
 }
@@ -147,7 +148,8 @@ fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
     scopes.sort();
     scopes.dedup();
     let permission = |scope: Scope| {
-        let (read, write) = (reads.contains(&scope), writes.contains(&scope));
+        let read = reads.contains(&scope);
+        let write = writes.contains(&scope);
         Permission { scope, read, write }
     };
     scopes.into_iter().map(permission).collect()
@@ -195,7 +197,8 @@ pub(super) fn view(
 }
 
 fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
-    let (text, next) = (command.to_string(), next_step(&command));
+    let text = command.to_string();
+    let next = next_step(&command);
     let client = config.client(output)?;
     let (result, served) = config.wait(client.administer(command), "changed")?;
     client::note_forwarded(&served, output);

@@ -13,7 +13,8 @@ use crate::output::Table;
 use crate::values::{address, join_addresses};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let (config, output) = (&client.load(context)?, &context.output);
+    let config = &client.load(context)?;
+    let output = &context.output;
     let result = config.wait(config.client(output)?.verify(), READ)?;
     let mut table = Table::new(&["id", "address", "verdict", "hash", "program"]);
     for member in &result.members {
@@ -63,7 +64,8 @@ pub(crate) fn refill(
     client: ClientArgs,
     context: &Context,
 ) -> Result<(), Problem> {
-    let (config, output) = (&client.load(context)?, &context.output);
+    let config = &client.load(context)?;
+    let output = &context.output;
     let member = find_member(&config.members_before_change(output)?, member)?.address.clone();
     let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
     let client = config.client(output)?;

@@ -33,7 +33,8 @@ pub(crate) fn choose_data_dir(
         return Ok(ours);
     }
     let Some(theirs) = find_data_dir_of_old_hostname(&all, &ours, port) else { return Ok(ours) };
-    let (theirs, ours) = (theirs.display(), ours.display());
+    let theirs = theirs.display();
+    let ours = ours.display();
     let what = format!(
         "{theirs} has the data of port {port} from another host name; {ours} would start empty"
     );

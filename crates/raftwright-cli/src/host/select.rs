@@ -52,7 +52,8 @@ pub(crate) fn find_own_address(
     if !listen.is_hostless() && cluster.contains(listen) {
         return Ok(Selection::InitialMember(listen.clone()));
     }
-    let (mut here, mut doubtful) = (Vec::new(), Vec::new());
+    let mut here = Vec::new();
+    let mut doubtful = Vec::new();
     for entry in cluster.iter().filter(|entry| entry.port() == port) {
         match place(entry.host().unwrap_or_default()) {
             HostLocation::Here => here.push(entry),

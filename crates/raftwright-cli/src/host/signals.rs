@@ -23,7 +23,8 @@ pub fn watch_signals(mut on_signal: impl FnMut(u32) + Send + 'static) -> Result<
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     let count = async move {
-        let (mut number, mut before) = (0, None);
+        let mut number = 0;
+        let mut before = None;
         loop {
             tokio::select! {
                 _ = interrupt.recv() => {}

@@ -129,7 +129,8 @@ pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Pro
 
 /// Returns the state at the end of a directory's log, as `raft recover` would find it.
 pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
-    let (mut inspection, snapshots) = (inspect_log(dir)?, open_snapshots(dir)?);
+    let mut inspection = inspect_log(dir)?;
+    let snapshots = open_snapshots(dir)?;
     OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), Store::NAME)
         .map_err(|other| snapshot_problem(other.into()))?;
     if let Some(damage) = inspection.damages.drain(..).next() {

@@ -52,7 +52,8 @@ pub(crate) fn format_members(membership: &Membership) -> Vec<String> {
 /// invalid UTF-8 are written as escapes, a backslash as two. The result has at most `max`
 /// characters, followed by an ellipsis if the text is longer.
 pub(crate) fn escape_for_terminal(bytes: &[u8], max: usize) -> String {
-    let (mut text, mut left) = (String::new(), max);
+    let mut text = String::new();
+    let mut left = max;
     for chunk in bytes.utf8_chunks() {
         let mut valid = chunk.valid();
         while let Some(first) = valid.chars().next() {
@@ -65,7 +66,8 @@ pub(crate) fn escape_for_terminal(bytes: &[u8], max: usize) -> String {
                 (plain, _) => (plain, valid[..plain].to_owned()),
             };
             let Some(rest) = left.checked_sub(piece.chars().count()) else { return text + "…" };
-            (left, valid) = (rest, &valid[taken..]);
+            left = rest;
+            valid = &valid[taken..];
             text.push_str(&piece);
         }
         for byte in chunk.invalid() {

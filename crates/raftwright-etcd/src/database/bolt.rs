@@ -151,7 +151,8 @@ impl Element {
 
     /// Appends the element without its data, which begins `distance` bytes after it.
     fn write_head(&self, distance: usize, to: &mut Vec<u8>) {
-        let (distance, key) = (distance as u32, self.key.len() as u32);
+        let distance = distance as u32;
+        let key = self.key.len() as u32;
         let value = (self.data_bytes() - self.key.len()) as u32;
         let numbers = match self.content {
             Content::Value(_) => [0, distance, key, value],
@@ -250,7 +251,8 @@ mod tests {
         let buckets = || -> [Bucket<'_>; 2] {
             [("empty", Box::new([].into_iter())), ("full", Box::new(pairs.iter().cloned()))]
         };
-        let (layout, mut file) = (Layout::of(buckets()).expect("a layout"), Vec::new());
+        let layout = Layout::of(buckets()).expect("a layout");
+        let mut file = Vec::new();
         layout.write(buckets(), &mut file).expect("a Vec takes everything");
         assert_eq!(file.len() as u64, layout.bytes());
         let (mut progress, mut read) = (|_, _| (), Pairs::new());

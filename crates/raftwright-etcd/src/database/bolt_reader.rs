@@ -52,17 +52,20 @@ pub fn is_database(file: impl Read) -> bool {
 
 /// Returns the keys and values of a page, and `true` if it is a leaf. The values of a branch are numbers of pages.
 fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>, bool)> {
-    let (kind, count) = (number(page, 8, 2)? as u16, number(page, 10, 2)? as usize);
+    let kind = number(page, 8, 2)? as u16;
+    let count = number(page, 10, 2)? as usize;
     if kind != LEAF && (kind != BRANCH || count == 0) {
         return Err(damaged("a page is of the wrong kind"));
     }
-    let (mut pairs, mut end) = (Vec::new(), HEAD_BYTES + count * ELEMENT_BYTES);
+    let mut pairs = Vec::new();
+    let mut end = HEAD_BYTES + count * ELEMENT_BYTES;
     for at in (0..count).map(|place| HEAD_BYTES + place * ELEMENT_BYTES) {
         let field = |place: usize| number(page, at + 4 * place, 4).map(|field| field as usize);
         let fields = [field(0)?, field(1)?, field(2)?, field(3)?];
         let [is_bucket, distance, key_bytes, value_bytes] =
             if kind == LEAF { fields } else { [has_buckets.into(), fields[0], fields[1], 0] };
-        let (key_at, value_at) = (end, end + key_bytes);
+        let key_at = end;
+        let value_at = end + key_bytes;
         end = value_at + value_bytes;
         // bbolt leaves no gaps. So this also finds a wrong count, which would hide elements.
         if at + distance != key_at || end > page.len() || is_bucket != usize::from(has_buckets) {
@@ -96,7 +99,8 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             return Err(damaged("the hash at its end is not that of its content"));
         }
         reader.is_read = vec![false; pages as usize];
-        let (root, mut buckets) = (reader.read_page(root)?, BTreeMap::new());
+        let root = reader.read_page(root)?;
+        let mut buckets = BTreeMap::new();
         reader.visit_tree(&root, true, &mut |name, bucket| {
             buckets.insert(name, bucket);
             Ok(())
@@ -131,7 +135,8 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
     ) -> io::Result<()> {
         let (mut pairs, mut is_leaf) = elements(root, has_buckets)?;
         // Pages that are still to be read, the next one last.
-        let (mut waiting, mut last_key) = (Vec::new(), Bytes::new());
+        let mut waiting = Vec::new();
+        let mut last_key = Bytes::new();
         loop {
             if !is_leaf {
                 waiting.extend(pairs.drain(..).rev().map(|(_, page)| number(&page, 0, 8)));
@@ -153,7 +158,8 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
     /// Returns the transaction of a meta page, its root page, the number of all pages, and their size.
     fn read_meta(&mut self, at: u64) -> io::Result<[u64; 4]> {
         let meta = self.read(at + HEAD_BYTES as u64, META_BYTES as u64 + 8)?;
-        let (version, page_bytes) = (number(&meta, 4, 4)?, number(&meta, 8, 4)?);
+        let version = number(&meta, 4, 4)?;
+        let page_bytes = number(&meta, 8, 4)?;
         let is_intact = number(&meta, META_BYTES, 8)? == fnv(&meta.slice(..META_BYTES));
         if !is_intact || version != u64::from(FORMAT[1]) || page_bytes < 512 {
             return Err(damaged("one of its first two pages has a wrong checksum or format"));

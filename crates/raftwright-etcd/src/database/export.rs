@@ -28,7 +28,8 @@ fn revision_key(revision: u64, place: u64) -> Vec<u8> {
 
 /// Returns key and value of a change, which has this place among those of its revision.
 fn change((place, record): (u64, &&Record)) -> (Vec<u8>, Vec<u8>) {
-    let (mut key, mut value) = (revision_key(record.mod_revision(), place), key_value(record));
+    let mut key = revision_key(record.mod_revision(), place);
+    let mut value = key_value(record);
     if record.is_deleted() {
         key.extend(DELETION);
         value = KeyValue { key: value.key, ..KeyValue::default() };

@@ -57,7 +57,8 @@ pub fn read_database(
     let mut database = Database::open(file, progress)?;
     let mut map = MapImport::new(database.compacted, keeps_history, quota)?;
     let users = database.users()?;
-    let (reader, mut has_corrupt_alarm) = (&mut database.reader, false);
+    let reader = &mut database.reader;
+    let mut has_corrupt_alarm = false;
     reader.visit("alarm", |alarm, _| {
         has_corrupt_alarm |= AlarmMember::decode(alarm)?.alarm() == AlarmType::Corrupt;
         Ok(())
@@ -145,7 +146,9 @@ fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
 /// Reads users and roles. Their numbers follow from `origin`, so that logins of other clusters are not valid.
 fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::Result<Users> {
     let above_limit = |what: String| io::Error::new(ErrorKind::InvalidInput, what);
-    let (mut roles, mut users, mut token_key) = (BTreeMap::new(), BTreeMap::new(), None);
+    let mut roles = BTreeMap::new();
+    let mut users = BTreeMap::new();
+    let mut token_key = None;
     reader.visit("auth", |key, value| {
         match (key == AUTH_ENABLED, &*value) {
             // The first login creates the key.

@@ -219,7 +219,8 @@ impl Etcd {
         let server = self.peer_address(&request.peer_ur_ls).await?;
         let address = server.to_string();
         self.check_free(&address).await?;
-        let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
+        let urls = [self.peer_url(&address)];
+        let is_learner = request.is_learner;
         if is_learner || !self.is_running(&server).await {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {

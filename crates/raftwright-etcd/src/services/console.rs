@@ -80,7 +80,8 @@ fn key_row(
     request: &KeyListRequest,
     record: &Record,
 ) -> Result<(KeyRow, Bytes), Status> {
-    let (key, depth) = (record.key(), request.prefix.len());
+    let key = record.key();
+    let depth = request.prefix.len();
     let slash = key.iter().skip(depth).position(|byte| *byte == b'/');
     if let Some(slash) = slash.filter(|_| request.search.is_empty()) {
         let key = Bytes::copy_from_slice(&key[..=depth + slash]);
@@ -149,7 +150,9 @@ impl Etcd {
         let within = span_of(&request.prefix);
         let count = count_keys(&view, &spans, &within)?;
         let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
-        let (mut from, mut work, mut memory) = (request.from.clone(), 0, self.charge(0)?);
+        let mut from = request.from.clone();
+        let mut work = 0;
+        let mut memory = self.charge(0)?;
         'spans: for span in &spans {
             while let Some(keys) = part_of(span, &within, &from) {
                 let mut found = None;
@@ -168,7 +171,8 @@ impl Etcd {
                 }
                 let (row, after) = key_row(&view, &spans, &request, &record)?;
                 response.rows.push(row);
-                (from, work) = (after, work + ROW_WORK);
+                from = after;
+                work += ROW_WORK;
             }
         }
         self.spend(work).await;

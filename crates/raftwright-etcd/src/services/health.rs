@@ -42,7 +42,8 @@ impl Etcd {
     /// Keeps the term, the phase and `is_serving` up to date.
     pub(super) async fn follow_health(self: Arc<Self>) {
         let mut changes = self.own.leadership();
-        let (mut has_leader, mut has_obstacle) = (false, false);
+        let mut has_leader = false;
+        let mut has_obstacle = false;
         loop {
             let look = async {
                 // A server without a leader may just have been removed.
@@ -50,21 +51,22 @@ impl Etcd {
                 self.own_status().await
             };
             tokio::select! {
-                change = changes.next() => {
-                    let Some(leadership) = change else { return };
-                    if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
-                        self.term.store(term, Ordering::Relaxed);
-                        self.set_removed(false);
-                    }
-                    // The next look finds an obstacle again. That of a new server is gone.
-                    (has_leader, has_obstacle) = (leadership != Leadership::Unknown, false);
-                }
-                status = look => if let Ok(status) = status {
-                    has_obstacle = status.obstacle().is_some();
-                    self.note_membership(&status);
-                    self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
-                }
-            }
+                            change = changes.next() => {
+                                let Some(leadership) = change else { return };
+                                if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
+                                    self.term.store(term, Ordering::Relaxed);
+                                    self.set_removed(false);
+                                }
+                                // The next look finds an obstacle again. That of a new server is gone.
+            has_leader = leadership != Leadership::Unknown;
+            has_obstacle = false;
+                            }
+                            status = look => if let Ok(status) = status {
+                                has_obstacle = status.obstacle().is_some();
+                                self.note_membership(&status);
+                                self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
+                            }
+                        }
             let is_serving = has_leader && !has_obstacle;
             self.is_serving
                 .send_if_modified(|old| std::mem::replace(old, is_serving) != is_serving);

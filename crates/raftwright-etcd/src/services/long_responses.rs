@@ -72,7 +72,8 @@ pub(crate) fn chunks(
     let held = if message.shared_at.is_some() { under_way } else { usize::MAX };
     let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
     let charge = etcd.charge_response(&message, bytes)?;
-    let (is_long, is_read) = (message.len() > under_way, message.kind == Kind::Read);
+    let is_long = message.len() > under_way;
+    let is_read = message.kind == Kind::Read;
     let response =
         Arc::new(Mutex::new(Some(Unsent { message, charge, last_read: Instant::now() })));
     if is_long {
@@ -97,10 +98,12 @@ mod tests {
 
     /// Returns the bytes that a response at revision 5 is charged after a check, unless it has expired.
     fn charged(bytes: usize, silence: Duration, oldest: u64) -> Option<usize> {
-        let (budget, all) = (Budget::new(1000, 1024), LongResponses::default());
+        let budget = Budget::new(1000, 1024);
+        let all = LongResponses::default();
         let mut message = Message::from(vec![0; bytes]);
         message.shared_at = Some(5);
-        let (charge, last_read) = (budget.account().empty_charge(), Instant::now() - silence);
+        let charge = budget.account().empty_charge();
+        let last_read = Instant::now() - silence;
         let response = Arc::new(Mutex::new(Some(Unsent { message, charge, last_read })));
         locked(&all.0).push(Arc::downgrade(&response));
         all.expire(oldest);

@@ -185,7 +185,8 @@ impl Etcd {
             collector,
         });
         shared.collector.etcd.get_or_init(|| Arc::downgrade(&shared));
-        let (client, recorder) = (Arc::default(), shared.collector.add_recorder());
+        let client = Arc::default();
+        let recorder = shared.collector.add_recorder();
         let counters = shared.call_counts.add_thread();
         let caller = Arc::new(Caller::new(node.budget().account()));
         let service = Arc::new(Self { node, caller, client, counters, recorder, shared });

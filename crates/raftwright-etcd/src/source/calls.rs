@@ -81,7 +81,8 @@ impl Connection {
         let is_local =
             |url: &ClientUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
         let urls = list.members.iter().map(|member| {
-            let (peers, mut clients) = (tcp(&member.peer_ur_ls), tcp(&member.client_ur_ls));
+            let peers = tcp(&member.peer_ur_ls);
+            let mut clients = tcp(&member.client_ur_ls);
             clients.retain(|url| !is_local(url) || peers.iter().all(is_local));
             clients.retain(|url| !self.proxies.contains(&url.authority()));
             match peers.is_empty() {
@@ -128,7 +129,8 @@ impl Source for Connection {
             Keys::Between(first, end) => (first, end),
             Keys::From(first) => (first, ZERO),
         };
-        let (revision, limit) = (revision.cast_signed(), limit.cast_signed());
+        let revision = revision.cast_signed();
+        let limit = limit.cast_signed();
         let request = RangeRequest { key, range_end, revision, limit, ..Default::default() };
         match self.call_within::<RangeResponse>(Method::Range, &request, LONG_TIMEOUT).await {
             Err(error) if says(&error, COMPACTED) => Err(Error::Compacted),

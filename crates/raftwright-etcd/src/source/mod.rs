@@ -97,7 +97,8 @@ impl Connector {
     }
 
     async fn open(&self) -> Result<Connection, Error> {
-        let (urls, mut failures) = (&self.config.urls, Vec::new());
+        let urls = &self.config.urls;
+        let mut failures = Vec::new();
         for _ in urls {
             let url = &urls[self.next.replace(self.next.get() + 1) % urls.len()];
             let attempt = async {
@@ -170,7 +171,8 @@ pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> 
     let connector = Connector { member: Some((node.clone(), dir)), ..Connector::new(config) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let follow = async move || {
-        let (mut roles, mut leads) = (node.leadership(), false);
+        let mut roles = node.leadership();
+        let mut leads = false;
         loop {
             tokio::select! {
                 role = roles.next() => match role {

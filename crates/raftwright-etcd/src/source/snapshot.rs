@@ -97,7 +97,8 @@ fn read(
     let send = |batch| {
         batches.blocking_send(Ok(Some(batch))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     };
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     database.visit_changes(|key, value, numbers| {
         let malformed =
             || io::Error::other(format!("a key at revision {} is malformed", numbers[1]));
@@ -131,7 +132,8 @@ fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
             commands.push(AdminCommand::SetUser { name: name.clone(), roles: user.roles.clone() });
         }
         if known.map_or("", |known| &known.password_hash) != user.password_hash {
-            let (name, hash) = (name.clone(), user.password_hash.clone());
+            let name = name.clone();
+            let hash = user.password_hash.clone();
             commands.push(AdminCommand::SetPassword { name, hash });
         }
     }

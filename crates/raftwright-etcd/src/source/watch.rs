@@ -181,7 +181,8 @@ impl Watch {
 
     /// Waits for a whole revision, and returns all that have arrived. `None` means that the next one is compacted.
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
-        let (mut whole, mut bytes) = (Vec::new(), 0);
+        let mut whole = Vec::new();
+        let mut bytes = 0;
         while self.compacted.is_none() && (whole.is_empty() || bytes < BATCH_BYTES) {
             // The looks at the source find out if the connection is dead.
             let next = self.receive(Duration::MAX);

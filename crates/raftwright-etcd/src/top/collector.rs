@@ -63,7 +63,8 @@ impl Collector {
     pub fn start(node: &Node<Store>) -> io::Result<Arc<Self>> {
         let started = Instant::now();
         let epoch = started.checked_sub(Duration::from_millis(date_ms() % 1000)).unwrap_or(started);
-        let (own, (asked, requests)) = (Arc::new(Recorder::new(epoch)), sync_channel(WAITING_MAX));
+        let own = Arc::new(Recorder::new(epoch));
+        let (asked, requests) = sync_channel(WAITING_MAX);
         let collector = Arc::new(Self {
             node: node.with_timeout(PATIENCE),
             started,
@@ -117,14 +118,17 @@ impl Collector {
     /// Counts the sizes, and calls `meanwhile` whenever that has taken too long. Returns the number of records, too.
     fn count_sizes(&self, mut meanwhile: impl FnMut()) -> Option<(Sizes, u64)> {
         let read = self.node.read_inline(Consistency::Local, Store::map_view, |_, _| true);
-        let (view, counted_ms) = (block_on(read).ok()?, date_ms());
+        let view = block_on(read).ok()?;
+        let counted_ms = date_ms();
         let bytes = |record: &Record| record.as_bytes().len() as u64;
         let present =
             view.records().map(|it| (it, Size { keys: 1, bytes: bytes(it), history_bytes: 0 }));
         let past = view
             .history_records()
             .map(|it| (it, Size { history_bytes: bytes(it), ..Size::default() }));
-        let (mut prefixes, mut records, mut since) = (Ranking::default(), 0, Instant::now());
+        let mut prefixes = Ranking::default();
+        let mut records = 0;
+        let mut since = Instant::now();
         for (record, size) in present.chain(past) {
             prefixes.add_key(record.key(), &size);
             records += 1;
@@ -140,16 +144,19 @@ impl Collector {
 
 /// Answers requests for reports. The sizes are only counted when somebody asks.
 fn serve(collector: &Weak<Collector>, requests: &Receiver<Asked>) {
-    let (mut sizes, mut due) = (None, Instant::now());
+    let mut sizes = None;
+    let mut due = Instant::now();
     while let Some((first, collector)) = requests.recv().ok().zip(collector.upgrade()) {
-        let (began, mut asked) = (Instant::now(), iter::once(first));
+        let began = Instant::now();
+        let mut asked = iter::once(first);
         if began >= due {
             sizes = sizes.filter(|_| began < due + STALE_AFTER);
             let answer_early =
                 || collector.answer(asked.by_ref().chain(requests.try_iter()), sizes.as_ref());
             if let Some((counted, records)) = collector.count_sizes(answer_early) {
                 let pauses = if records < SLICE_RECORDS { 0 } else { PAUSES };
-                (sizes, due) = (Some(counted), Instant::now() + began.elapsed() * pauses);
+                sizes = Some(counted);
+                due = Instant::now() + began.elapsed() * pauses;
             }
         }
         collector.answer(asked, sizes.as_ref());

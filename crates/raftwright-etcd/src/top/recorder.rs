@@ -103,7 +103,8 @@ impl Recorder {
         let mut seconds = self.lock(now);
         for call in calls {
             let time_us = call.began.map_or(0, |began| (now - began).as_micros() as u64);
-            let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
+            let received_bytes = call.received as u64;
+            let sent_bytes = call.sent as u64;
             let load = Load { received_bytes, sent_bytes, time_us, ..count };
             seconds.add_to_run(client, call.name, load);
             if !call.key().is_empty() {
@@ -127,7 +128,8 @@ impl Recorder {
     pub(super) fn add_to(&self, sum: &mut Calls, first: u64) {
         let mut seconds = self.lock(Instant::now());
         seconds.end_run();
-        let (current, past) = (seconds.current.clone(), seconds.past.clone());
+        let current = seconds.current.clone();
+        let past = seconds.past.clone();
         drop(seconds);
         sum.merge(&current);
         past.iter().filter(|(number, _)| *number >= first).for_each(|(_, calls)| sum.merge(calls));
@@ -220,8 +222,8 @@ mod tests {
         let calls =
             [(0, &a, "Put"), (0, &a, "Put"), (0, &a, "Txn"), (0, &b, "Txn"), (1, &b, "Txn")];
         for (second, client, name) in calls {
-            let (now, one) =
-                (epoch + Duration::from_secs(second), Load { calls: 1, ..Load::default() });
+            let now = epoch + Duration::from_secs(second);
+            let one = Load { calls: 1, ..Load::default() };
             recorder.record_at(now, client, &[Call::new(name, None)], one);
         }
         let since = |second| {

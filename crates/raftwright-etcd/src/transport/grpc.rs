@@ -113,7 +113,8 @@ async fn answer_stream(
     needs_leader: bool,
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
-    let (service, mut charge) = (Arc::clone(&etcd), etcd.charge(STREAM_BYTES)?);
+    let service = Arc::clone(&etcd);
+    let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match call {
         Method::Watch => watch::serve(service, requests(&etcd, reader)).boxed(),
         Method::LeaseKeepAlive => keep_leases_alive(service, reader).boxed(),

@@ -66,7 +66,8 @@ fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
 
 /// Returns the response to a call that failed.
 pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response {
-    let (text, code) = (json!(status.text), status.code as u16);
+    let text = json!(status.text);
+    let code = status.code as u16;
     let json = match call.is_some_and(Method::is_stream) {
         true => stream_error(status),
         // Some clients read the text from one field, some from the other.
@@ -79,7 +80,9 @@ pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response 
 
 /// Returns the JSON of the error that ends a stream. Clients for etcd before 3.6 read the last two fields.
 fn stream_error(status: &Status) -> String {
-    let (text, code, http_code) = (&status.text, status.code as u16, status.http_status());
+    let text = &status.text;
+    let code = status.code as u16;
+    let http_code = status.http_status();
     let error = json!({ "code": code, "message": text, "grpc_code": code, "http_code": http_code });
     json!({ "error": error }).to_string()
 }
@@ -196,7 +199,8 @@ pub(super) async fn answer(
     let mut reader = BodyReader::new(&etcd, body);
     let json = read_body(&head.headers, &mut reader).await?;
     etcd.spend(BYTE_WORK * json.len()).await;
-    let (service, bytes) = (Arc::clone(&etcd), json.len());
+    let service = Arc::clone(&etcd);
+    let bytes = json.len();
     let responses = match method {
         Method::Watch => watch::serve(service, watch_requests(json, request)?).boxed(),
         Method::Snapshot => snapshot(service, from_json(&json, request)?)?.boxed(),

@@ -154,14 +154,16 @@ impl Api {
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
         let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
         if user != etcd.node.user() || last != Some((shown, agent)) {
-            let (mut service, users) = (etcd.as_user(user), etcd.node.users());
+            let mut service = etcd.as_user(user);
+            let users = etcd.node.users();
             let name = match self.certificate.get() {
                 Some(name) if shown == UserId::ANONYMOUS => name,
                 None if shown == UserId::ANONYMOUS && etcd.requires_logins() => "(not logged in)",
                 _ => users.name(shown),
             };
             service.client = ClientName::new(name, self.peer, agent).into();
-            (*etcd, *client) = (Arc::new(service), Some((shown, agent.into())));
+            *etcd = Arc::new(service);
+            *client = Some((shown, agent.into()));
         }
         Arc::clone(etcd)
     }
@@ -205,7 +207,8 @@ impl Api {
 
     /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
-        let (etcd, path) = (self.service(UserId::ANONYMOUS, None, head), head.uri.path());
+        let etcd = self.service(UserId::ANONYMOUS, None, head);
+        let path = head.uri.path();
         let method = match (Protocol::of(head), grpc::call_of(path)) {
             (Protocol::Grpc, Ok(method)) => {
                 etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);

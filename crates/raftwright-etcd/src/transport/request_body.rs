@@ -123,7 +123,8 @@ impl BodyReader {
         if head.len() < HEAD_BYTES {
             return Ok(None);
         }
-        let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
+        let is_compressed = head.get_u8() != 0;
+        let length = head.get_u32() as usize;
         check_message_size(length)?;
         let message = self.take(length).await?;
         if message.len() < length {

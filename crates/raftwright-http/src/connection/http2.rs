@@ -91,7 +91,8 @@ pub(super) async fn serve(
     };
     let Ok(Ok(h2)) = handshake else { return };
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
-    let (calls, throttle) = (FuturesUnordered::new(), Throttle::default());
+    let calls = FuturesUnordered::new();
+    let throttle = Throttle::default();
     let mut session = Session { connection, h2, socket, begin, calls, throttle };
     let is_displaced = tokio::select! {
         biased;

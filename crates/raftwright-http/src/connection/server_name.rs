@@ -293,7 +293,8 @@ mod tests {
     }
 
     fn corrected(sent: &[u8], part_bytes: usize) -> Vec<u8> {
-        let (mut correction, mut received) = (NameCorrection::new(), sent.to_vec());
+        let mut correction = NameCorrection::new();
+        let mut received = sent.to_vec();
         received.chunks_mut(part_bytes).for_each(|part| correction.correct(part));
         received
     }

@@ -47,7 +47,8 @@ struct State {
 
 impl Socket {
     pub(super) fn new(stream: Box<dyn Stream>, charge: Charge) -> Self {
-        let (names, output) = (NameCorrection::new(), Vec::new());
+        let names = NameCorrection::new();
+        let output = Vec::new();
         let state = State {
             stream,
             names,
@@ -74,7 +75,8 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
-        (state.quota, state.may_read) = (ROUND_BYTES, true);
+        state.quota = ROUND_BYTES;
+        state.may_read = true;
         ready!(state.poll_send(context))?;
         if was_held_back {
             context.waker().wake_by_ref();
@@ -101,7 +103,8 @@ impl State {
             buffer.clear();
             SPARE.set(buffer);
         }
-        (self.written, self.is_blocked) = (0, false);
+        self.written = 0;
+        self.is_blocked = false;
         self.charge.set(0);
         Poll::Ready(Ok(()))
     }

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
-use raftwright::client::answer_within;
-use raftwright::client::{Client, ClientOptions};
+use raftwright::client::{Client, ClientOptions, answer_within};
 use raftwright_etcd::Etcd;
 use raftwright_protocol::{Sections, ServerReport, fill};
 use tokio::sync::{broadcast, mpsc};
@@ -155,7 +154,8 @@ impl ClusterMonitor {
         let Some(member) = self.reach(&address) else { return };
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut after, mut uptime) = (0, 0);
+        let mut after = 0;
+        let mut uptime = 0;
         loop {
             ticks.tick().await;
             let sections =

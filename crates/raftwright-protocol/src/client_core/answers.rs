@@ -19,12 +19,14 @@ impl ClientCore {
     ) {
         match answer {
             Answer::Registered { session } => {
-                (self.session, self.next_sequence) = (Session::Open(session), 1);
+                self.session = Session::Open(session);
+                self.next_sequence = 1;
                 if self.left_sessions.len() > LEFT_SESSIONS_MAX
                     && let Some(session) = self.left_sessions.pop_front()
                 {
                     // If this is lost, the session expires by the limits of the servers.
-                    let (request, body) = (self.take_request(), Request::EndSession { session });
+                    let request = self.take_request();
+                    let body = Request::EndSession { session };
                     out.push(Output::Send { request, body, op: None });
                 }
             }

@@ -95,7 +95,8 @@ impl EndpointResults {
         let silent = named(|contact| {
             matches!(contact, EndpointResult::Unreachable(_) | EndpointResult::Silent)
         });
-        let (one, verb) = (answering.len() == 1, if silent.len() == 1 { "does" } else { "do" });
+        let one = answering.len() == 1;
+        let verb = if silent.len() == 1 { "does" } else { "do" };
         let answers =
             format!("{} {}", join_words(&answering), if one { "answers" } else { "answer" });
         if self.0.len() == 1 || (answering.len() + silent.len()) * 2 <= self.0.len() {

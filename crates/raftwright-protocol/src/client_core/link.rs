@@ -153,7 +153,8 @@ impl ServerLink {
     /// reply is outstanding.
     pub(super) const fn start_reply_timeout(&mut self, now: Time) {
         if let State::Up { heard, pinged, .. } = &mut self.state {
-            (*heard, *pinged) = (now, now);
+            *heard = now;
+            *pinged = now;
         }
     }
 

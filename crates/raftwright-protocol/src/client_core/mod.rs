@@ -319,7 +319,8 @@ impl ClientCore {
 
     /// Handles the loss of the client's connection to a server.
     pub fn disconnected(&mut self, now: Time, out: &mut Vec<Output>) {
-        let (endpoint, in_flight) = (self.endpoint(), self.in_flight.len());
+        let endpoint = self.endpoint();
+        let in_flight = self.in_flight.len();
         if in_flight > 0 {
             out.push(Output::Notice(ClientNotice::Lost { endpoint, in_flight }));
         }
@@ -536,7 +537,8 @@ impl ClientCore {
             // Only ending a session that no longer exists needs no request.
             return self.finish_operation(id, Ok(session_ended(self.endpoint())), out);
         };
-        (op.sent, op.request) = (true, Some(request));
+        op.sent = true;
+        op.request = Some(request);
         self.in_flight.insert(request, id);
         out.push(Output::Send { request, body, op: Some(id) });
     }

@@ -229,7 +229,8 @@ pub fn create_removal_notice(
     known: &HandshakeState<'_>,
     welcome: &Welcome,
 ) -> Option<Box<HelloRefused>> {
-    let (from, (at, membership)) = (&welcome.from, known.committed?);
+    let from = &welcome.from;
+    let (at, membership) = known.committed?;
     let is_ours =
         welcome.membership_state == MembershipState::Member && from.cluster == known.own.cluster;
     let is_removed = is_ours && from.id.is_some_and(|id| membership.has_removed(id, at));
@@ -251,7 +252,9 @@ fn check_dialler(
     credential: Credential,
     hello: &Hello,
 ) -> Result<u32, HelloReason> {
-    let (own, from, role) = (known.own, &hello.from, hello.role);
+    let own = known.own;
+    let from = &hello.from;
+    let role = hello.role;
     // The commands of one state machine may be valid for another by chance, and would change its data.
     // Their versions cannot be compared, so this comes first.
     if !from.state_machine.is_empty() && from.state_machine != own.state_machine {
@@ -259,7 +262,8 @@ fn check_dialler(
     }
     // Members must support the cluster's format version. Clients, and servers that look for their
     // cluster, may be older.
-    let (ours, theirs) = (known.formats.versions_for_role(role), hello.protocol);
+    let ours = known.formats.versions_for_role(role);
+    let theirs = hello.protocol;
     let protocol = ours.newest_common(theirs).ok_or(HelloReason::Unsupported { ours, theirs })?;
     if role != Role::Client && !credential.allows(from.incarnation) {
         return Err(HelloReason::NoKey);

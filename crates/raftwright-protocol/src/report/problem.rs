@@ -95,7 +95,8 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     }
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {
-        let (seconds, tenths) = (stats.log_write_ms / 1000, stats.log_write_ms % 1000 / 100);
+        let seconds = stats.log_write_ms / 1000;
+        let tenths = stats.log_write_ms % 1000 / 100;
         let details = format!("a write to the log has been under way for {seconds}.{tenths} s");
         add(ProblemKind::DiskHangs, "disk hangs", &details);
     }

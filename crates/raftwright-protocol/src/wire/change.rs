@@ -77,7 +77,8 @@ impl pb::Changed {
             5 => Changed::Demoted { id, address },
             6 => Changed::AlreadyLearner { id, address },
             7 => {
-                let (old, old_address) = (fields.node_id(self.old)?, self.old_address);
+                let old = fields.node_id(self.old)?;
+                let old_address = self.old_address;
                 Changed::Replaced { id, address, old, old_address }
             }
             8 => Changed::Updated { id, address },

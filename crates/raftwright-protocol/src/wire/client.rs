@@ -159,7 +159,8 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::LossAccepted => AnswerVariant::LossAccepted(Empty {}),
         Answer::SessionEnded => AnswerVariant::SessionEnded(Empty {}),
         &Answer::Read(ReadAnswer { ref response, applied, version, stale }) => {
-            let (applied, response_crc) = (applied.0, attach(response.clone(), &mut trailer));
+            let applied = applied.0;
+            let response_crc = attach(response.clone(), &mut trailer);
             AnswerVariant::Read(pb::ReadAnswer { applied, version, stale, response_crc })
         }
         Answer::Members(view) => AnswerVariant::Members(encode_report(view, &mut trailer)),
@@ -252,7 +253,8 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };
-    let (id, reply) = (body.id, Reply { answer, forwarded_to: body.forwarded_to });
+    let id = body.id;
+    let reply = Reply { answer, forwarded_to: body.forwarded_to };
     Ok(match fields.0 {
         Kind::ForwardReply => Frame::ForwardReply { id, reply },
         _ => Frame::Reply { id, reply },

@@ -235,7 +235,8 @@ impl FrameDecoder {
             return Err(FrameError::TooLong { length: header.length, limit });
         }
         if header.body_length > header.length || header.body_length as usize > BODY_BYTES_MAX {
-            let (length, body) = (header.length, header.body_length);
+            let length = header.length;
+            let body = header.body_length;
             return Err(FrameError::BodyTooLong { length, body });
         }
         let whole = HEADER_BYTES + header.length as usize;

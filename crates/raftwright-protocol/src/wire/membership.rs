@@ -91,7 +91,8 @@ fn outcome_body((request, outcome): &(RequestId, ChangeOutcome)) -> pb::ChangeOu
         ChangeOutcome::Replaced { old, old_address, .. } => (old.0, old_address.clone()),
         _ => (0, String::new()),
     };
-    let (request, address) = (encode_u128(request.0), address.clone());
+    let request = encode_u128(request.0);
+    let address = address.clone();
     pb::ChangeOutcome { request, kind, id: id.0, address, old, old_address }
 }
 
@@ -169,7 +170,8 @@ impl pb::ChangeOutcome {
             4 => ChangeOutcome::Demoted { id, address },
             5 => ChangeOutcome::Updated { id, address },
             6 => {
-                let (old, old_address) = (fields.node_id(self.old)?, self.old_address);
+                let old = fields.node_id(self.old)?;
+                let old_address = self.old_address;
                 ChangeOutcome::Replaced { id, address, old, old_address }
             }
             kind => return Err(unknown("an outcome of a membership change of kind", kind)),

@@ -107,7 +107,8 @@ pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Pee
         }
         Content::TimeoutNow(body) => Message::TimeoutNow { term: fields.term(body.term)? },
         Content::ReadIndex(body) => {
-            let (term, request) = (fields.term(body.term)?, body.request);
+            let term = fields.term(body.term)?;
+            let request = body.request;
             Message::ReadIndex(ReadIndex { term, request })
         }
         Content::ReadIndexResponse(body) => Message::ReadIndexResponse(body.validate(fields)?),

@@ -18,7 +18,8 @@ impl pb::SnapshotOffer {
 
 pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Decoded<Frame> {
     let pb::SnapshotOffer { term, id, file_bytes, bytes, checksum } = fields.decode(body)?;
-    let (term, id) = (fields.term(term)?, fields.log_id(id)?);
+    let term = fields.term(term)?;
+    let id = fields.log_id(id)?;
     if id.index.0 == 0 || id.term > term || file_bytes > bytes {
         return Err(fields.invalid("a snapshot that cannot be"));
     }

@@ -43,7 +43,8 @@ impl From<&AdminCommand> for pb::AdminCommand {
     fn from(command: &AdminCommand) -> Self {
         let command = match command {
             AdminCommand::SetUser { name, roles } => {
-                let (name, roles) = (name.clone(), roles.iter().cloned().collect());
+                let name = name.clone();
+                let roles = roles.iter().cloned().collect();
                 AdminCommandVariant::SetUser(pb::User { name, roles, ..pb::User::default() })
             }
             AdminCommand::RemoveUser { name } => AdminCommandVariant::RemoveUser(name.clone()),
@@ -59,11 +60,13 @@ impl From<&AdminCommand> for pb::AdminCommand {
             AdminCommand::SetTokenKey(key) => AdminCommandVariant::SetTokenKey(key.clone()),
             AdminCommand::Note(what) => AdminCommandVariant::Note(what.clone()),
             AdminCommand::IfUnchanged { since, commands } => {
-                let (since, commands) = (since.0, commands.iter().map(Self::from).collect());
+                let since = since.0;
+                let commands = commands.iter().map(Self::from).collect();
                 AdminCommandVariant::IfUnchanged(pb::IfUnchanged { since, commands })
             }
             AdminCommand::SetPassword { name, hash } => {
-                let (name, hash) = (name.clone(), hash.clone());
+                let name = name.clone();
+                let hash = hash.clone();
                 AdminCommandVariant::SetPassword(pb::SetPassword { name, hash })
             }
             AdminCommand::RequireLogins { token_key } => {

@@ -77,7 +77,9 @@ impl Machine {
     }
 
     fn encode_checkpoint(&self, cluster: u128, is: Snapshot, is_recovered: bool) -> Vec<u8> {
-        let (cluster, index, term) = (cluster.to_be_bytes().into(), is.at.index.0, is.at.term.0);
+        let cluster = cluster.to_be_bytes().into();
+        let index = is.at.index.0;
+        let term = is.at.term.0;
         let own = self.freeze_with(is, Box::new(Bytes::new())).own().into();
         CheckpointBody { cluster, index, term, own, is_recovered }.encode_to_vec()
     }

@@ -260,7 +260,8 @@ impl Replica {
     /// Queues a command of an administrator for the log, like [`Self::queue_command`].
     pub(super) fn queue_admin(&mut self, origin: Origin, numbers: [u64; 3], admin: &AdminCommand) {
         let header = EntryHeader::with_user(self.with_time(numbers), origin.user);
-        let (kind, command) = (Kind::ADMIN, encode_admin_command(admin));
+        let kind = Kind::ADMIN;
+        let command = encode_admin_command(admin);
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
@@ -290,7 +291,9 @@ impl Replica {
     }
 
     fn queue_time_entry(&mut self) {
-        let (kind, header, command) = (Kind::TIME, self.clock.wake(), Bytes::new());
+        let kind = Kind::TIME;
+        let header = self.clock.wake();
+        let command = Bytes::new();
         self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
     }
 

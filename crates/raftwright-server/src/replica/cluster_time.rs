@@ -112,14 +112,17 @@ impl ClusterClock {
     /// before no longer counts. `applied` is the cluster time of the last applied entry.
     pub(super) fn follow_log(&mut self, term: Term, applied: u64) {
         if term != self.term && !self.leads {
-            (self.time, self.settled) = (applied, applied);
+            self.time = applied;
+            self.settled = applied;
         }
         self.term = term;
     }
 
     /// Records that this member won or lost leadership. Either way, the time stands still at first.
     pub(super) fn set_leading(&mut self, leads: bool) {
-        (self.leads, self.woken, self.time) = (leads, 0, self.settled);
+        self.leads = leads;
+        self.woken = 0;
+        self.time = self.settled;
         (self.commit, self.apply) = Default::default();
         self.run_until(self.now);
     }
@@ -146,7 +149,8 @@ impl ClusterClock {
 
     /// Decides at the end of a leader's step how long the cluster time runs from now on.
     pub(super) fn pace(&mut self, raft: &Raft, applied: Index, serves: bool, has_postponed: bool) {
-        let (now, commit) = (self.now, raft.commit_index());
+        let now = self.now;
+        let commit = raft.commit_index();
         let has_uncommitted = raft.last_log_id().index > commit;
         let limits = [
             (!serves).then_some(now),

@@ -97,7 +97,9 @@ impl Replica {
         };
         let has_committed = database.at.index > commits.at.index;
         if has_committed {
-            (commits.at, commits.due, commits.has_files) = (database.at, None, true);
+            commits.at = database.at;
+            commits.due = None;
+            commits.has_files = true;
             commits.bytes = 0;
         }
         if self.machine.applied() > commits.at.index {
@@ -145,7 +147,8 @@ impl Replica {
     /// that; `None` if the state is in memory, or this was called before.
     pub(crate) fn begin_last_commit(&mut self, now: Time) -> Option<Time> {
         let commits = self.commits.as_mut().filter(|commits| !commits.is_final)?;
-        (commits.is_final, commits.due) = (true, commits.due.map(|_| now));
+        commits.is_final = true;
+        commits.due = commits.due.map(|_| now);
         self.needs_step = true;
         Some(now + STOP_INTERVALS * self.limits.commit_interval)
     }

@@ -68,7 +68,8 @@ impl Replica {
     /// consensus, as if it were cut off. So it may safely go on from a leader's snapshot.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
         let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
-        (self.diverged_at, self.expected) = (Some(at), None);
+        self.diverged_at = Some(at);
+        self.expected = None;
         self.verifier.differs_at = (divergence != Divergence::Log(at)).then_some(at);
         // The program must not read the state either.
         self.machine.apply.make_current(&self.machine.users, true);

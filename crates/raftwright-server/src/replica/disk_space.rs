@@ -29,7 +29,8 @@ pub(super) struct DiskSpace {
 impl DiskSpace {
     /// Creates the state before the first report, in which space is unlimited.
     pub(super) fn new() -> Self {
-        let (free, unwritten) = (BTreeMap::new(), VecDeque::new());
+        let free = BTreeMap::new();
+        let unwritten = VecDeque::new();
         Self { own_free: u64::MAX, free, unwritten, successor: None }
     }
 

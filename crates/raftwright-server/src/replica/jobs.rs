@@ -98,7 +98,8 @@ impl MachineJob {
         let Self { number, mut machine, entries, reads, snapshot, now, answer_bytes_max, .. } =
             self;
         let unloaded = machine.unloaded.take();
-        let (mut applied, mut lines) = (Vec::with_capacity(entries.len()), Vec::new());
+        let mut applied = Vec::with_capacity(entries.len());
+        let mut lines = Vec::new();
         let work = || {
             if let Some(file) = &unloaded {
                 machine.fill_database(file).map_err(|why| Halt::StateMachine(why.to_string()))?;
@@ -177,7 +178,8 @@ impl Jobs {
     /// has to wait: only one works at a time, so that a thread is left for consensus.
     pub(super) fn note_replacement(&mut self) {
         // The stand-in would keep the old state in memory.
-        (self.is_replaced, self.stand_in) = (self.is_working, None);
+        self.is_replaced = self.is_working;
+        self.stand_in = None;
     }
 }
 
@@ -300,7 +302,8 @@ impl Replica {
 
     /// Returns the next committed entries for the state machine.
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
-        let (applied, bound) = (self.machine.applied(), self.apply_bound(now));
+        let applied = self.machine.applied();
+        let bound = self.apply_bound(now);
         let bound = self.verifier.wanted.map_or(bound, |(wanted, _)| wanted.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)

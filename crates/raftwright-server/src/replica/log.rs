@@ -98,7 +98,8 @@ impl ReplicaLog {
         self.ahead.clear();
         self.for_machine = None;
         if !kept {
-            (self.buffer, self.handed) = (LogBuffer::new(index.next()), index);
+            self.buffer = LogBuffer::new(index.next());
+            self.handed = index;
         }
     }
 
@@ -152,7 +153,9 @@ impl ReplicaLog {
         raft: &Raft,
         ready: &mut Ready,
     ) -> Vec<Entry> {
-        let (mut index, mut budget, mut entries) = (applied, bytes_max, Vec::new());
+        let mut index = applied;
+        let mut budget = bytes_max;
+        let mut entries = Vec::new();
         while index < bound && budget > 0 {
             index = index.next();
             let Some(entry) = self.next_to_apply(index, bound) else {

@@ -156,7 +156,8 @@ impl Machine {
 
     /// Calls `edit` with the state of a machine that no server runs. Returns `None` if the state is no `M`.
     pub fn edit<M: 'static, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
-        let (mut edit, mut result) = (Some(edit), None);
+        let mut edit = Some(edit);
+        let mut result = None;
         self.apply.edit(&mut |state| {
             result = state.downcast_mut().zip(edit.take()).map(|(state, edit)| edit(state));
         });
@@ -244,13 +245,17 @@ impl Machine {
     /// Takes over the position of `other`: the last applied entry, and what is known about the
     /// cluster at that entry, with its users. Its state and its sessions are not copied.
     pub(super) fn copy_position(&mut self, other: &Self) {
-        (self.applied, self.shown) = (other.applied, other.shown);
+        self.applied = other.applied;
+        self.shown = other.shown;
         self.final_membership = other.final_membership.clone();
         self.base.clone_from(&other.base);
         self.database = other.database;
-        (self.format, self.digest, self.time) = (other.format, other.digest, other.time);
+        self.format = other.format;
+        self.digest = other.digest;
+        self.time = other.time;
         self.users = Arc::clone(&other.users);
-        (self.was_full, self.awaits_bump) = (other.was_full, other.awaits_bump);
+        self.was_full = other.was_full;
+        self.awaits_bump = other.awaits_bump;
     }
 
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
@@ -334,7 +339,8 @@ impl Machine {
     pub(crate) fn restore_without_state(&mut self, at: LogId, own: &[u8]) -> io::Result<()> {
         let own = decode_replica_state(own)?;
         if own.format > self.newest_format {
-            let (theirs, ours) = (own.format, self.newest_format);
+            let theirs = own.format;
+            let ours = self.newest_format;
             let what = format!(
                 "a snapshot of a cluster with format version {theirs}; this program understands \
                  up to {ours}: start the newer program"
@@ -343,8 +349,8 @@ impl Machine {
         }
         let membership = decode_membership(&own.membership).map_err(invalid_data)?;
         let final_membership = decode_membership(&own.final_membership).map_err(invalid_data)?;
-        let (membership_index, final_membership_index) =
-            (Index(own.membership_index), Index(own.final_membership_index));
+        let membership_index = Index(own.membership_index);
+        let final_membership_index = Index(own.final_membership_index);
         if final_membership_index > membership_index || membership_index > at.index {
             return Err(invalid_data("configurations that are younger than their snapshot"));
         }
@@ -361,8 +367,10 @@ impl Machine {
         self.suppress_output_until(at.index);
         self.last_change = last_change.map(|bytes| RequestId(u128::from_be_bytes(bytes)));
         self.final_membership = (final_membership_index, Arc::new(final_membership));
-        (self.format, self.digest) = (own.format, own.digest);
-        (self.time, self.users) = (own.time, Arc::new(Users::new(users)));
+        self.format = own.format;
+        self.digest = own.digest;
+        self.time = own.time;
+        self.users = Arc::new(Users::new(users));
         self.awaits_bump = own.awaits_bump;
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
         Ok(())
@@ -411,8 +419,8 @@ impl Machine {
                     if let Err(why) = machine.permits_now(user, &bytes) {
                         return Ok(Err(why));
                     }
-                    let (id, command) = (at, bytes);
-                    let entry = state_machine::Entry { id, time_ms, date_ms, command, output };
+                    let entry =
+                        state_machine::Entry { id: at, time_ms, date_ms, command: bytes, output };
                     machine.apply.apply(entry).map(Ok).map_err(|why| match why {
                         NotApplied::Unknown => Halt::for_unknown_entry(at, "a command"),
                         NotApplied::Failed(error) => Halt::for_error(at, &error),
@@ -429,14 +437,7 @@ impl Machine {
                 self.apply_admin_command(at, time, request, lowest_unacknowledged, user, command)?
             }
             Payload::Time(time) => {
-                if std::mem::take(&mut self.awaits_bump) {
-                    self.apply.bump_revision(time.date_ms);
-                }
-                self.time = self.time.max(time.cluster_ms);
-                let (time_ms, date_ms) = (self.time, time.date_ms);
-                let entry = state_machine::Entry { id: at, time_ms, date_ms, command: (), output };
-                let woken = self.apply.wake(entry);
-                woken.map_err(|error| Halt::for_error(at, &error))?;
+                self.apply_time(at, time, output)?;
                 None
             }
             Payload::Register { one_shot, owner } => {
@@ -469,6 +470,23 @@ impl Machine {
         self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
         Ok(answer)
+    }
+
+    /// Applies an entry that has only a time.
+    fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
+        // The date is in the entry, so all members of a restored cluster bump by the same amount.
+        if std::mem::take(&mut self.awaits_bump) {
+            self.apply.bump_revision(time.date_ms);
+        }
+        self.time = self.time.max(time.cluster_ms);
+        let entry = state_machine::Entry {
+            id: at,
+            time_ms: self.time,
+            date_ms: time.date_ms,
+            command: (),
+            output,
+        };
+        self.apply.wake(entry).map_err(|error| Halt::for_error(at, &error))
     }
 
     /// Calls `apply` if a client's request is new, and stores its response. Otherwise returns the

@@ -460,7 +460,8 @@ impl Replica {
         let behind: Vec<String> = others.filter_map(obstacle).collect();
         if behind.is_empty() {
             self.audit(origin, format!("finish the upgrade to format version {newest}"));
-            let (kind, header) = (Kind::FORMAT, EntryHeader::new(None, &[]));
+            let kind = Kind::FORMAT;
+            let header = EntryHeader::new(None, &[]);
             let command = FormatChange::to(newest).encode().into();
             return self.queue_request(QueuedRequest { origin, kind, header, command });
         }
@@ -474,7 +475,8 @@ impl Replica {
     /// Returns the members because of which this leader refuses writes for lack of space: those with a
     /// full disk, or itself if its state machine is full.
     fn members_out_of_space(&self) -> Vec<NodeId> {
-        let (raft, bytes) = (&self.raft, self.log_bytes_to_admit(0));
+        let raft = &self.raft;
+        let bytes = self.log_bytes_to_admit(0);
         let are_disks_full = !self.space.has_room(bytes, raft)
             && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
         let is_state_full = self.idle_machine().map_or(self.machine.was_full, Machine::is_full);

@@ -563,7 +563,8 @@ impl Replica {
                 self.log.buffer.append(at.term, Kind::MEMBERSHIP, &[&payload]);
             }
             EntryKind::Noop | EntryKind::Command => {
-                (self.leads_from, self.own_command_at) = (at.index, at.index);
+                self.leads_from = at.index;
+                self.own_command_at = at.index;
                 if self.machine.awaits_bump {
                     return self.append_bump_entry(at);
                 }

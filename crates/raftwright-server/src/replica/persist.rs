@@ -21,7 +21,8 @@ impl MergedPersist {
         self.write_id = self.write_id.max(Some(persist.write_id));
         self.hard_state = persist.hard_state.or(self.hard_state);
         if persist.reset.is_some() {
-            (self.reset, self.first) = (persist.reset, None);
+            self.reset = persist.reset;
+            self.first = None;
         }
         let wrote = (persist.first <= persist.last).then_some(persist.first);
         for index in [wrote, persist.truncate_from].into_iter().flatten() {

@@ -79,7 +79,8 @@ impl Proposals {
             let index =
                 log.buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
             debug_assert_eq!(index.0, first.index.0 + offset as u64);
-            let (term, origin) = (first.term, queued.origin);
+            let term = first.term;
+            let origin = queued.origin;
             let bytes = queued.encoded_bytes() as u64;
             self.pending.push_back(PendingProposal { index, term, origin, bytes });
         }

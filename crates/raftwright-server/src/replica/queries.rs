@@ -124,7 +124,8 @@ impl PendingRead {
             let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
             return ReadResult::Refused(Reason::Invalid(what));
         }
-        let (applied, version) = (machine.applied(), machine.version);
+        let applied = machine.applied();
+        let version = machine.version;
         let stale = self.question.consistency == Consistency::Local;
         ReadResult::Answer(fill!(ReadAnswer { response, applied, version, stale }))
     }
@@ -148,7 +149,8 @@ impl Queries {
         limits: &Limits,
         ready: &mut Ready,
     ) {
-        let (size, limit) = (question.query.len() as u64, limits.query_bytes_max);
+        let size = question.query.len() as u64;
+        let limit = limits.query_bytes_max;
         let is_local = question.consistency == Consistency::Local;
         let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
         let until = now + u64::from(within);
@@ -288,9 +290,12 @@ impl Queries {
         };
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let looked = self.waiting.range((from, Bound::Unbounded)).take(looks);
-        let (mut count, mut last, mut woken) = (0, last, Vec::new());
+        let mut count = 0;
+        let mut last = last;
+        let mut woken = Vec::new();
         for (key, read) in looked {
-            (count, last) = (count + 1, Some(*key));
+            count += 1;
+            last = Some(*key);
             if !read.must_wait(now, machine, self.version) {
                 woken.push(*key);
             }
@@ -363,7 +368,8 @@ impl Queries {
         if is_machine_busy {
             self.closed.insert(connection);
         }
-        let (ready, waiting) = (&mut self.ready, &mut self.waiting);
+        let ready = &mut self.ready;
+        let waiting = &mut self.waiting;
         let left = |read: &mut PendingRead| read.origin.connection == connection;
         let ready = ready.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
         let waiting = waiting.extract_if(.., |_, read| left(read)).map(|(_, read)| read);

@@ -102,7 +102,8 @@ impl Replica {
     /// Returns `true` if there is disk space for a leader's entries. If not, the refusal is
     /// recorded; the caller drops the message without a response.
     pub(super) fn check_space(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
-        let (bytes, free) = (byte_count(&received.bytes), self.space.own_free);
+        let bytes = byte_count(&received.bytes);
+        let free = self.space.own_free;
         let takes = self.space.has_space_for_entries(bytes);
         if !takes {
             self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
@@ -182,7 +183,8 @@ impl Replica {
     /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
         let past = |what, knew, count, first: Time, last: Time| {
-            let (first_ms, last_ms) = (now - first, now - last);
+            let first_ms = now - first;
+            let last_ms = now - last;
             fill!(PastRefusal { count, first_ms, last_ms, ..PastRefusal::of(what, knew) })
         };
         let core = self.raft.refusals().iter().map(|kept| {

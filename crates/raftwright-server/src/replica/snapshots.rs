@@ -266,7 +266,8 @@ impl Replica {
         let applied = self.machine.applied();
         let term = self.raft.term_at(applied).ok()?;
         let (membership_index, membership) = self.raft.membership_at(applied)?;
-        let (at, membership) = (LogId { term, index: applied }, membership.clone());
+        let at = LogId { term, index: applied };
+        let membership = membership.clone();
         Some(Snapshot { at, membership_index, membership })
     }
 
@@ -294,7 +295,8 @@ impl Replica {
                 self.snapshots.size = file_bytes;
                 let until = self.keep_file_until(now);
                 if let Some(commits) = &mut self.commits {
-                    (commits.file, commits.has_files) = (Some(at), true);
+                    commits.file = Some(at);
+                    commits.has_files = true;
                     match waiting.is_empty() {
                         true => commits.peer_until = until,
                         false => commits.backup_until = until,
@@ -309,7 +311,8 @@ impl Replica {
                     Some(_) => (RETRY_INTERVALS * self.limits.commit_interval, false),
                     None => (RETRY, true),
                 };
-                (self.snapshots.not_before, self.snapshots.wanted) = (now + pause, wanted);
+                self.snapshots.not_before = now + pause;
+                self.snapshots.wanted = wanted;
                 self.refuse_refills();
                 self.ready.reply_all(waiting, &Refusal::not_applied(Reason::DiskFull).into());
             }
@@ -429,7 +432,8 @@ impl Replica {
         machine.suppress_output_until(self.machine.shown);
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
-        (self.diverged_at, self.verifier.differs_at) = (None, None);
+        self.diverged_at = None;
+        self.verifier.differs_at = None;
         self.jobs.note_replacement();
         if self.machine.unloaded.is_none() {
             self.machine.make_current();
@@ -437,7 +441,8 @@ impl Replica {
         self.clock.observe(self.machine.time);
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
-        (self.snapshots.newest, self.snapshots.size) = (at, self.machine.base_bytes);
+        self.snapshots.newest = at;
+        self.snapshots.size = self.machine.base_bytes;
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
         if kept {
             self.report_installed(at);
@@ -456,7 +461,8 @@ impl Replica {
 
     /// Removes the snapshots before an installed one, and answers the leader.
     fn report_installed(&mut self, at: LogId) {
-        (self.ready.pruned, self.ready.replaced) = (Some(at), self.snapshots.replaced.take());
+        self.ready.pruned = Some(at);
+        self.ready.replaced = self.snapshots.replaced.take();
         self.ready.snapshot_answer = Some(SnapshotAnswer::Installed);
     }
 

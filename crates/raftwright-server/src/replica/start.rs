@@ -58,8 +58,8 @@ pub fn recovered(
             decode_membership(payload).map_err(|error| Unusable::Membership { at: *at, error })?;
         memberships.push((*at, Arc::new(membership)));
     }
-    let (newest, known) =
-        (log.term_starts.last().map_or(Term(0), |(_, term)| *term), log.hard_state.term);
+    let newest = log.term_starts.last().map_or(Term(0), |(_, term)| *term);
+    let known = log.hard_state.term;
     if newest > known {
         return Err(Unusable::LostTerm { newest, known });
     }

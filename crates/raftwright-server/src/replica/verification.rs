@@ -198,19 +198,24 @@ impl Replica {
 
     /// Asks all members for their hashes.
     fn begin_round(&mut self, now: Time) {
-        let (index, number) = (self.raft.last_log_id().index, self.next_number());
+        let index = self.raft.last_log_id().index;
+        let number = self.next_number();
         let mut answers = BTreeMap::new();
         for &to in self.raft.membership().members.keys() {
             let is_asked = to == self.raft.id() || self.peers.is_linked(to);
             answers.insert(to, (!is_asked).then(|| Err("not connected".into())));
             if self.peers.is_linked(to) {
-                let (client, owner, user) = (URGENT, ClientId::default(), UserId::ROOT);
+                let client = URGENT;
+                let owner = ClientId::default();
+                let user = UserId::ROOT;
                 let request = Request::Hash { at: index };
                 self.ready.forwards.push(Forward { to, number, client, owner, user, request });
             }
         }
         let clients = std::mem::take(&mut self.verifier.asked);
-        let (began, deadline, is_proposed) = (now, None, false);
+        let began = now;
+        let deadline = None;
+        let is_proposed = false;
         self.verifier.last = now;
         self.verifier.round =
             Some(Round { index, number, began, deadline, is_proposed, answers, clients });
@@ -253,10 +258,12 @@ impl Replica {
         let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
         let is_quorum = |ids: &[NodeId]| self.membership().is_quorum(|id| ids.contains(&id));
         let command = Verification::of(round.index, &answers, is_quorum).encode().into();
-        let (kind, header) = (Kind::VERIFICATION, EntryHeader::new(None, &[]));
+        let kind = Kind::VERIFICATION;
+        let header = EntryHeader::new(None, &[]);
         self.proposals.queue(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
         if let Some(round) = &mut self.verifier.round {
-            (round.is_proposed, round.deadline) = (true, None);
+            round.is_proposed = true;
+            round.deadline = None;
         }
     }
 
@@ -312,7 +319,8 @@ impl Replica {
 
     /// Orders the snapshot for each refill, and sends it once it is written.
     fn continue_refills(&mut self) {
-        let (applied, newest) = (self.machine.applied(), self.snapshot_to_send());
+        let applied = self.machine.applied();
+        let newest = self.snapshot_to_send();
         for (peer, refill) in self.verifier.refills.iter_mut().filter(|(_, it)| !it.is_sent) {
             if refill.after <= newest.index {
                 refill.is_sent = true;

@@ -110,7 +110,8 @@ impl ConnectionBindings {
         boot: Boot,
         out: &mut Vec<Output>,
     ) {
-        let (time_limit, silence) = (self.time_limit, self.silence);
+        let time_limit = self.time_limit;
+        let silence = self.silence;
         let Some(peer) = self.peers.get_mut(&id) else {
             let mut peer = Peer::new(boot);
             peer.live.insert(connection, direction);
@@ -239,7 +240,8 @@ impl Peer {
             (*newer, *newer_heard)
         } else if newer.compare_start(&boot).is_ok() {
             // `boot` is the newer start, or newer still.
-            (*newer, *newer_heard) = (boot, now);
+            *newer = boot;
+            *newer_heard = now;
             (self.boot, *old_heard)
         } else {
             return Some(*newer);

@@ -59,7 +59,8 @@ impl Claims {
         let is_added = self.own.cluster.is_none() && to.matches(&self.own);
         let is_claim = *role == Role::Peer && credential.allows(from.incarnation) && !is_added;
         if is_claim {
-            let (address, by) = (self.own.address.clone(), by.to_string());
+            let address = self.own.address.clone();
+            let by = by.to_string();
             self.record(now, fill!(AddressClaim { address, cluster, by, member: to.id }));
         }
         is_claim && Some(cluster) != self.own.cluster

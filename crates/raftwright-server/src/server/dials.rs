@@ -359,7 +359,8 @@ impl Dials {
             DialPurpose::Admit(_, admit) => admission(Some(admit.incarnation), &admit.address),
             DialPurpose::SendSnapshot(_, to) => (Role::Snapshot, ExpectedIdentity::clone(to)),
         };
-        let (from, starts) = (self.own.clone(), self.starts.clone());
+        let from = self.own.clone();
+        let starts = self.starts.clone();
         Hello { protocol: self.formats.versions_for_role(role), role, from, to, starts }
     }
 
@@ -386,7 +387,8 @@ impl Dials {
         let DialHandshake { purpose, credential, hello, .. } = self.talks.remove(&connection)?;
         let frame = match frame {
             Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
-                let (reason, refuser) = (HelloReason::NoKey, self.own.clone());
+                let reason = HelloReason::NoKey;
+                let refuser = self.own.clone();
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
             }
             // A leader acts on a former id, so only the server with that key may state one.

@@ -116,7 +116,8 @@ impl Joining {
             }
         };
         let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
-        let (own_party, timeout) = (own.clone(), settings.election_timeout);
+        let own_party = own.clone();
+        let timeout = settings.election_timeout;
         let dials = Dials::new(own_party, Vec::new(), formats, timeout, seed);
         let creates =
             bootstrap.is_some() && settings.creates_alone() && settings.is_alone_and_reachable();
@@ -514,13 +515,15 @@ impl Joining {
         }
         // A server that is to stop becomes a member at its next start.
         if self.end != Some(End::Stopped) {
-            (self.end, self.leave_at) = (Some(End::Member), None);
+            self.end = Some(End::Member);
+            self.leave_at = None;
         }
     }
 
     /// Stops this server, which is no member of a cluster.
     pub fn stop(&mut self) {
-        (self.end, self.leave_at) = (Some(End::Stopped), None);
+        self.end = Some(End::Stopped);
+        self.leave_at = None;
     }
 
     /// Carries out everything that is due at `now`, such as to connect to other servers.
@@ -675,7 +678,8 @@ impl Joining {
 
     /// Makes this server the only member of a new cluster. Returns its id.
     fn create_cluster_of_one(&mut self) -> u128 {
-        let (address, incarnation) = (self.own.address.clone(), self.own.incarnation);
+        let address = self.own.address.clone();
+        let incarnation = self.own.incarnation;
         let initial_members = vec![InitialMember { address, incarnation }];
         let cluster = cluster_id(&initial_members);
         self.join_formed_cluster(Formed { cluster, initial_members });

@@ -144,7 +144,8 @@ impl<T> LocalClients<T> {
             let success = Success { answer, contacted: self.address.clone(), forwarded_to };
             return self.done.push((token, Ok(success)));
         }
-        let (number, lane) = (request / LANES_MAX as u64, request as usize % LANES_MAX);
+        let number = request / LANES_MAX as u64;
+        let lane = request as usize % LANES_MAX;
         self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
     }
 
@@ -248,7 +249,8 @@ impl<T> LocalClients<T> {
         act: impl FnOnce(&mut ClientCore, &mut Vec<Output>),
     ) {
         let Some(core) = self.lanes.get_mut(lane) else { return };
-        let (mut outputs, mut next) = (mem::take(&mut self.outputs), Vec::new());
+        let mut outputs = mem::take(&mut self.outputs);
+        let mut next = Vec::new();
         act(core, &mut outputs);
         while !outputs.is_empty() {
             for output in outputs.drain(..) {
@@ -309,8 +311,10 @@ mod tests {
 
         fn write(&mut self, client: u64) -> OpId {
             self.1 += 1;
-            let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
-            let (user, wants_token) = (UserId::ROOT, true);
+            let id = OpId(self.1);
+            let op = Op::Write(Bytes::from_static(b"beer"));
+            let user = UserId::ROOT;
+            let wants_token = true;
             let write = Operation {
                 id,
                 op,

@@ -61,11 +61,14 @@ mod tests {
 
     #[test]
     fn the_oldest_answers_are_removed_first() {
-        let (mut random, mut lowest) = (Random::new(1), 0);
-        let (mut answers, mut reference_model) = (StoredAnswers::default(), BTreeMap::new());
+        let mut random = Random::new(1);
+        let mut lowest = 0;
+        let mut answers = StoredAnswers::default();
+        let mut reference_model = BTreeMap::new();
         for index in 1..2000 {
             let sequence = lowest + random.below(20);
-            let (at, response) = (LogId::new(index, 1), Bytes::from(index.to_string()));
+            let at = LogId::new(index, 1);
+            let response = Bytes::from(index.to_string());
             answers.insert(sequence, at, response.clone());
             reference_model.insert(sequence, (at, response));
             lowest += random.below(3);

@@ -115,8 +115,9 @@ impl SessionClass {
             let SessionBody { id, last_use, lowest_unacknowledged, answers, withdrawn, owner } =
                 body;
             let last_use = Index(last_use);
-            let (mut kept, mut gone, mut answer_bytes) =
-                (StoredAnswers::default(), BTreeMap::new(), 0);
+            let mut kept = StoredAnswers::default();
+            let mut gone = BTreeMap::new();
+            let mut answer_bytes = 0;
             let keeps = |sequence: u64| {
                 let above = sequence.checked_sub(lowest_unacknowledged);
                 above.is_some_and(|above| above < WINDOW_MAX)
@@ -197,7 +198,8 @@ mod tests {
     #[test]
     fn a_copy_shares_the_answers_until_the_next_write() {
         let mut sessions = table();
-        let (copy, before) = (sessions.clone(), sessions.encode_sessions());
+        let copy = sessions.clone();
+        let before = sessions.encode_sessions();
         let answers = |table: &Sessions, id| Arc::clone(&table.clients.sessions[&id].answers);
         assert!(Arc::ptr_eq(&answers(&sessions, 3), &answers(&copy, 3)));
         sessions.begin_write(Index(10), 3, 4, 3);

@@ -211,7 +211,8 @@ impl<M: StateMachine> Hosted<M> {
 impl<M> Hosted<M> {
     /// Returns a state machine of the same kind and the same server, with this state.
     fn beside(&self, state: Arc<StateLock<M>>) -> Self {
-        let (view, home) = (self.view.clone(), Arc::clone(&self.home));
+        let view = self.view.clone();
+        let home = Arc::clone(&self.home);
         Self { state, view, home }
     }
 }

@@ -15,7 +15,8 @@ pub(super) struct StateLock<M> {
 
 impl<M> StateLock<M> {
     pub(super) const fn new(state: M) -> Self {
-        let (is_wanted, is_hidden) = (AtomicBool::new(false), AtomicBool::new(false));
+        let is_wanted = AtomicBool::new(false);
+        let is_hidden = AtomicBool::new(false);
         Self { state: RwLock::new(state), is_wanted, is_hidden }
     }
 

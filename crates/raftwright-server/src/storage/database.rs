@@ -163,7 +163,8 @@ fn newer_snapshot(
     faults: &mut Vec<SnapshotError>,
 ) -> Option<(Machine, SnapshotReader)> {
     let open = |id: &LogId| {
-        let (mut newer, file) = (machine.fresh(), snapshots.open(*id)?);
+        let mut newer = machine.fresh();
+        let file = snapshots.open(*id)?;
         file.verify()?;
         restore_without_state(&file, &mut newer)?;
         Ok((newer, file))

@@ -122,7 +122,8 @@ impl GroupCommit {
     /// are not.
     pub fn written(&mut self, now: Time) {
         self.report.durable = Some(self.writing);
-        (self.retry_at, self.attest_at) = (None, Some(now + attest_after(self.layout)));
+        self.retry_at = None;
+        self.attest_at = Some(now + attest_after(self.layout));
     }
 
     /// Records that a compaction has ended: the log now begins after the entry `start`.

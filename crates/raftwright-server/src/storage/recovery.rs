@@ -252,7 +252,8 @@ pub fn apply_whole_log(
         let Some(mut contents) = inspection.contents(segment) else { continue };
         for block in &segment.blocks {
             for found in contents.entries(block)? {
-                let (entry, next) = (found.entry, machine.applied().next());
+                let entry = found.entry;
+                let next = machine.applied().next();
                 if found.void || entry.index < next {
                     continue;
                 }

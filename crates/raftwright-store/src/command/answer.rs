@@ -315,7 +315,8 @@ impl Found {
     }
 
     fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        let (count, more) = (from.u64()?, from.flag()?);
+        let count = from.u64()?;
+        let more = from.flag()?;
         Ok(Self { records: from.reserved_list(usize::MAX, take_record)?, count, more })
     }
 }

@@ -123,7 +123,8 @@ impl Command {
 
     fn decode_numbers(bytes: &Bytes) -> Result<Self, Refusal> {
         let mut reader = Reader::of_format(bytes, LEASE_FORMAT)?;
-        let (kind, numbers) = (reader.u8()?, reader.list(RENEWED_MAX, Reader::u64)?);
+        let kind = reader.u8()?;
+        let numbers = reader.list(RENEWED_MAX, Reader::u64)?;
         reader.end()?;
         Ok(match (kind, &*numbers) {
             (0, &[id, ttl_ms]) if id > 0 => Self::GrantLease { id, ttl_ms },

@@ -89,7 +89,8 @@ impl Refusal {
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Self> {
-        let (code, number) = (from.u8()?, from.u64()?);
+        let code = from.u8()?;
+        let number = from.u64()?;
         let refusal = match (code, number) {
             (7, oldest) => Self::Compacted { oldest },
             (8, revision) => Self::Future { revision },

@@ -213,7 +213,9 @@ impl Range {
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        let (keys, revision, limit) = (Keys::decode(from)?, from.u64()?, from.u64()?);
+        let keys = Keys::decode(from)?;
+        let revision = from.u64()?;
+        let limit = from.u64()?;
         let only = from.one_of(&[Only::All, Only::Keys, Only::Count])?;
         Ok(Self { keys, revision, limit, only })
     }
@@ -400,7 +402,8 @@ impl Op {
             1 => Ok(Self::Delete(Keys::decode(from)?)),
             2 => Ok(Self::Get(Range::decode(from)?)),
             3 => {
-                let (key, value) = (from.piece()?, from.optional(Reader::piece)?);
+                let key = from.piece()?;
+                let value = from.optional(Reader::piece)?;
                 Ok(Self::Update { key, value, lease: from.optional(Reader::u64)? })
             }
             4 if nesting > 0 => {

@@ -47,7 +47,8 @@ impl Add for Scans {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        let (count, keys) = (self.count + other.count, self.keys.saturating_add(other.keys));
+        let count = self.count + other.count;
+        let keys = self.keys.saturating_add(other.keys);
         Self { count, keys, largest: self.largest.max(other.largest) }
     }
 }

@@ -129,7 +129,8 @@ impl ChangeHistory {
     fn append(&mut self, change: KeyChange, previous: ChangeId) {
         self.count += 1;
         if self.chunks.back().is_none_or(|chunk| chunk.is_full()) {
-            let (first, bytes_before) = (self.count, self.bytes);
+            let first = self.count;
+            let bytes_before = self.bytes;
             self.chunks
                 .push_back(HistoryChunk { first, bytes_before, ..Default::default() }.into());
             self.new_chunks += 1;
@@ -219,7 +220,8 @@ impl ChangeHistory {
         let mut id = newest.change;
         while id >= since {
             let (note, change) = self.get(id)?;
-            (record, id) = (change.before.as_ref(), note.previous);
+            record = change.before.as_ref();
+            id = note.previous;
         }
         record
     }
@@ -245,7 +247,8 @@ impl HistoryChunk {
     /// Adds a change. Returns the bytes of records that it keeps.
     fn push(&mut self, change: KeyChange, previous: ChangeId) -> u64 {
         let record = &change.record;
-        let (revision, hash) = (record.mod_revision(), hash_key(record.key()));
+        let revision = record.mod_revision();
+        let hash = hash_key(record.key());
         let note = ChangeSummary { revision, previous, hash, is_deletion: record.is_deleted() };
         let bytes = change.kept(note);
         self.notes.push(note);

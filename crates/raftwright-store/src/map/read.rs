@@ -102,7 +102,8 @@ impl VersionedMap {
     /// Reads a range at a revision that was checked. At an older one, this takes time for the keys in the range,
     /// and for their changes since then.
     pub(super) fn read_range(&self, range: &Range, budget: &mut Budget) -> Found {
-        let (mut found, revision) = (Found::default(), range.revision);
+        let mut found = Found::default();
+        let revision = range.revision;
         let is_current = revision == 0 || revision == self.revision && !self.has_changed();
         if !is_current {
             for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten()

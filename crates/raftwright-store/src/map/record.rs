@@ -68,7 +68,8 @@ impl Record {
     }
 
     pub(crate) fn is_plausible(&self) -> bool {
-        let (created, modified) = (self.create_revision(), self.mod_revision());
+        let created = self.create_revision();
+        let modified = self.mod_revision();
         match self.version() {
             _ if self.key().is_empty() => false,
             0 => created == 0 && self.value().is_empty(),
@@ -157,8 +158,9 @@ impl Record {
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (created, modified, version) =
-            (self.create_revision(), self.mod_revision(), self.version());
+        let created = self.create_revision();
+        let modified = self.mod_revision();
+        let version = self.version();
         write!(f, "{}={} ", text(self.key()), text(self.value()))?;
         write!(f, "(created {created}, modified {modified}, version {version})")
     }

@@ -94,12 +94,14 @@ impl VersionedMap {
     }
 
     fn read_history(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
-        let (mut changes, mut deleted) = (Vec::<ReadChange>::new(), Tree::default());
+        let mut changes = Vec::<ReadChange>::new();
+        let mut deleted = Tree::default();
         let mut newest = self.oldest;
         // Every revision has changes, except the one at which a restored map continues.
         let may_be_empty = if self.oldest >= BUMP_MIN { self.oldest + 1 } else { 0 };
         for _ in 0..from.u64()? {
-            let (revision, before) = (from.u64()?, self.read_record(from)?);
+            let revision = from.u64()?;
+            let before = self.read_record(from)?;
             if before.is_deleted() && before != Record::missing_key(before.key()) {
                 return Err(damage_error("a record of the map is none"));
             }
@@ -138,7 +140,8 @@ impl VersionedMap {
         changes: &mut Vec<ReadChange>,
         deleted: &mut Tree,
     ) {
-        let (key, id) = (before.key(), ChangeId(changes.len() as u64 + 1));
+        let key = before.key();
+        let id = ChangeId(changes.len() as u64 + 1);
         let (record, previous) = match self.current.get_mut(key) {
             Some(held) => (held.record.clone(), std::mem::replace(&mut held.change, id)),
             None => {

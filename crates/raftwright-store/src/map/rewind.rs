@@ -28,13 +28,18 @@ impl Store {
     /// # Errors
     /// The revision is compacted, or in the future. Nothing was changed.
     pub fn rewind(&mut self, revision: u64) -> Result<u64, Refusal> {
-        let (old, all) = (&self.map, Keys::From(Bytes::new()));
+        let old = &self.map;
+        let all = Keys::From(Bytes::new());
         if revision == 0 {
             return Err(Refusal::Compacted { oldest: old.oldest });
         }
         old.check_revision(revision)?;
-        let mut map = VersionedMap::default();
-        (map.revision, map.oldest, map.released) = (old.revision, old.revision, old.revision);
+        let mut map = VersionedMap {
+            revision: old.revision,
+            oldest: old.revision,
+            released: old.revision,
+            ..VersionedMap::default()
+        };
         for (id, lease) in old.leases.iter() {
             map.leases.grant(id, lease.ttl_ms, lease.ends_at)?;
         }

@@ -115,7 +115,8 @@ impl VersionedMap {
 
     /// Sets the value and the lease of a key. `None` keeps the present one.
     fn put(&mut self, key: &[u8], value: Option<&[u8]>, lease: Option<u64>) {
-        let (revision, change) = (self.revision + 1, self.history.next_id());
+        let revision = self.revision + 1;
+        let change = self.history.next_id();
         let mut made = None;
         let before = self.current.put(key, |old| {
             let (created, version) =

@@ -72,8 +72,10 @@ impl MapImport {
         if compacted > REVISION_MAX {
             return Err(io::Error::new(ErrorKind::InvalidData, "its revision is too high"));
         }
-        let (mut store, compacted) = (Store::default(), compacted.max(1));
-        (store.map.revision, store.map.oldest) = (compacted, compacted);
+        let mut store = Store::default();
+        let compacted = compacted.max(1);
+        store.map.revision = compacted;
+        store.map.oldest = compacted;
         let oldest = if keeps_history { compacted } else { u64::MAX };
         Ok(Self { store, compacted, oldest, quota })
     }
@@ -106,7 +108,8 @@ impl MapImport {
     }
 
     fn add_record(&mut self, record: Record) -> io::Result<()> {
-        let (map, revision) = (&mut self.store.map, record.mod_revision());
+        let map = &mut self.store.map;
+        let revision = record.mod_revision();
         let before = map.current.get(record.key());
         check_change(&record, before, map.revision, self.compacted)?;
         let deletion = map.history.deleted.get(record.key());

@@ -136,7 +136,8 @@ impl Tree {
 
     /// Returns the number of records before a key.
     fn rank(&self, key: &[u8]) -> usize {
-        let (mut rank, mut node) = (0, &*self.root);
+        let mut rank = 0;
+        let mut node = &*self.root;
         loop {
             match node {
                 TreeNode::Leaf(records) => return rank + position_in_leaf(records, key),

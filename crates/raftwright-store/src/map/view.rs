@@ -25,7 +25,8 @@ impl VersionedMap {
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
         let oldest = oldest_wanted.clamp(self.oldest_readable(), self.revision);
         let history = (oldest < self.revision).then(|| self.history.copy_after(oldest));
-        let (revision, compacted) = (self.revision, self.compacted());
+        let revision = self.revision;
+        let compacted = self.compacted();
         ReadView { revision, oldest, compacted, current: self.current.clone(), history }
     }
 }

@@ -463,7 +463,8 @@ async fn copy_leases_and_compactions(
 ) -> Result<Infallible, Error> {
     let mut compacted = 1;
     loop {
-        let (state, mut leases) = (read_following(cluster).await?, 0);
+        let state = read_following(cluster).await?;
+        let mut leases = 0;
         // Only a take-over knows when the source is fenced, and its list is final.
         if state.phase == Phase::Following {
             leases = match copy_leases(cluster, source, state.epoch, 0).await {

@@ -271,7 +271,8 @@ impl Standby {
     /// Records a look at the source. Only one is awaited at a time, so that a standby which is always behind still
     /// reaches one.
     fn see(&mut self, revision: u64, date_ms: u64) {
-        (self.source_revision, self.seen_ms) = (self.source_revision.max(revision), date_ms);
+        self.source_revision = self.source_revision.max(revision);
+        self.seen_ms = date_ms;
         if self.awaited[0] == 0 || revision <= self.revision {
             self.awaited = [revision, date_ms];
         }
@@ -286,7 +287,8 @@ impl Standby {
         if (1..=revision).contains(&self.awaited[0]) && !self.has_diverged {
             self.complete_ms = mem::take(&mut self.awaited)[1];
         }
-        (self.revision, self.source_revision) = (revision, self.source_revision.max(revision));
+        self.revision = revision;
+        self.source_revision = self.source_revision.max(revision);
     }
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
@@ -461,11 +463,13 @@ impl Store {
             }
             Step::Diverged(why) => (standby.has_diverged, standby.problem) = (true, why),
             Step::Fence { epoch } => {
-                (standby.phase, standby.epoch) = (Phase::Fencing, epoch.wrapping_add(1));
+                standby.phase = Phase::Fencing;
+                standby.epoch = epoch.wrapping_add(1);
                 standby.may_be_fenced = true;
             }
             Step::Stop { revision, addresses, .. } => {
-                (standby.phase, standby.final_revision) = (Phase::Stopping, revision);
+                standby.phase = Phase::Stopping;
+                standby.final_revision = revision;
                 let old = |address| OldAddress { address, is_held: false };
                 standby.addresses = addresses.into_iter().map(old).collect();
             }
@@ -493,7 +497,8 @@ impl Store {
 
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
         self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
-        (standby.phase, self.staged) = (Phase::Promoted, Staged::default());
+        standby.phase = Phase::Promoted;
+        self.staged = Staged::default();
         standby.reimport = Reimport::No;
     }
 
@@ -508,7 +513,8 @@ impl Store {
 
     /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
     fn publish(&mut self, standby: &mut Standby, staged: Staged) {
-        let (known, mut records) = (self.revision(), Vec::new());
+        let known = self.revision();
+        let mut records = Vec::new();
         let read = staged.visit(|record| {
             records.extend(Some(record).filter(|record| record.mod_revision() > known));
             Ok(())
@@ -517,7 +523,8 @@ impl Store {
         let copied = read.and_then(|()| revisions.try_for_each(|all| self.map.copy_revision(all)));
         standby.reach(self.revision());
         if let Err(error) = copied {
-            (standby.has_diverged, standby.problem) = (true, error.to_string());
+            standby.has_diverged = true;
+            standby.problem = error.to_string();
         }
     }
 
@@ -531,7 +538,8 @@ impl Store {
         };
         standby.problem.clear();
         if standby.phase == Phase::Importing {
-            (standby.phase, standby.source) = (Phase::Following, source);
+            standby.phase = Phase::Following;
+            standby.source = source;
         } else if replaces {
             standby.forget_copy();
             standby.source = source;
@@ -562,7 +570,8 @@ impl Store {
 
     /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
     fn is_continued_by(&self, newer: &Self) -> bool {
-        let (own, newer) = (self.read_view(u64::MAX), newer.map_view());
+        let own = self.read_view(u64::MAX);
+        let newer = newer.map_view();
         let mut unchanged =
             newer.records().filter(|record| record.mod_revision() <= own.revision());
         unchanged.all(|record| own.get(record.key()) == Some(record))

@@ -104,7 +104,8 @@ impl Step {
 
     pub(crate) fn decode(encoded: &Bytes) -> Result<Self, Refusal> {
         let mut reader = Reader::of_format(encoded, STANDBY_FORMAT)?;
-        let (kind, numbers) = (reader.u8()?, reader.list(1 + 2 * LEASES_MAX, Reader::u64)?);
+        let kind = reader.u8()?;
+        let numbers = reader.list(1 + 2 * LEASES_MAX, Reader::u64)?;
         let bytes = reader.piece()?;
         reader.end()?;
         let text = || str::from_utf8(&bytes).map(String::from).map_err(|_| Refusal::Malformed);

@@ -235,7 +235,8 @@ pub async fn check_lost(
     cluster: &impl Cluster,
     operator: &impl Operator,
 ) -> Result<Standby, Error> {
-    let (mut state, mut looks) = (read_state(cluster).await?, 0);
+    let mut state = read_state(cluster).await?;
+    let mut looks = 0;
     for _ in 0..SILENCE_MS / LOOK_MS {
         match state.phase {
             Phase::Promoted => return Err(Error::Promoted),
@@ -544,7 +545,9 @@ async fn wait(
     is_reached: impl Fn(&Standby) -> bool,
 ) -> Result<Standby, Error> {
     let begun = cluster.date_ms();
-    let (mut progress, mut well_ms, mut epoch) = (None, begun, None);
+    let mut progress = None;
+    let mut well_ms = begun;
+    let mut epoch = None;
     loop {
         let state = read_following(cluster).await?;
         if *epoch.get_or_insert(state.epoch) != state.epoch {

@@ -100,7 +100,9 @@ impl Selection {
         through: u64,
         batch_bytes: usize,
     ) -> EventBatch {
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut last = 0;
         for change in changes {
             if bytes >= batch_bytes && change.revision() > last {
                 return (events, last);
@@ -162,7 +164,9 @@ impl RecentChanges {
     /// Continues after a revision without the changes before it.
     pub fn restart(&mut self, after: u64) {
         self.changes.clear();
-        (self.through, self.after, self.bytes) = (after, after, 0);
+        self.through = after;
+        self.after = after;
+        self.bytes = 0;
     }
 
     /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.

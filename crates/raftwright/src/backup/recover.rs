@@ -96,7 +96,8 @@ impl Builder {
             || Failure::new(FailureClass::NotFound, format!("{}: no member", dir.display()));
         let snapshots = locked.snapshots().ok_or_else(absent)?;
         let inspection = inspect_survivor(&dir, &locked, progress)?;
-        let (old, at) = (&inspection.identity, inspection.last());
+        let old = &inspection.identity;
+        let at = inspection.last();
         let machine = self.offline_machine(state, initial_membership(old));
         let (machine, notices) = apply_whole_log(&inspection, &snapshots, machine)?;
 
@@ -193,7 +194,8 @@ fn inspect_survivor(
 }
 
 fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> Vec<String> {
-    let (me, (_, membership)) = (&inspection.identity, machine.final_membership());
+    let me = &inspection.identity;
+    let (_, membership) = machine.final_membership();
     let last = inspection.last().index;
     let members = membership.members.iter().map(|(id, member)| {
         let role = if membership.voters.contains(id) { "" } else { " (no vote)" };

@@ -110,8 +110,8 @@ impl Builder {
         state: impl DynStateMachine + 'static,
     ) -> Result<(Restore, SnapshotReader), Failure> {
         let finish = self.begin_restore(token)?;
-        let (reader, mut machine) =
-            (open_saved(file)?, self.offline_machine(state, Membership::default()));
+        let reader = open_saved(file)?;
+        let mut machine = self.offline_machine(state, Membership::default());
         restore_from_reader(&reader, &mut machine)?;
         let origin = Origin::of(&reader, machine.revisions_of_new_cluster(self.revisions));
         Ok((finish(machine, origin)?, reader))

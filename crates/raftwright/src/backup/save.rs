@@ -109,7 +109,8 @@ pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots),
 
 /// Opens the directory in which a file is to be saved. Also returns the file's name in it.
 fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure> {
-    let (parent, name) = (parent_of(file), file_name(file)?);
+    let parent = parent_of(file);
+    let name = file_name(file)?;
     if !parent.is_dir() {
         let what = format!("{}: no such directory; create it first", parent.display());
         return Err(Failure::new(FailureClass::NotFound, what));

@@ -53,7 +53,8 @@ impl Budget {
 
 impl Account {
     pub(super) fn new(budget: &Arc<Budget>, is_authenticated: bool) -> Arc<Self> {
-        let (budget, bytes) = (Arc::clone(budget), AtomicUsize::new(0));
+        let budget = Arc::clone(budget);
+        let bytes = AtomicUsize::new(0);
         Arc::new(Self { budget, bytes, is_authenticated: is_authenticated.into() })
     }
 
@@ -154,7 +155,8 @@ impl OverBudget {
 
 impl fmt::Display for OverBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (held, wanted) = (self.held >> 10, self.wanted.div_ceil(1024));
+        let held = self.held >> 10;
+        let wanted = self.wanted.div_ceil(1024);
         write!(f, "this connection holds {held} KiB and needs {wanted} KiB more, ")?;
         match self.budget {
             Some(bytes) => write!(f, "above its share of the {} MiB for clients", bytes >> 20),

@@ -87,7 +87,8 @@ impl Budget {
         let (sender, is_displaced) = watch::channel(false);
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
-        let (number, peer) = (connections.last_number, peer.to_canonical());
+        let number = connections.last_number;
+        let peer = peer.to_canonical();
         let stranger = Stranger { since: Instant::now(), is_displaced: sender, _permit };
         connections.strangers.entry(peer).or_default().insert(number, stranger);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -63,7 +63,8 @@ pub struct Served {
 macro_rules! take {
     ($answer:pat, $served:pat => $result:expr) => {
         |success: raftwright_protocol::client_core::Success| {
-            let (contacted, forwarded_to) = (success.contacted, success.forwarded_to);
+            let contacted = success.contacted;
+            let forwarded_to = success.forwarded_to;
             match (success.answer, $crate::client::Served { contacted, forwarded_to }) {
                 ($answer, $served) => Some($result),
                 _ => None,
@@ -246,8 +247,10 @@ impl Admin {
 
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
-        let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
-        let (user, client) = (UserId::ROOT, PROGRAM);
+        let submit = Arc::new(submit);
+        let timeout = DEFAULT_TIMEOUT;
+        let user = UserId::ROOT;
+        let client = PROGRAM;
         Self { submit, batches: None, timeout, user, client, wants_token: true, relayed_for: None }
     }
 
@@ -262,7 +265,8 @@ impl Admin {
         let may_cancel = self.relayed_for.is_some()
             || matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
         let Self { client, user, wants_token, relayed_for, .. } = *self;
-        let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
+        let timeout = timeout_ms(self.timeout);
+        let (done, result) = oneshot::channel();
         let operation =
             Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for };
         let submission = Submission { operation, done };

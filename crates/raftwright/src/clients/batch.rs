@@ -77,7 +77,9 @@ pub(crate) async fn carry(
     mut calls: mpsc::UnboundedReceiver<Call>,
     send: impl Fn(Vec<Call>, Arc<Inbox>),
 ) {
-    let (inbox, mut batch, mut results) = (Arc::<Inbox>::default(), Vec::new(), Vec::new());
+    let inbox = Arc::<Inbox>::default();
+    let mut batch = Vec::new();
+    let mut results = Vec::new();
     loop {
         tokio::select! {
             count = calls.recv_many(&mut batch, BATCH_MAX) => match count {
@@ -133,9 +135,14 @@ mod tests {
     use super::*;
 
     fn read(change: fn(&mut Operation)) -> Call {
-        let (query, consistency) = (bytes::Bytes::new(), Consistency::Linearizable);
-        let (id, op) = (next_id(), Op::Send(Request::Read { query, consistency, wait: None }));
-        let (client, user, timeout, wants_token) = (2, UserId::ROOT, 5000, true);
+        let query = bytes::Bytes::new();
+        let consistency = Consistency::Linearizable;
+        let id = next_id();
+        let op = Op::Send(Request::Read { query, consistency, wait: None });
+        let client = 2;
+        let user = UserId::ROOT;
+        let timeout = 5000;
+        let wants_token = true;
         let mut operation =
             Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for: None };
         change(&mut operation);

@@ -76,7 +76,8 @@ impl Driver {
         submissions: mpsc::UnboundedReceiver<Submission>,
     ) -> Self {
         let endpoints: Vec<_> = endpoints.into_iter().map(|address| address.to_string()).collect();
-        let (timeout, secret) = (timeout_ms(options.timeout), rand::random());
+        let timeout = timeout_ms(options.timeout);
+        let secret = rand::random();
         let mut core = ClientCore::new(Settings {
             endpoints: endpoints.clone(),
             timeout,
@@ -303,7 +304,8 @@ impl Driver {
         self.close_connection();
         let attempt = self.attempt;
         let Some(address) = self.endpoints.get(place).cloned() else { return };
-        let (time_limit, answer) = (self.time_limit, self.dials.0.clone());
+        let time_limit = self.time_limit;
+        let answer = self.dials.0.clone();
         let security = Arc::clone(&self.security);
         let from = self.identity.clone();
         let tunnel = self.tunnel.clone();

@@ -162,7 +162,8 @@ impl Client {
         query: impl Into<Bytes>,
         wait: WaitCondition,
     ) -> Pending<(ReadAnswer, Served)> {
-        let (query, consistency) = (query.into(), Consistency::Linearizable);
+        let query = query.into();
+        let consistency = Consistency::Linearizable;
         let request = Request::Read { query, consistency, wait: Some(wait) };
         self.send(request, take!(Answer::Read(answer), served => (answer, served)))
     }

@@ -479,7 +479,8 @@ mod tests {
     async fn a_long_frame_is_heard_while_it_comes() {
         let (connection, mut other, mut incoming) = pair(None).await;
         connection.allow_large_frames();
-        let (nonce, bytes) = (Frame::Ping { nonce: 7 }, vec![0; 1 << 20]);
+        let nonce = Frame::Ping { nonce: 7 };
+        let bytes = vec![0; 1 << 20];
         let long = Frame::SnapshotChunk { offset: 0, bytes: bytes.into() }.encode();
         for slice in nonce.encode().slices() {
             other.write_all(slice).unwrap();

@@ -121,7 +121,8 @@ impl HandshakeThreads {
             tokio::spawn(Arc::clone(certificates).reload_on_change(users));
         }
         if let Some(file) = self.security.secret_file.clone() {
-            let (security, events) = (Arc::clone(&self.security), events.clone());
+            let security = Arc::clone(&self.security);
+            let events = events.clone();
             let on_withdrawal = move || {
                 security.join_tokens.clear();
                 // The node may have ended.
@@ -129,7 +130,8 @@ impl HandshakeThreads {
             };
             tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
         }
-        let (security, limits) = (Arc::clone(&self.security), Mutex::default());
+        let security = Arc::clone(&self.security);
+        let limits = Mutex::default();
         let acceptor = Arc::new(Acceptor { security, address, budget, events, limits });
         for listener in listeners {
             tokio::spawn(Arc::clone(&acceptor).run(tokio::net::TcpListener::from_std(listener)?));

@@ -90,7 +90,8 @@ impl TransferSpeed {
 
 impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
-        let (frame, buffer) = (account.empty_charge(), account.empty_charge());
+        let frame = account.empty_charge();
+        let buffer = account.empty_charge();
         // A small budget must not make the longest frame wait for ever.
         let awaited_max = account.budget().bytes_max() / 8;
         Self { frame, buffer, awaited_max, pace: TransferSpeed::default() }
@@ -153,6 +154,16 @@ fn take_role(connection: &Connection, frames: &[Frame]) -> Result<Option<Arc<Acc
     Ok(None)
 }
 
+/// Takes the complete frames, up to the limit. Those before an invalid one still count.
+fn decode_frames(decoder: &mut FrameDecoder, frames: &mut Vec<Frame>) -> io::Result<()> {
+    while frames.len() < FRAMES_MAX
+        && let Some(frame) = next(decoder).map_err(invalid_data_error)?
+    {
+        frames.push(frame);
+    }
+    Ok(())
+}
+
 /// Reads frames from a connection until it ends, and passes them to the reactor.
 pub(crate) async fn read(
     connection: Arc<Connection>,
@@ -163,23 +174,15 @@ pub(crate) async fn read(
     // Expected number of frames: as many as the last time.
     let mut expected = 1;
     let mut room = READ_BYTES_MIN;
-    let (mut grew, mut told) = (false, Instant::now());
+    let mut grew = false;
+    let mut told = Instant::now();
     let mut bounds = None;
     let error = loop {
         if connection.trusted.get() {
             decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         }
         let mut frames = Vec::with_capacity(expected);
-        let ended = loop {
-            if frames.len() == FRAMES_MAX {
-                break None;
-            }
-            match next(&mut decoder) {
-                Ok(Some(frame)) => frames.push(frame),
-                Ok(None) => break None,
-                Err(error) => break Some(invalid_data_error(error)),
-            }
-        };
+        let ended = decode_frames(&mut decoder, &mut frames).err();
         if !connection.trusted.get() && !connection.is_client.get() {
             match take_role(&connection, &frames) {
                 Ok(account) => bounds = account.as_ref().map(PartialFrameLimits::new),

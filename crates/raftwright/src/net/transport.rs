@@ -132,7 +132,8 @@ mod tests {
         let accept =
             async { answer_hello(&accepted, receive_hello(&accepted).await?, theirs.server).await };
         let (one, other) = tokio::join!(ours.dial(&dialled), accept);
-        let (one, other) = (one.unwrap(), other.unwrap());
+        let one = one.unwrap();
+        let other = other.unwrap();
         assert_eq!((other.peer_key().unwrap(), one.peer_key().unwrap()), (ours.hash, theirs.hash));
         let transport = |stream, tls| Transport { stream, tls: Some(Mutex::new(tls)) };
         (transport(dialled, one), transport(accepted, other))

@@ -134,7 +134,8 @@ impl NodeContext {
 
     /// Accepts connections from these listening sockets for as long as the node runs.
     pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
-        let (address, budget) = (self.settings.address.to_string(), Arc::clone(&self.budget));
+        let address = self.settings.address.to_string();
+        let budget = Arc::clone(&self.budget);
         self.handshakes.accept_from(listeners, address, budget, self.outside_sender.clone())
     }
 
@@ -161,7 +162,8 @@ impl NodeContext {
 
     /// Tells the operator once that a connection was closed because the budget has no place for it.
     pub(crate) fn tell_crowded(&mut self) {
-        let (files, mebibytes) = (self.budget.files(), self.budget.bytes_max() >> 20);
+        let files = self.budget.files();
+        let mebibytes = self.budget.bytes_max() >> 20;
         self.warn_protocol_error(format!(
             "too many connections: this process may have {files} open files and {mebibytes} MiB \
              for clients; let clients share connections, or raise these limits (ulimit -n)"

@@ -204,7 +204,8 @@ pub(crate) fn start(
 ) -> std::io::Result<watch::Receiver<End>> {
     let event_loop = Box::new(EventLoop { runtime: DetachedRuntime::new()?, node: Box::pin(node) });
     let (end, ended) = watch::channel(None);
-    let (state, changed) = (Mutex::default(), Condvar::new());
+    let state = Mutex::default();
+    let changed = Condvar::new();
     let time_limit = heartbeat / 4;
     let first = Arc::new(NodeThreads { state, changed, slot, end, time_limit });
     let second = Arc::clone(&first);

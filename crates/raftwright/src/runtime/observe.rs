@@ -271,7 +271,8 @@ mod tests {
     fn long_events_are_told_one_answer_after_the_other() {
         let observed = Observed::new(Path::new("data"));
         (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000), None));
-        let (mut last, mut told) = (0, 0);
+        let mut last = 0;
+        let mut told = 0;
         loop {
             let events = observed.events_after(last);
             let Some(event) = events.last() else { break };

@@ -383,7 +383,8 @@ impl<'a> Reactor<'a> {
     }
 
     fn handle_node_request(&mut self, request: NodeRequest) {
-        let (now, context) = (self.context.now(), &mut *self.context);
+        let now = self.context.now();
+        let context = &mut *self.context;
         match request {
             NodeRequest::Submit(Submission { operation, done }) => {
                 let caller = Caller { done, sharers: Vec::new(), inbox: None };

@@ -163,7 +163,8 @@ impl ServerCertificates {
     /// # Errors
     /// The reason why the certificates cannot be used, with the name of the file.
     pub fn load(files: CertificateFiles) -> Result<Self, String> {
-        let (stamps, loaded) = (files.stamps(), files.load()?);
+        let stamps = files.stamps();
+        let loaded = files.load()?;
         Ok(Self { files, stamps, current: Mutex::new(loaded) })
     }
 
@@ -172,7 +173,8 @@ impl ServerCertificates {
         let mut stamps = self.stamps.clone();
         loop {
             sleep(RELOAD_INTERVAL).await;
-            let (files, before) = (self.files.clone(), stamps.clone());
+            let files = self.files.clone();
+            let before = stamps.clone();
             let read = spawn_blocking(move || {
                 let stamps = files.stamps();
                 (stamps != before).then(|| (stamps, files.load()))
@@ -281,7 +283,8 @@ fn explain_pem(file: &Path, error: &pem::Error, wanted: &str) -> String {
 
 /// Says why a certificate and a private key cannot be used together.
 fn explain_pair(certificate: &Path, key: &Path, error: &rustls::Error) -> String {
-    let (certificate, key) = (certificate.display(), key.display());
+    let certificate = certificate.display();
+    let key = key.display();
     match error {
         rustls::Error::InconsistentKeys(_) => format!(
             "{key} is not the key of the first certificate in {certificate}; use the key for which it was issued"
@@ -308,7 +311,8 @@ fn read_revocation_lists(
 fn version_of_list(list: &[u8]) -> Option<[(usize, Vec<u8>); 2]> {
     let signed = der_contents(list).flat_map(der_contents).next()?;
     // Version, algorithm and issuer come before the date, and the extensions last.
-    let (date, extensions) = (der_contents(signed).nth(3)?, der_contents(signed).last()?);
+    let date = der_contents(signed).nth(3)?;
+    let extensions = der_contents(signed).last()?;
     let mut extensions = der_contents(extensions).flat_map(der_contents);
     let value =
         extensions.find_map(|extension| der_contents(extension.strip_prefix(CRL_NUMBER)?).last());

@@ -63,11 +63,13 @@ impl Opening {
         let [kind, denied @ (0 | 1), u0, u1, s0, s1, s2, s3, ref rest @ ..] = *bytes else {
             return None;
         };
-        let (uses, seconds) = (u16::from_le_bytes([u0, u1]), u32::from_le_bytes([s0, s1, s2, s3]));
+        let uses = u16::from_le_bytes([u0, u1]);
+        let seconds = u32::from_le_bytes([s0, s1, s2, s3]);
         let (user, rest) = rest.split_first_chunk()?;
         let (cluster, proof) = rest.split_first_chunk()?;
         let cluster = Some(u128::from_le_bytes(*cluster)).filter(|cluster| *cluster != 0);
-        let (user, proof) = (UserId(u128::from_le_bytes(*user)), proof.try_into().ok()?);
+        let user = UserId(u128::from_le_bytes(*user));
+        let proof = proof.try_into().ok()?;
         let purpose = match kind {
             0 | 1 => Purpose::Frames { is_plain: kind == 1 },
             2 => Purpose::CreateJoinToken { uses, seconds },

@@ -76,7 +76,8 @@ struct Issued {
 impl JoinTokens {
     /// Creates a join token, and returns its secret.
     pub(crate) fn create(&self, gives: Secret, uses: u16, valid: Duration) -> String {
-        let (text, now) = (Secret::create(), Instant::now());
+        let text = Secret::create();
+        let now = Instant::now();
         let mut join_tokens = lock(&self.0);
         join_tokens.retain(|join_token| join_token.until > now && join_token.uses > 0);
         if join_tokens.len() >= JOIN_TOKENS_MAX {
@@ -95,7 +96,8 @@ impl JoinTokens {
     /// Returns the secret of the join token that the owner of this key has, and the secret of the cluster, if
     /// the join token is valid. This uses it once.
     pub(crate) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
-        let (mut join_tokens, now) = (lock(&self.0), Instant::now());
+        let mut join_tokens = lock(&self.0);
+        let now = Instant::now();
         let mut valid = join_tokens.iter_mut().filter(|join_token| join_token.until > now);
         let join_token =
             valid.find(|join_token| join_token.secret.proven_by(proof, key).is_some())?;

@@ -159,7 +159,8 @@ fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u
         let error = io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(0));
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
-    let (state, user) = (answer[HEADER_BYTES + 1], number(HEADER_BYTES + 64));
+    let state = answer[HEADER_BYTES + 1];
+    let user = number(HEADER_BYTES + 64);
     let inode = number(HEADER_BYTES + 68);
     Ok((state == ESTABLISHED && inode != 0).then_some(user))
 }
@@ -177,7 +178,8 @@ const ESTABLISHED: u8 = 1;
 fn socket_question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     const REQUEST: u16 = 1;
     const TCP: u8 = 6;
-    let (local, remote) = (canonical(local), canonical(remote));
+    let local = canonical(local);
+    let remote = canonical(remote);
     let family: u8 = if local.is_ipv4() { 2 } else { 10 };
     let address = |of: SocketAddr| {
         let mut bytes = [0; 16];
@@ -212,7 +214,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 /// Returns `true` if both ends of a connection are on this machine. The network delivers no packet of
 /// another machine that has the receiver's own address as its sender.
 pub(crate) fn is_local(own: SocketAddr, peer: SocketAddr) -> bool {
-    let (own, peer) = (canonical(own).ip(), canonical(peer).ip());
+    let own = canonical(own).ip();
+    let peer = canonical(peer).ip();
     peer.is_loopback() || own == peer
 }
 
@@ -233,7 +236,8 @@ mod tests {
     fn the_owner_of_a_connection_is_known() {
         for to in ["127.0.0.1:0", "[::1]:0"] {
             let (_dialler, accepted) = connect(to);
-            let (own, peer) = (accepted.local_addr().unwrap(), accepted.peer_addr().unwrap());
+            let own = accepted.local_addr().unwrap();
+            let peer = accepted.peer_addr().unwrap();
             assert_eq!(owner_of_socket(peer, own).unwrap(), Some(geteuid().as_raw()));
             assert_eq!(LocalUsers::default().access(own, peer), LocalAccess::Owner);
         }
@@ -247,7 +251,8 @@ mod tests {
         dialler.write_all(b"request").unwrap();
         dialler.shutdown(Shutdown::Both).unwrap();
         drop(dialler);
-        let (own, peer) = (accepted.local_addr().unwrap(), accepted.peer_addr().unwrap());
+        let own = accepted.local_addr().unwrap();
+        let peer = accepted.peer_addr().unwrap();
         assert_eq!(owner_of_socket(peer, own).unwrap(), None);
         assert!(matches!(LocalUsers::default().access(own, peer), LocalAccess::Denied(_)));
         assert_eq!(LocalUsers::parse("all").unwrap().access(own, peer), LocalAccess::Allowed);

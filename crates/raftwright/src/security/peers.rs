@@ -100,7 +100,8 @@ impl PeerCertificates {
         let mut socket = SecuredSocket::new(&stream, tls);
         let host = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
         let credential = receive_key(&mut socket, DIALLER).await?;
-        let (certificate, from) = (socket.tls.peer_certificate()?, stream.peer_addr()?.ip());
+        let certificate = socket.tls.peer_certificate()?;
+        let from = stream.peer_addr()?.ip();
         let checked = match self.check_allowed(certificate) {
             Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
             refused => refused,
@@ -168,7 +169,8 @@ async fn prove_key(socket: &mut SecuredSocket<'_>, key: &TlsKey, label: &[u8]) -
 
 /// Checks what [`prove_key`] sent.
 async fn receive_key(socket: &mut SecuredSocket<'_>, label: &[u8]) -> io::Result<Credential> {
-    let (public_key, signature) = (socket.receive_part().await?, socket.receive_part().await?);
+    let public_key = socket.receive_part().await?;
+    let signature = socket.receive_part().await?;
     let hash = tls::verify(&public_key, &socket.tls.unique_value(label)?, &signature);
     let hash = hash.ok_or_else(|| denied("it did not prove that it has the key that it shows"))?;
     Ok(Credential { key: Some(incarnation_of_key(&hash)), user: UserId::PEER })

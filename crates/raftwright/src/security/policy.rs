@@ -148,7 +148,8 @@ impl Security {
             PeerTrust::Everybody => return Ok(LocalAccess::Allowed),
             PeerTrust::Secret => {}
         }
-        let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
+        let own = stream.local_addr()?;
+        let peer = stream.peer_addr()?;
         let access = if is_local(own, peer) {
             let users = self.local_users.clone();
             spawn_blocking(move || users.access(own, peer)).await?

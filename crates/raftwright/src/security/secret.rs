@@ -237,9 +237,11 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_for_one_key_and_one_secret() {
-        let (old, new) = (Secret::create(), Secret::create());
+        let old = Secret::create();
+        let new = Secret::create();
         let [ours, theirs] = [&old, &new].map(|text| Secret::parse(text).unwrap());
-        let (key, other) = ([1; 32], [2; 32]);
+        let key = [1; 32];
+        let other = [2; 32];
         let proof = ours.proof(&key);
         assert!(ours.proven_by(&proof, &key).is_some());
         assert!(ours.proven_by(&proof, &other).is_none(), "another key");
@@ -254,7 +256,8 @@ mod tests {
     fn a_user_knows_only_the_own_secret() {
         let [old, new] = [(); 2].map(|()| Secret::create());
         let cluster = Secret::parse(&format!("{new}\n{old}")).unwrap();
-        let (alice, bob) = (UserId::of_number(17), UserId::of_number(18));
+        let alice = UserId::of_number(17);
+        let bob = UserId::of_number(18);
         let hers = Secret::parse(&Secret::parse(&old).unwrap().of_user(alice).text()).unwrap();
         assert_eq!((hers.user(), cluster.user()), (alice, UserId::ROOT));
         let proof = hers.proof(&[1; 32]);

@@ -99,7 +99,8 @@ impl TlsKey {
     pub(crate) fn with_identity(state_machine: &'static str) -> io::Result<(Self, NewIdentity)> {
         let private_key = create_private_key()?;
         let key = Self::load(private_key.clone()).map_err(invalid_data_error)?;
-        let (incarnation, private_key) = (incarnation_of_key(&key.hash), Some(private_key));
+        let incarnation = incarnation_of_key(&key.hash);
+        let private_key = Some(private_key);
         Ok((key, NewIdentity { incarnation, private_key, state_machine: Some(state_machine) }))
     }
 

@@ -153,7 +153,8 @@ impl<M: StateMachine> Script<'_, M> {
     ) -> io::Result<()> {
         let mut first = Subject::new(self.kind)?;
         // In some rounds all entries have the same time, and in others hours pass between two.
-        let (mut time_ms, pace) = (0, random.below(25));
+        let mut time_ms = 0;
+        let pace = random.below(25);
         for index in 1..=ENTRIES {
             let bits = random.below(pace + 1);
             time_ms += random.below(1 << bits);
@@ -178,7 +179,8 @@ impl<M: StateMachine> Script<'_, M> {
 
     /// Lets a new machine apply the entries, up to the first at which it differs.
     fn replay(&self, disturbance: Disturbance) -> Option<Difference> {
-        let (mut at, mut disturbed_at) = (0, None);
+        let mut at = 0;
+        let mut disturbed_at = None;
         let follow = || match disturbance {
             Disturbance::LateSnapshot => {
                 self.follow_with_late_snapshots(&mut at, &mut disturbed_at)
@@ -196,7 +198,8 @@ impl<M: StateMachine> Script<'_, M> {
         at: &mut usize,
         disturbed_at: &mut Option<usize>,
     ) -> io::Result<Option<Seen>> {
-        let (mut second, mut random) = (Subject::new(self.kind)?, Random::new(self.seed));
+        let mut second = Subject::new(self.kind)?;
+        let mut random = Random::new(self.seed);
         let is_saved = |at: &usize| self.steps[*at].0.is_saved;
         while *at < self.steps.len() {
             let is_due = match disturbance {

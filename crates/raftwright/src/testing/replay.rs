@@ -127,7 +127,8 @@ impl Seen {
 impl Step {
     fn entry<'a, C>(&self, command: C, output: &'a mut Output) -> Entry<'a, C> {
         let mut entry = Entry::new(LogId::new(self.index, 1), command, output);
-        (entry.time_ms, entry.date_ms) = (self.time_ms, FIRST_DATE_MS + self.time_ms);
+        entry.time_ms = self.time_ms;
+        entry.date_ms = FIRST_DATE_MS + self.time_ms;
         entry
     }
 }

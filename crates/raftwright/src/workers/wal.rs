@@ -123,7 +123,8 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
         observed.log_write_ends();
         let task = shared.next_task(clock, &mut batch);
         observed.log_write_begins();
-        let (begun, before) = (Instant::now(), writer.counters());
+        let begun = Instant::now();
+        let before = writer.counters();
         let result = match task {
             Task::Compact(compaction) => {
                 let start = compaction.carry_out(&mut writer);

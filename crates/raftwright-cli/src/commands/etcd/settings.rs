@@ -36,7 +36,8 @@ pub(super) fn invalid(name: &str, why: impl std::fmt::Display) -> Problem {
 impl Settings {
     /// Reads `-flag`, `--flag`, `--flag=VALUE` and `--flag VALUE`. A boolean never takes the next argument.
     pub(super) fn of_arguments(arguments: Vec<String>) -> Result<Self, Problem> {
-        let (mut settings, mut arguments) = (Self::default(), arguments.into_iter());
+        let mut settings = Self::default();
+        let mut arguments = arguments.into_iter();
         while let Some(argument) = arguments.next() {
             let Some(flag) = argument.strip_prefix("--").or(argument.strip_prefix('-')) else {
                 return Err(Problem::usage(format!("'{argument}' is not a flag"))
@@ -73,7 +74,8 @@ impl Settings {
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<(), Problem> {
-        let (flags, mut conflict) = (self.given.clone(), None);
+        let flags = self.given.clone();
+        let mut conflict = None;
         for (variable, value) in variables.filter(|(_, value)| !value.is_empty()) {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             let found = table::find(&name.to_ascii_lowercase().replace('_', "-"));

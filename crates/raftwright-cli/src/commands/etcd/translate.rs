@@ -233,7 +233,8 @@ fn peer_args(settings: &Settings, own: &PeerUrl, is_listed: bool) -> Result<Peer
     let state = settings.parse("initial-cluster-state", cluster_state)?;
     let cluster_state = if is_listed { state } else { Some(ClusterState::Existing) };
     let path = |name| settings.text(name).map(PathBuf::from);
-    let (peer_cert, peer_key) = (path("peer-cert-file"), path("peer-key-file"));
+    let peer_cert = path("peer-cert-file");
+    let peer_key = path("peer-key-file");
     let peer_ca = path("peer-trusted-ca-file");
     let peer_plaintext = !own.is_tls || settings.is_on("peer-auto-tls") && peer_cert.is_none();
     if !own.is_tls {
@@ -319,8 +320,10 @@ fn client_tls(settings: &Settings, options: &mut ServerOptions) -> Result<(), Pr
         }
         _ => return Err(invalid("cert-file", "https URLs need it, together with --key-file")),
     };
-    (options.cert, options.key) = (Some(cert), Some(key));
-    (options.client_ca, options.client_crl) = (path("trusted-ca-file"), path("client-crl-file"));
+    options.cert = Some(cert);
+    options.key = Some(key);
+    options.client_ca = path("trusted-ca-file");
+    options.client_crl = path("client-crl-file");
     options.common_name_users = settings.is_on("client-cert-auth");
     Ok(())
 }
@@ -331,7 +334,8 @@ fn self_signed(years: u8) -> io::Result<PathBuf> {
         let today = jiff::Zoned::now().date();
         let mut params = rcgen::CertificateParams::new(["localhost".to_owned()])?;
         let year = i32::from(today.year()) + i32::from(years);
-        let (month, day) = (today.month().unsigned_abs(), today.day().unsigned_abs());
+        let month = today.month().unsigned_abs();
+        let day = today.day().unsigned_abs();
         params.not_after = rcgen::date_time_ymd(year, month, day.min(28));
         let key = rcgen::KeyPair::generate()?;
         Ok::<_, rcgen::Error>(params.self_signed(&key)?.pem() + &key.serialize_pem())

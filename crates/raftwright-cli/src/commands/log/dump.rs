@@ -16,8 +16,7 @@ use serde_json::{Value, json};
 
 use super::stat;
 use crate::errors::Problem;
-use crate::output::text;
-use crate::output::{self, Format, Printer, with_format_version};
+use crate::output::{self, Format, Printer, text, with_format_version};
 
 /// Maximum number of characters of a text. The JSON formats contain all of it.
 const TEXT_CHARACTERS_MAX: usize = 200;
@@ -44,7 +43,8 @@ pub(super) fn dump_log(
     let mut problem = None;
     output.write_stream(|to| {
         let is_store = inspection.state_machine.as_deref() == Some(Store::NAME);
-        let (choice, format) = (*choice, output.format);
+        let choice = *choice;
+        let format = output.format;
         LogDumper { choice, format, is_store, to, problem: &mut problem }.write_segments(inspection)
     })?;
     problem.map_or(Ok(()), |error| Err(Problem::of_log(&error)))
@@ -58,7 +58,8 @@ impl EntrySelection {
     }
 
     fn overlaps_block(&self, block: &InspectedBlock) -> bool {
-        let (first, count) = (block.first.0, u64::from(block.count));
+        let first = block.first.0;
+        let count = u64::from(block.count);
         self.is_all() || (count > 0 && first <= self.to && first + count > self.from)
     }
 }
@@ -137,7 +138,8 @@ impl LogDumper<'_> {
         entries: &[InspectedEntry],
         is_first: bool,
     ) -> io::Result<()> {
-        let (file, is_store) = (stat::segment_file_name(segment), self.is_store);
+        let file = stat::segment_file_name(segment);
+        let is_store = self.is_store;
         match self.format {
             Format::Table => {
                 writeln!(self.to, "  {}", block_line(block))?;
@@ -190,7 +192,8 @@ fn begin_json_list(
 
 fn segment_line(segment: &InspectedSegment) -> String {
     let InspectedSegment { order, base, .. } = segment;
-    let (file, start) = (stat::segment_file_name(segment), segment.boot.epoch);
+    let file = stat::segment_file_name(segment);
+    let start = segment.boot.epoch;
     let [used, all] = [segment.bytes_used, segment.bytes].map(text::format_size);
     format!("{file}: segment {order}, start {start}, {used} of {all} used, blocks from {base} on")
 }
@@ -217,7 +220,8 @@ fn block_line(block: &InspectedBlock) -> String {
     parts.extend(block.kinds.iter().filter(|kind| !told.contains(kind)).map(ToString::to_string));
     let durable = if block.durable { "" } else { ", not proven durable" };
     let InspectedBlock { number, offset, synced, commit_hint, .. } = block;
-    let (size, parts) = (text::format_size(block.bytes), parts.join(", "));
+    let size = text::format_size(block.bytes);
+    let parts = parts.join(", ");
     format!(
         "block {number} at {offset}, {size}: {parts}; synced {synced}, commit {commit_hint}{durable}"
     )
@@ -225,7 +229,8 @@ fn block_line(block: &InspectedBlock) -> String {
 
 fn block_columns(block: &InspectedBlock) -> String {
     let InspectedBlock { number, offset, bytes, first, count, synced, commit_hint, .. } = block;
-    let (kinds, durable) = (block.kinds.join(","), if block.durable { "durable" } else { "-" });
+    let kinds = block.kinds.join(",");
+    let durable = if block.durable { "durable" } else { "-" };
     format!(
         "{number}\t{offset}\t{bytes}\t{kinds}\t{first}\t{count}\t{synced}\t{commit_hint}\t{durable}"
     )
@@ -311,7 +316,9 @@ fn entry_line(entry: &InspectedEntry, is_store: bool) -> String {
 
 fn entry_columns(entry: &InspectedEntry, is_store: bool) -> String {
     let (kind, session, text) = describe_entry(entry, is_store);
-    let (index, term, size) = (entry.entry.index, entry.entry.term, entry.entry.payload.len());
+    let index = entry.entry.index;
+    let term = entry.entry.term;
+    let size = entry.entry.payload.len();
     let void = if entry.void { "void" } else { "-" };
     format!("{index}\t{term}\t{kind}\t{void}\t{size}\t{session}\t{text}")
 }

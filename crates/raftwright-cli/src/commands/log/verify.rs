@@ -64,7 +64,8 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
 
 /// Describes the number of the log's entries and the last one, as in `2 entries, last 2@1`.
 fn describe_extent(inspection: &Inspection) -> String {
-    let (start, last) = (inspection.log.start, inspection.last());
+    let start = inspection.log.start;
+    let last = inspection.last();
     let after = if start.index.0 > 0 { format!(" after {start}") } else { String::new() };
     match last.index.0 - start.index.0 {
         0 => format!("no entries{after}"),

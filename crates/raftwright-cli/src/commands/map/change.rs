@@ -73,7 +73,8 @@ pub(crate) struct PutArgs {
 impl PutArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let key = nonempty_key(self.key)?;
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let value = InputSource::of("VALUE", self.value, self.file).load("value")?;
         let outcome = submit_transaction(config, Txn::put(key, value), "put", output)?;
         output
@@ -95,7 +96,8 @@ pub(crate) struct DelArgs {
 impl DelArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let keys = key_or_prefix(self.key, self.prefix)?;
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let outcome = submit_transaction(config, Txn::delete(keys.clone()), "deleted", output)?;
         let Some(Done::Deleted(count)) = outcome.done.first().cloned() else {
             return Err(undecodable_answer_problem("no number of deleted keys"));
@@ -125,8 +127,10 @@ pub(crate) struct CasArgs {
 
 impl CasArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (key, old) = (nonempty_key(self.key)?, self.old.into_vec().into());
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let key = nonempty_key(self.key)?;
+        let old = self.old.into_vec().into();
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let new = InputSource::of("NEW", Some(self.new), None).load("value")?;
         let outcome =
             submit_transaction(config, Txn::cas(key.clone(), Some(old), new), "changed", output)?;
@@ -140,7 +144,8 @@ impl CasArgs {
         let Some(record) = found.records.first() else {
             return Err(no_such_key_problem(&Range::of(Keys::One(key))));
         };
-        let (value, since) = (format_bytes(record.value()), record.mod_revision());
+        let value = format_bytes(record.value());
+        let since = record.mod_revision();
         Err(Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
             .hint(format!("nothing was changed; the value is {value} since revision {since}")))
     }
@@ -157,14 +162,16 @@ pub(crate) struct TxnArgs {
 
 impl TxnArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let script = input::read_file_or_stdin(&self.file, "transaction", SCRIPT_BYTES_MAX)?;
         let txn = parse_transaction(&script).map_err(|error| {
             let what = format!("{}: {error}", self.file.display());
             Problem::usage(what).hint("for the syntax: raft txn -h")
         })?;
         txn.check().map_err(refusal_problem)?;
-        let (success, failure) = (txn.success.clone(), txn.failure.clone());
+        let success = txn.success.clone();
+        let failure = txn.failure.clone();
         let outcome = submit_transaction(config, txn, "done", output)?;
         let steps = if outcome.succeeded { success } else { failure };
         if !outcome.succeeded && steps.is_empty() {

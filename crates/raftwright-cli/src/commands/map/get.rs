@@ -60,7 +60,8 @@ impl GetArgs {
             limit: self.limit.unwrap_or(0),
             only: if self.keys_only { Only::Keys } else { Only::All },
         };
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         let Self { consistency, file, keys_only, .. } = self;
         let streams = !matches!(range.keys, Keys::One(_))
             && matches!(output.format, Format::Plain | Format::Jsonl);
@@ -238,7 +239,8 @@ fn write_all_at_once(
     /// Maximum number of characters of a value in a table.
     const VALUE_CHARACTERS_MAX: usize = 256;
 
-    let (mut table, mut objects) = (Table::new(record_headings(keys_only)), Vec::new());
+    let mut table = Table::new(record_headings(keys_only));
+    let mut objects = Vec::new();
     for found in pages {
         for record in &found?.records {
             if output.format.is_json() {

@@ -44,8 +44,10 @@ pub(crate) struct WatchArgs {
 
 impl WatchArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let (keys, from) = (key_or_prefix(self.key, self.prefix)?, self.from);
-        let (config, output) = (&self.client.load(context)?, &context.output);
+        let keys = key_or_prefix(self.key, self.prefix)?;
+        let from = self.from;
+        let config = &self.client.load(context)?;
+        let output = &context.output;
         // A linearizable read returns a revision that includes all earlier writes.
         let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
         let (answer, _) =

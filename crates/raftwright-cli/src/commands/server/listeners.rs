@@ -67,7 +67,8 @@ fn listen_at_urls(
         let listeners = closed.open().map_err(|error| {
             Problem::new(Exit::Io, error.to_string()).hint("free the address, or use another URL")
         })?;
-        let (at, tcp) = (listeners.url(), listeners.address().tcp());
+        let at = listeners.url();
+        let tcp = listeners.address().tcp();
         notices.note(match content {
             Content::Health => format!("health checks and metrics are at {at}"),
             _ if url.needs_tls || tcp.is_none_or(|tcp| tcp.is_loopback()) => {

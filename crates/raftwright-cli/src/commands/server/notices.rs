@@ -162,7 +162,8 @@ mod tests {
     fn lines_after(length: usize, act: impl FnOnce(Notices)) -> Vec<String> {
         let log = Log { level: LogLevel::Info, format: Some(LogFormat::Text) };
         let (queue, items) = mpsc::sync_channel(length);
-        let (dropped, lines) = (Arc::<AtomicU64>::default(), RefCell::new(Vec::new()));
+        let dropped = Arc::<AtomicU64>::default();
+        let lines = RefCell::new(Vec::new());
         act(Notices { queue, dropped: Arc::clone(&dropped), level: log.level });
         write_notices(&items, &dropped, |line| {
             lines.borrow_mut().push(log.render(line).split_once(' ').expect("a time").1.to_owned());

@@ -56,8 +56,8 @@ impl PeerArgs {
             or_path_variable(self.peer_ca.clone(), "RAFT_PEER_CA"),
         );
         let is_plaintext = self.peer_plaintext || is_on("RAFT_PEER_PLAINTEXT")?;
-        let (common_names, hosts) =
-            (self.peer_allowed_name.clone(), self.peer_allowed_host.clone());
+        let common_names = self.peer_allowed_name.clone();
+        let hosts = self.peer_allowed_host.clone();
         match files {
             (None, None, None) if common_names.is_empty() && hosts.is_empty() => {
                 Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })

@@ -50,11 +50,13 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         let revisions = restorable(&mut machine);
         (reader, machine, revisions)
     };
-    let (info, holding) = (reader.info(), ItemCounts::of(|query| machine.query(query)));
+    let info = reader.info();
+    let holding = ItemCounts::of(|query| machine.query(query));
     let cluster = format!("{:032x}", reader.cluster());
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
-    let (parts, sessions) = (reader.parts().len(), machine.sessions().count());
+    let parts = reader.parts().len();
+    let sessions = machine.sessions().count();
     let mut object = json!({
         "path": path.display().to_string(),
         "state_machine": machine.name(),
@@ -101,8 +103,10 @@ fn restorable_fact(revisions: Option<&RangeInclusive<u64>>) -> (&'static str, St
 
 fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<(), Problem> {
     let Imported { store, users, file, .. } = imported;
-    let (keys, leases) = (store.map_view().records().count(), store.lease_count());
-    let (revision, oldest) = (store.revision(), store.oldest_revision());
+    let keys = store.map_view().records().count();
+    let leases = store.lease_count();
+    let revision = store.revision();
+    let oldest = store.oldest_revision();
     let bytes =
         store.usage().iter().find(|part| part.what == Store::MAP).map_or(0, |map| map.bytes);
     let UsersView { users, roles, token_key, .. } = users.whole_view();

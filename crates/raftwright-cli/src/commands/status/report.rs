@@ -472,7 +472,8 @@ fn describe_missing_majority(
     half: fn(VotingRights) -> bool,
 ) -> Option<String> {
     let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
-    let (count, needed) = (voters().count(), voters().count() / 2 + 1);
+    let count = voters().count();
+    let needed = voters().count() / 2 + 1;
     let (there, absent): (Vec<_>, Vec<_>) = voters().partition(|row| row.is_available(cluster));
     let (diverged, absent): (Vec<_>, Vec<_>) =
         absent.into_iter().partition(|row| row.is_member(cluster));
@@ -506,7 +507,8 @@ fn describe_missing_majority(
 /// Describes a cluster without a leader in which enough voters answer.
 fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
     let voters = rows.iter().filter(|row| row.votes());
-    let (count, there) = (voters.clone().count(), voters.filter(|row| row.is_available(cluster)));
+    let count = voters.clone().count();
+    let there = voters.filter(|row| row.is_available(cluster));
     format!(
         "no leader, although {} of {count} voters answer: an election is in progress, or the \
          voters cannot reach each other; try again in a moment",
@@ -667,7 +669,8 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
         [] => String::new(),
         _ => format!(" First {start}, and try again, because the newest log counts."),
     };
-    let (count, all) = (emptied.len(), voters().count());
+    let count = emptied.len();
+    let all = voters().count();
     let (have, disks) =
         if count == 1 { ("has", "its old disk is") } else { ("have", "their old disks are") };
     Some(format!(

@@ -65,7 +65,8 @@ impl StoreState {
     /// Returns the line about a standby.
     pub(in crate::commands) fn describe(&self) -> Option<String> {
         let standby = self.standby.as_ref()?;
-        let (lag, revision) = (format_seconds(standby.lag_ms(date_ms())), standby.revision);
+        let lag = format_seconds(standby.lag_ms(date_ms()));
+        let revision = standby.revision;
         let revisions = format_count(standby.lag_revisions() as usize, "revision");
         Some(match standby.phase {
             Phase::Importing => format!("standby: importing the source, for {lag} so far"),

@@ -141,7 +141,8 @@ pub(in crate::commands) fn ask_servers(
     sections: Sections,
     timeout: Option<Duration>,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    let (mut asked, timeout) = (Vec::new(), timeout.unwrap_or(TIMEOUT));
+    let mut asked = Vec::new();
+    let timeout = timeout.unwrap_or(TIMEOUT);
     for address in targets {
         let options = fill!(ClientOptions { timeout, fail_fast: true, ..secret::client_options() });
         let client = Client::new([address.clone()], options).map_err(|error| {

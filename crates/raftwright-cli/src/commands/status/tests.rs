@@ -138,10 +138,12 @@ fn whatever_is_not_well_stands_below_the_table() {
     ];
     let mut far = example_status(2);
     far.stats.sync_p99_us = 85;
-    let (peer, bytes) = (":9990".into(), 64 << 20);
+    let peer = ":9990".into();
+    let bytes = 64 << 20;
     let transfer = fill!(SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes });
     far.snapshots.transfers = vec![transfer];
-    (slow.commit_index, slow.durable_index) = (Index(20_018), Index(20_018));
+    slow.commit_index = Index(20_018);
+    slow.durable_index = Index(20_018);
     far.members[2].voter = false;
     let mut learner = example_status(3);
     slow.members[2].voter = false;
@@ -226,9 +228,11 @@ fn a_new_directory_at_a_members_address() {
 
 #[test]
 fn advice_for_another_program_names_no_option_of_this_one() {
-    let (mut left, mut waiting) = (status_without_leader(1), status_of_new_server(9990, &[]));
+    let mut left = status_without_leader(1);
+    let mut waiting = status_of_new_server(9990, &[]);
     left.stats.state_machine = "notes".into();
-    (waiting.stats.state_machine, waiting.awaits_init) = ("notes".into(), true);
+    waiting.stats.state_machine = "notes".into();
+    waiting.awaits_init = true;
     let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
     let [second, third] = [9991, 9992].map(new_server);
     let recover = hint(vec![answered_server(left), second, third]);
@@ -444,7 +448,8 @@ fn colours_tell_who_leads_and_who_is_ill() {
 #[test]
 fn watching_ends_when_told_or_when_nobody_reads() {
     let (stop, stopped) = mpsc::channel();
-    let (mut looked, mut drawn) = (0, 0);
+    let mut looked = 0;
+    let mut drawn = 0;
     let look = || {
         looked += 1;
         if looked == 3 {

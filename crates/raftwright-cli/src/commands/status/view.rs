@@ -43,7 +43,8 @@ pub(super) fn format_report(report: &StatusReport) -> String {
 /// Returns a notice if a server supports a newer format version than the cluster uses.
 fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
     let statuses = || report.rows.iter().filter_map(ServerRow::status);
-    let (format, newest) = (report.format()?, statuses().map(|status| status.newest_format).max()?);
+    let format = report.format()?;
+    let newest = statuses().map(|status| status.newest_format).max()?;
     (format < newest).then(|| {
         format!(
             "An upgrade is not finished: the cluster uses format version {format} of {newest}. When \
@@ -81,7 +82,9 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
     let health = row.issues.first().map_or_else(|| WELL.into(), |first| first.short.clone());
     let Ok(status) = &row.answer else {
         let mut cells = vec![none(); HEADINGS.len()];
-        (cells[0], cells[1], cells[12]) = (id, row.address.clone(), health);
+        cells[0] = id;
+        cells[1] = row.address.clone();
+        cells[12] = health;
         return cells;
     };
     vec![

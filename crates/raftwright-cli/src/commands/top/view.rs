@@ -95,7 +95,8 @@ impl Layout {
         let (width, height) =
             size.map_or((usize::MAX, usize::MAX), |it| (it.ws_col.into(), it.ws_row.into()));
         let height = if self.fits_height { height } else { usize::MAX };
-        let (mut lines, mut sections) = (summary(top), self.sections(&top.report));
+        let mut lines = summary(top);
+        let mut sections = self.sections(&top.report);
         lines.iter_mut().for_each(|line| *line = cut(line, width));
         let gap = usize::from(height >= TALL);
         let room = height.saturating_sub(lines.len() + FOOTER_LINES + (1 + gap) * sections.len());
@@ -164,7 +165,8 @@ impl Layout {
             Order::Bytes => load.bytes(),
             Order::Time => load.time_us,
         };
-        let (mut rows, whole) = (table.rows(), weight(&table.total()));
+        let mut rows = table.rows();
+        let whole = weight(&table.total());
         rows.sort_by_key(|(_, load)| Reverse(weight(load)));
         let row = |(group, load): (&G, &Load)| Row {
             name: match load.failed {
@@ -205,7 +207,8 @@ fn cells_width(headings: [&str; 5]) -> usize {
 
 fn summary(top: &ClusterTop) -> Vec<String> {
     let report = &top.report;
-    let (total, seconds) = (report.calls.calls.total(), report.period_ms.max(1000) / 1000);
+    let total = report.calls.calls.total();
+    let seconds = report.period_ms.max(1000) / 1000;
     let [calls, received, sent, _] = load_cells(&total, report);
     let mut first = format!("{}, last {seconds} s: ", format_count(top.members.len(), "member"));
     first += &match total.weight() {
@@ -227,7 +230,8 @@ fn summary(top: &ClusterTop) -> Vec<String> {
 
 fn size_section(report: &Report) -> Option<Section> {
     let sizes = report.sizes.as_ref()?;
-    let (table, whole) = (&sizes.prefixes, sizes.prefixes.total().weight());
+    let table = &sizes.prefixes;
+    let whole = sizes.prefixes.total().weight();
     let rows = table.rows().into_iter().map(|(prefix, size)| {
         let [values, history, total] =
             [size.bytes, size.history_bytes, size.weight()].map(format_size_or_dash);

@@ -297,7 +297,8 @@ impl<'a> ClusterAnswers<'a> {
                 if names.is_empty() { "no other voter".into() } else { join_words(&names) };
             who.push(format!("{} reaches {others}", said.status.address));
         }
-        let (count, who) = (who.len(), who.join(", "));
+        let count = who.len();
+        let who = who.join(", ");
         (count > 0).then(|| {
             format!("no leader: {count} voters answer, but they cannot reach each other: {who}")
         })
@@ -342,7 +343,8 @@ impl<'a> ClusterAnswers<'a> {
         let stale = leaders().filter(|said| said.status.term < latest);
         stale
             .map(|said| {
-                let (who, term) = (&said.status.address, said.status.term);
+                let who = &said.status.address;
+                let term = said.status.term;
                 let says = format!(
                     "{who} is still the leader of term {term}, but {} leads term {latest}: {who} \
                      cannot commit entries, and steps down when it learns of the new term",
@@ -529,7 +531,8 @@ impl<'a> ClusterAnswers<'a> {
         } else if let Some(peer) = peer.filter(|peer| is_unreachable(peer)) {
             (format!("{name}, which does not answer"), vec![self.leader_evidence(&by.status, peer)])
         } else if let Some((peer, ms)) = peer.zip(change.stuck_ms) {
-            let (has, of) = (peer.match_index, by.status.last_log_id.index);
+            let has = peer.match_index;
+            let of = by.status.last_log_id.index;
             let says =
                 format!("has {has} of {of} entries; last progress {}", wording::format_age(ms));
             (format!("{name} to catch up"), vec![Evidence::current_statement(name, says)])

@@ -59,7 +59,8 @@ pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
 
 /// Names the busiest client, if clients are throttled.
 pub(super) fn find_busiest_client(top: &Report) -> Option<Finding> {
-    let (clients, total) = (&top.calls.clients, top.calls.clients.total());
+    let clients = &top.calls.clients;
+    let total = top.calls.clients.total();
     let (client, load) =
         *clients.rows().first().filter(|_| top.calls.delayed + total.refused > 0)?;
     let says = format!(

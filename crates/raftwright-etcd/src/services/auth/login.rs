@@ -127,7 +127,8 @@ fn user_of_token(
     let token = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
     let (end, name) = rest.split_first_chunk::<END_BYTES>()?;
-    let (end, name) = (u64::from_be_bytes(*end), str::from_utf8(name).ok()?);
+    let end = u64::from_be_bytes(*end);
+    let name = str::from_utf8(name).ok()?;
     let (key, signed) = signed_text(users, name, end)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
     let user = users.users.get(name)?.id(name);
@@ -364,9 +365,11 @@ mod tests {
     #[test]
     fn a_token_stays_valid_at_the_member_where_it_is_in_use() {
         let users = alice_and_bob();
-        let (start, token) = (now(), create_token(&users, "alice").unwrap());
+        let start = now();
+        let token = create_token(&users, "alice").unwrap();
         let is_valid = |member, time| user_of_token(&users, member, &token, time).is_some();
-        let (member, other) = (Mutex::default(), Mutex::default());
+        let member = Mutex::default();
+        let other = Mutex::default();
         let mut time = start;
         for _ in 0..100 {
             time += VALID - 1;
@@ -401,7 +404,8 @@ mod tests {
 
     #[test]
     fn a_token_ends_with_any_change_of_its_user() {
-        let (users, used) = (alice_and_bob(), Mutex::default());
+        let users = alice_and_bob();
+        let used = Mutex::default();
         let token = create_token(&users, "alice").unwrap();
         let user = |users: &UsersView| user_of_token(users, &used, &token, now());
         assert_eq!(user(&users), Some(UserId::of_number(7)));

@@ -66,7 +66,8 @@ fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
 }
 
 pub(crate) fn permission_of(message: &AuthPermission) -> Permission {
-    let (kind, scope) = (message.perm_type(), scope_of(&message.key, &message.range_end));
+    let kind = message.perm_type();
+    let scope = scope_of(&message.key, &message.range_end);
     Permission { scope, read: kind != Type::Write, write: kind != Type::Read }
 }
 
@@ -301,7 +302,8 @@ impl Etcd {
 
     async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let (users, header) = self.newest_users().await?;
-        let (view, caller) = (users.whole_view(), self.node.user());
+        let view = users.whole_view();
+        let caller = self.node.user();
         self.authorize(caller, method)?;
         let check =
             |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
@@ -332,7 +334,8 @@ impl Etcd {
                 let mut perm: Vec<AuthPermission> =
                     find_role(view, &role)?.0.iter().filter_map(message_of).collect();
                 if role == ROOT_ROLE {
-                    let (key, range_end) = (Bytes::new(), Bytes::from_static(&[0]));
+                    let key = Bytes::new();
+                    let range_end = Bytes::from_static(&[0]);
                     perm =
                         vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
                 }

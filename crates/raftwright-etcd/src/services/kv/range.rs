@@ -97,7 +97,8 @@ impl Selected {
                 (min == 0 || revision >= min) && (max == 0 || revision <= max)
             };
             records.retain(|record| {
-                let (modified, created) = (record.mod_revision(), record.create_revision());
+                let modified = record.mod_revision();
+                let created = record.create_revision();
                 is_between(modified, request.min_mod_revision, request.max_mod_revision)
                     && is_between(created, request.min_create_revision, request.max_create_revision)
             });
@@ -118,7 +119,8 @@ impl Selected {
     }
 
     pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> Message {
-        let (count, more) = (self.count.cast_signed(), self.more);
+        let count = self.count.cast_signed();
+        let more = self.more;
         let fields = RangeResponse { header, kvs: Vec::new(), more, count };
         Message::of(&fields).with_records(KVS, self.records)
     }
@@ -128,7 +130,8 @@ impl Etcd {
     pub(crate) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
         let (revision, selected) = self.find(&request).await?;
         let mut message = selected.into_message(self.header(revision).await?);
-        (message.shared_at, message.kind) = (Some(revision), Kind::Read);
+        message.shared_at = Some(revision);
+        message.kind = Kind::Read;
         Ok(message)
     }
 
@@ -156,7 +159,8 @@ impl Etcd {
         // Only the tree of the newest revision counts its keys.
         let is_counted =
             [0, view.revision()].contains(&range.revision) && !matches!(range.keys, Keys::One(_));
-        let (mut records, mut seen) = (Records::new(Vec::new(), !request.keys_only), 0);
+        let mut records = Records::new(Vec::new(), !request.keys_only);
+        let mut seen = 0;
         let visit = |record: &Record| {
             seen += 1;
             if seen > limit {
@@ -181,7 +185,8 @@ impl Etcd {
             return Ok(Selected::of(request, found));
         }
         // The work goes on if the client leaves.
-        let (request, charge) = (request.clone(), self.charge(count * FOUND_BYTES)?);
+        let request = request.clone();
+        let charge = self.charge(count * FOUND_BYTES)?;
         let sorted = spawn_blocking(move || (Selected::of(&request, found), charge)).await;
         sorted.map(|(selected, _)| selected).map_err(|error| Status::refusal(Code::Internal, error))
     }

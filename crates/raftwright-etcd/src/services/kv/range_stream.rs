@@ -53,8 +53,10 @@ impl Etcd {
         let (revision, Selected { records, count, more }) = self.find(&request).await?;
         let _moved = self.charge(records.list().len() * FOUND_BYTES)?;
         let mut rest = records.into_list().into_iter();
-        let (mut all, mut wanted) = (Message::default(), FIRST_RECORDS);
-        (all.shared_at, all.kind) = (Some(revision), Kind::Read);
+        let mut all = Message::default();
+        let mut wanted = FIRST_RECORDS;
+        all.shared_at = Some(revision);
+        all.kind = Kind::Read;
         loop {
             let mut records = Records::new(Vec::new(), !request.keys_only);
             while records.list().len() < wanted

@@ -69,7 +69,8 @@ impl Etcd {
         view.check(|user| permits_txn(user, txn))?;
         let header = self.header(view.revision()).await?;
         let mut message = self.run_in_view(&mut view, request, header).await?;
-        (message.shared_at, message.kind) = (Some(view.revision()), Kind::Read);
+        message.shared_at = Some(view.revision());
+        message.kind = Kind::Read;
         Ok(message)
     }
 

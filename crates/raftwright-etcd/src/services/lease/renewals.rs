@@ -64,7 +64,8 @@ struct Request {
 impl Renewals {
     /// Starts the tasks that send the commands. They end with the node and the last clone of this value.
     pub(crate) fn start(node: Node<Store>) -> Self {
-        let (node, (queue, requests)) = (node.urgent(), mpsc::channel(RENEWED_MAX));
+        let node = node.urgent();
+        let (queue, requests) = mpsc::channel(RENEWED_MAX);
         tokio::spawn(send_commands(node.clone(), requests));
         tokio::spawn(open_session(node.clone()));
         Self { node, queue, ends: Arc::default() }
@@ -140,7 +141,8 @@ async fn open_session(node: Node<Store>) {
 
 async fn send_commands(node: Node<Store>, mut queue: mpsc::Receiver<Request>) {
     while let Some(first) = queue.recv().await {
-        let (mut count, mut requests) = (first.ids.len(), vec![first]);
+        let mut count = first.ids.len();
+        let mut requests = vec![first];
         while count + REQUEST_IDS_MAX <= RENEWED_MAX
             && let Ok(request) = queue.try_recv()
         {
@@ -205,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_renewal_waits_only_while_all_its_leases_are_certain_to_last() {
-        let (mut ends, start) = (EarliestEnds::default(), Instant::now());
+        let mut ends = EarliestEnds::default();
+        let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         ends.record(1, start, 3000);
         ends.record(2, start, 60_000);

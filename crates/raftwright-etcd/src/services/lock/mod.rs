@@ -111,7 +111,8 @@ impl Etcd {
     async fn find_leader(&self, request: &LeaderRequest) -> Result<Option<LeaderResponse>, Status> {
         let first = RangeRequest { limit: 1, ..queue_range(&request.name) };
         let (revision, found) = self.find(&first).await?;
-        let (header, first) = (self.header(revision).await?, found.records.list().first());
+        let header = self.header(revision).await?;
+        let first = found.records.list().first();
         Ok(first.map(|record| LeaderResponse { header, kv: Some(key_value(record)) }))
     }
 }

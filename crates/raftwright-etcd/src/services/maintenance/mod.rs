@@ -166,7 +166,8 @@ impl Etcd {
             Some(0)
         };
         view.scan(&Keys::prefix(""), revision, add).await?;
-        let (newest, compacted) = (view.revision(), view.compacted());
+        let newest = view.revision();
+        let compacted = view.compacted();
         Ok(HashKvResponse {
             header: self.header(newest).await?,
             hash,

@@ -93,8 +93,10 @@ struct Blobs {
 
 impl Blobs {
     fn send(&mut self, blob: &[u8]) -> io::Result<()> {
-        let (remaining_bytes, blob) = (self.remaining_bytes, Bytes::copy_from_slice(blob));
-        let (header, version) = (self.header.take(), ETCD_VERSION.into());
+        let remaining_bytes = self.remaining_bytes;
+        let blob = Bytes::copy_from_slice(blob);
+        let header = self.header.take();
+        let version = ETCD_VERSION.into();
         let response = SnapshotResponse { header, remaining_bytes, blob, version };
         let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), STALL_MAX));
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())

@@ -133,7 +133,8 @@ impl WatchStream {
 
     /// Waits for the next responses.
     async fn next(&mut self) -> Result<Vec<Message>, Status> {
-        let (marks, etcd) = (Arc::clone(&self.marks), Arc::clone(&self.etcd));
+        let marks = Arc::clone(&self.marks);
+        let etcd = Arc::clone(&self.etcd);
         while self.responses.is_empty() {
             if self.work >= SLICE_WORK {
                 self.etcd.spend(mem::take(&mut self.work)).await;
@@ -267,7 +268,8 @@ impl WatchStream {
             return Err("etcdserver: too many requests");
         }
         self.etcd.feed().add(&selection.keys, (self.number, watch_id), &self.marks);
-        let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
+        let has_progress = request.progress_notify;
+        let accepts_fragments = request.fragment;
         let copy = self.etcd.feed().copy();
         let watcher =
             Watcher { selection, cursor, copy, has_progress, accepts_fragments, is_idle: true };
@@ -421,7 +423,8 @@ impl From<&WatchCreateRequest> for Selection {
             end => Keys::Between(key, Bytes::copy_from_slice(end)),
         };
         let has = |unwanted| request.filters().all(|filter| filter != unwanted);
-        let (has_puts, has_deletions) = (has(FilterType::Noput), has(FilterType::Nodelete));
+        let has_puts = has(FilterType::Noput);
+        let has_deletions = has(FilterType::Nodelete);
         Self { keys, has_puts, has_deletions, has_previous: request.prev_kv, compacted: 0 }
     }
 }
@@ -450,7 +453,9 @@ fn split(events: Vec<KeyChange>, accepts_fragments: bool) -> Vec<Vec<KeyChange>>
     if !accepts_fragments {
         return vec![events];
     }
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for event in events {
         if !part.is_empty() && bytes + event.bytes() > FRAGMENT_BYTES {
             parts.push(mem::take(&mut part));

@@ -186,7 +186,8 @@ async fn every_watcher_gets_its_changes() {
     let mut filtered = Client::new(&etcd);
     filtered.create(WatchCreateRequest { filters: deletions, prev_kv: false, ..range }).await;
 
-    let (mut events, mut end) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut end = 0;
     for round in 0..20 {
         let changes = join_all((0..20).map(|step| change(&etcd, round * 20 + step))).await;
         end = changes.into_iter().max().expect("some");

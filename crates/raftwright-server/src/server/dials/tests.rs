@@ -9,14 +9,16 @@ const THERE: ConnectionId = ConnectionId(1);
 
 fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
     let from = PeerIdentity { incarnation, ..PeerIdentity::default() };
-    let (protocol, frame_bytes_max) = (Protocols::OURS.max, 1 << 20);
+    let protocol = Protocols::OURS.max;
+    let frame_bytes_max = 1 << 20;
     Frame::Welcome(Welcome { protocol, from, membership_state, frame_bytes_max, has_start: None })
 }
 
 /// Returns dials with a connection to a peer, established at time zero.
 fn connected() -> Dials {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
-    let (mut out, now) = (Vec::new(), Time(0));
+    let mut out = Vec::new();
+    let now = Time(0);
     dials.keep_connected(now, PEER, Role::Peer, ExpectedIdentity::default(), &mut out);
     assert_eq!(
         dials.handle_dial_result(now, DialId(1), Ok((THERE, Credential::default())), &mut out),
@@ -31,7 +33,8 @@ fn connected() -> Dials {
 /// Returns `true` if the peer is dialled at once after a connection that lasted this many
 /// milliseconds.
 fn dials_at_once(lasted: u64, was_of_use: bool) -> bool {
-    let (mut dials, mut out) = (connected(), Vec::new());
+    let mut dials = connected();
+    let mut out = Vec::new();
     dials.handle_lost_connection(Time(lasted), PEER, was_of_use, &mut out);
     let dialled = matches!(out[..], [Action::Dial { dial: DialId(2), .. }]);
     assert_eq!(dialled, !out.is_empty());
@@ -48,7 +51,8 @@ fn a_connection_that_lasted_is_dialled_again_at_once() {
 #[test]
 fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
-    let (mut out, now) = (Vec::new(), Time(0));
+    let mut out = Vec::new();
+    let now = Time(0);
     dials.keep_connected(now, 2, Role::Peer, ExpectedIdentity::default(), &mut out);
     dials.keep_connected(now, 3, Role::Peer, ExpectedIdentity::default(), &mut out);
     dials.handle_dial_result(now, DialId(2), Ok((THERE, Credential::default())), &mut out);
@@ -65,7 +69,8 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
     let incarnation = incarnation_of_key(&[7; 32]);
     for (key, accepted) in [(Some(incarnation), true), (Some(5), false), (None, false)] {
         let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
-        let (mut out, now) = (Vec::new(), Time(0));
+        let mut out = Vec::new();
+        let now = Time(0);
         dials.dial(now, DialPurpose::Meet { request: 1, address: ":1".into() }, &mut out);
         let credential = Credential { key, ..Credential::default() };
         dials.handle_dial_result(now, DialId(1), Ok((THERE, credential)), &mut out);

@@ -190,7 +190,8 @@ impl Member {
         let boot = from.boot();
         self.connections.set_kind(id, ConnectionKind::Unbound(peer, direction));
         if let Some(end) = self.connections.other_end(id) {
-            (end.boot, end.data) = (Some(boot), Some(from.data.clone()));
+            end.boot = Some(boot);
+            end.data = Some(from.data.clone());
         }
         self.update_bindings(now, |binding, out| {
             binding.handle_hello(now, id, direction, peer, boot, out)
@@ -203,7 +204,8 @@ impl Member {
         now: Time,
         act: impl FnOnce(&mut ConnectionBindings, &mut Vec<Output>),
     ) {
-        let (mut outputs, mut lost) = (Vec::new(), Vec::new());
+        let mut outputs = Vec::new();
+        let mut lost = Vec::new();
         act(&mut self.binding, &mut outputs);
         for output in outputs {
             match output {

@@ -104,7 +104,8 @@ struct Connection {
 impl Connections {
     pub(super) fn new(limits: ClientLimits) -> Self {
         let (all, inbound, outbound, guests) = Default::default();
-        let (turns, unread_max) = (FairQueue::new(limits), limits.unread_bytes_max);
+        let turns = FairQueue::new(limits);
+        let unread_max = limits.unread_bytes_max;
         let mut connections = Self { all, inbound, outbound, guests, turns, unread: 0, unread_max };
         connections.add(ConnectionId(LOCAL), ConnectionKind::Client);
         connections
@@ -323,7 +324,8 @@ impl Connections {
     /// room.
     pub(super) fn take_turns(&mut self, begun: &mut Begun, out: &mut Vec<Action>) {
         while let Some(client) = self.turns.next() {
-            let (is_crowded, (id, number)) = (self.is_crowded(), client);
+            let is_crowded = self.is_crowded();
+            let (id, number) = client;
             let Some(connection) = self.all.get_mut(&id) else { continue };
             let takes_answers = connection.takes_answers(is_crowded);
             let account = connection.client_account(number);

@@ -70,7 +70,8 @@ impl ElectionEvents {
         out.push(Action::RecordEvent("role", format!("{named} leads in term {term}")));
         match leader {
             Some(id) => {
-                let (address, own) = (address_or_id(id, members), id == self.me);
+                let address = address_or_id(id, members);
+                let own = id == self.me;
                 out.push(Action::Tell(Notice::Leads { address, term, own }));
             }
             None if had_one => out.push(Action::Tell(Notice::NoLeader { term })),

@@ -189,7 +189,8 @@ impl Member {
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
-        let (command_cost, begun) = (self.replica.command_cost(&request), self.requests.len());
+        let command_cost = self.replica.command_cost(&request);
+        let begun = self.requests.len();
         let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {
             let what = "too many requests wait for their turn".into();
@@ -212,7 +213,8 @@ impl Member {
         from: NodeId,
         message: PeerMessage,
     ) -> Result<(), String> {
-        let (free_log_bytes, digest) = (message.free_log_bytes, message.digest);
+        let free_log_bytes = message.free_log_bytes;
+        let digest = message.digest;
         if let PeerContent::Whole(Message::PreVote(_)) = message.content {
             self.removed_peers.handle_removed_candidate(now, from);
         }

@@ -123,7 +123,8 @@ impl Member {
         let frame = encode_message(message, entries, self.space.free_log_bytes(), digest);
         let marks = match message {
             Message::AppendEntries(append) if !append.entries.is_empty() => {
-                let (prev, many) = (append.prev_log_id.index, append.entries.len() as u64);
+                let prev = append.prev_log_id.index;
+                let many = append.entries.len() as u64;
                 self.counts.appends_sent += 1;
                 self.counts.entries_sent += many;
                 Some((prev, Index(prev.0 + many)))

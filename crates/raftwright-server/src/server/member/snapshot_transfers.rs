@@ -260,7 +260,8 @@ impl Member {
         for (peer, outgoing) in &mut self.transfers.to {
             if may_send(outgoing) {
                 outgoing.reading = true;
-                let (peer, offset) = (*peer, outgoing.sent);
+                let peer = *peer;
+                let offset = outgoing.sent;
                 self.actions.push(Action::Snapshot(SnapshotJob::Read { peer, offset }));
             }
         }
@@ -269,7 +270,8 @@ impl Member {
     /// Sends a piece of the snapshot to a peer after it was read from disk.
     fn send_snapshot_piece(&mut self, now: Time, peer: NodeId, offset: u64, bytes: Bytes) {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return };
-        (outgoing.reading, outgoing.heard) = (false, now);
+        outgoing.reading = false;
+        outgoing.heard = now;
         let Some(connection) = outgoing.connection else { return };
         if bytes.is_empty() {
             return self.handle_unreadable_snapshot(now, peer);
@@ -419,7 +421,8 @@ impl Member {
             // A complete snapshot is about to become this member's state. For another one, the
             // leader must ask again.
             let before = if incoming.info == info {
-                (incoming.from, incoming.term) = (from, term);
+                incoming.from = from;
+                incoming.term = term;
                 incoming.connection.replace(connection)
             } else {
                 Some(connection)
@@ -498,7 +501,8 @@ impl Member {
             }
             Ok(None) if incoming.finishing => {}
             Ok(None) => {
-                (incoming.have, incoming.finishing) = (incoming.info.bytes, true);
+                incoming.have = incoming.info.bytes;
+                incoming.finishing = true;
                 incoming.work = work;
                 let machine = Box::new(self.replica.machine().fresh());
                 self.actions.push(Action::Snapshot(SnapshotJob::Finish(machine)));

@@ -64,7 +64,8 @@ impl DiskMonitor {
     const fn set_room(&mut self, room: LogSpace) {
         self.room = room;
         if !room.segment_wanted {
-            (self.failing, self.full) = (false, false);
+            self.failing = false;
+            self.full = false;
         }
     }
 
@@ -104,7 +105,8 @@ impl DiskMonitor {
     }
 
     pub(super) const fn disk_seen(&mut self, free: u64) {
-        (self.looking, self.disk_free) = (false, free);
+        self.looking = false;
+        self.disk_free = free;
     }
 
     /// Requests a new log segment, if the log needs one, and a check of the disk. Only one of each
