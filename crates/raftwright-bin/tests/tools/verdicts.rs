@@ -200,7 +200,7 @@ fn every_error_contains_a_next_step() {
             "remove this member",
             "put back",
             "use the newer program",
-            "check the disk",
+            "a healthy majority repairs",
             "start the server",
         ];
         let told = text.contains(": d/") && advice.iter().any(|advice| text.contains(advice));

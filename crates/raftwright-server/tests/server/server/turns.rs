@@ -217,7 +217,7 @@ fn each_commit_is_full_beside_a_light_client_however_long_it_takes() {
 
 #[test]
 fn large_requests_get_the_same_units_as_small_ones() {
-    let mut leader = Leader::leading(ClientLimits::default());
+    let mut leader = Leader::leading(ClientLimits { shared_max: 4096, ..ClientLimits::default() });
     (5..8).for_each(|id| leader.connect(id));
     leader.ask(5, 4096 + 16, &write());
     leader.step();
