@@ -75,7 +75,7 @@ fn near_the_quota_the_history_goes_and_a_watcher_that_keeps_up_stays() {
     assert_eq!(old["error"], "etcdserver: mvcc: required revision has been compacted");
     wait_until("`raft why` tells of it", || {
         let why = run(&cluster.scene, raft(["why", "--endpoints", &cluster.list]));
-        why.out.contains("history shortened") && why.out.contains("raise --quota")
+        why.out.contains("history shortened") && why.out.contains("raise the quota")
     });
 }
 

@@ -119,7 +119,7 @@ fn every_refusal_is_a_status_and_a_line_in_the_log() {
     wrong_port.set_read_timeout(Some(TIMEOUT)).expect("a limit");
     wrong_port.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
     drop(wrong_port.read_to_end(&mut Vec::new()));
-    server.process().wait_err("etcd clients and browsers need the address of --http");
+    server.process().wait_err("clients and browsers need a client URL");
 }
 
 #[test]

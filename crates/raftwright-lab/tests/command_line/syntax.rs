@@ -66,8 +66,9 @@ fn every_classic_spelling_of_a_server() {
         ("-c a:1,[::1]:2 -p [::1]:2", "server --cluster a:1,[::1]:2 --listen [::1]:2"),
     ];
     for (classic, modern) in pairs {
-        // Only the names of the flags for messages differ.
+        // Only the names of the flags for messages differ, and the format of the printed lines.
         let text = format!("{:?}", words(classic)).replace("\"-c\"", "\"--cluster\"");
+        let text = text.replace("keeps_output_format: true", "keeps_output_format: false");
         assert_eq!(text.replace("\"-p\"", "\"--listen\""), format!("{:?}", words(modern)));
     }
 }

@@ -81,10 +81,7 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
     assert_eq!(sum(&impatient, Consistency::Local), None);
     let status = cluster.node(2).status().wait().expect("a status");
     let problems = &status.stats.problems;
-    assert!(
-        problems.iter().any(|it| it.to_string().contains("raft member refill")),
-        "{problems:?}"
-    );
+    assert!(problems.iter().any(|it| it.to_string().contains("a refill mends it")), "{problems:?}");
     let metrics = String::from(MetricsPage::default().with_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
