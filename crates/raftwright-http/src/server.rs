@@ -12,10 +12,12 @@ use std::{future, io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
+use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::Frontend;
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::source::ClientListener;
 use raftwright_etcd::{Etcd, Phase, log_refusal};
+use raftwright_protocol::fill;
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, mpsc};
@@ -27,7 +29,7 @@ use crate::connection::{self, CONNECTION_BYTES};
 use crate::listen::{Accepted, Content, HttpListeners, Listener};
 use crate::routes::App;
 use crate::site::Site;
-use crate::source::{HttpSource, OwnServer, TIMEOUT, create_client};
+use crate::source::{HttpSource, OwnServer, TIMEOUT};
 use crate::waiting::open_when_promoted;
 
 /// Default maximum of the threads for clients. More than these outrun the event loop.
@@ -104,7 +106,12 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
     let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
     let interval = source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL);
     let options = source.client_options;
-    let connect = move |member| create_client(options, vec![member], TIMEOUT);
+    let connect = move |member| {
+        Client::new(
+            [member],
+            fill!(ClientOptions { timeout: TIMEOUT, fail_fast: true, ..options() }),
+        )
+    };
     let mut workers = Vec::new();
     let mut etcd = None;
     for _ in 0..count {

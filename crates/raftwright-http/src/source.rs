@@ -85,7 +85,7 @@ impl HttpSource<'_> {
 }
 
 /// Creates a client that sends its requests to these servers.
-pub(crate) fn create_client(
+fn create_client(
     options: fn() -> ClientOptions,
     asked: Vec<Address>,
     timeout: Duration,

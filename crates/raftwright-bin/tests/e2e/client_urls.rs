@@ -115,6 +115,10 @@ fn administration_needs_the_role_root() {
         members.ask(line).exits(6);
         members.ask(&format!("{line} --user alice:pw")).exits(6);
     }
+    members.ask("status").says(["--user", "role root"]);
+    let at_peer =
+        members.ask(&format!("status --user alice:pw --endpoints {}", url(members.peers[0])));
+    assert!(!at_peer.out.contains(&members.address(1)), "{at_peer:?}");
     members.ask("verify --user root:wrong").exits(6).says(["wrong name or password", "--user"]);
     for line in ADMINISTRATION.into_iter().chain(["put app/a 1"]) {
         members.ask(&format!("{line} --user root --password pw")).exits(0);

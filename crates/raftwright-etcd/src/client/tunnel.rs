@@ -51,6 +51,8 @@ struct Shared {
     urls: Vec<ClientUrl>,
     tls: TlsConnector,
     login: Option<AuthPasswordRequest>,
+    /// The user has chosen who to be, or whom to trust.
+    has_credentials: bool,
     /// Valid at all members.
     token: Mutex<String>,
     /// Client URLs by the address of their member, the one that is known to work first.
@@ -97,6 +99,9 @@ impl AdminTunnel {
         }
         let tls =
             credentials.tls(urls.iter().any(|url| url.is_tls)).map_err(|why| why.to_string())?;
+        let has_credentials = credentials.login.is_some()
+            || credentials.certificate.is_some()
+            || credentials.ca.is_some();
         let login = credentials.login.map(|(name, password)| AuthPasswordRequest {
             name,
             password,
@@ -106,6 +111,7 @@ impl AdminTunnel {
             urls,
             tls,
             login,
+            has_credentials,
             token: Mutex::default(),
             members: Mutex::default(),
         })))
@@ -198,8 +204,15 @@ impl AdminTunnel {
 impl Tunnel for AdminTunnel {
     fn connect(&self, endpoint: Address) -> TunnelFuture<'_, Arc<dyn TunnelConnection>> {
         Box::pin(async move {
-            let Some(url) = self.given(&endpoint) else { return self.open_member(&endpoint).await };
-            Ok(Arc::new(self.open(url).await?) as _)
+            let opened = match self.given(&endpoint) {
+                Some(url) => self.open(url).await.map(|direct| Arc::new(direct) as _),
+                None => self.open_member(&endpoint).await,
+            };
+            opened.map_err(|error| match error {
+                // The port of the members would ignore the credentials, so the client must not try it.
+                DialError::NoTunnel(why) if self.0.has_credentials => DialError::Failed(why),
+                error => error,
+            })
         })
     }
 }

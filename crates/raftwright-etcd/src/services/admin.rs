@@ -5,7 +5,8 @@
 
 use raftwright::frontend::Frontend;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Answer, Reply, Request, Sections, UserId};
+use raftwright_protocol::{Answer, Reason, Refusal, Reply, Request, Sections, UserId};
+use raftwright_store::Command;
 
 use crate::message::{Kind, Message};
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
@@ -29,7 +30,12 @@ impl AdminService<'_> {
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(&sent.frame) else {
             return Err(Status::malformed("the frame is no request"));
         };
-        self.check(&request).await?;
+        if !self.knows_users_for(&request).await {
+            return Ok(response_with(Refusal::not_applied(Reason::NoLeader).into()));
+        }
+        if needs_administrator(&request) {
+            self.0.check_administrator(self.0.node.user())?;
+        }
         let kind = if request.rules().needs_sessions { Kind::Write } else { Kind::Read };
         // A new leader refuses all but root until it has committed an entry, which may be just what the operator looks into.
         let node =
@@ -40,10 +46,10 @@ impl AdminService<'_> {
         Ok(response)
     }
 
-    /// Adds the rules of this port to those of the server.
-    async fn check(&self, request: &Request) -> Result<(), Status> {
+    /// Returns `true` if the users that this member has are new enough to decide on a request.
+    async fn knows_users_for(&self, request: &Request) -> bool {
         let etcd = self.0;
-        let knows_users = match request {
+        match request {
             // An operator needs these while there is no leader. They show no keys.
             Request::AcceptLoss => true,
             _ if is_diagnosis(request) => true,
@@ -55,14 +61,6 @@ impl AdminService<'_> {
             }
             // The leader checks the user, and a member without a leader says so.
             _ => !etcd.is_serving() || etcd.wait_for_users().await,
-        };
-        if !knows_users {
-            return Err(Status::starting());
-        }
-        match request {
-            // As for `/v1/status`.
-            Request::Report(_) => etcd.check_administrator(etcd.node.user()),
-            _ => Ok(()),
         }
     }
 
@@ -80,11 +78,50 @@ impl AdminService<'_> {
         let client = (self.0.connect)(address).map_err(|error| unavailable(error.to_string()))?;
         let report =
             client.report(Sections::STATUS).await.map_err(|error| unavailable(error.what))?;
-        let reply = Reply { answer: Answer::Report(Box::new(report)), forwarded_to: None };
-        Ok(encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() }))
+        Ok(response_with(Answer::Report(Box::new(report))))
     }
 }
 
 const fn is_diagnosis(request: &Request) -> bool {
     matches!(request, Request::Report(Sections::STATUS | Sections::DIAGNOSIS))
+}
+
+/// Returns `true` if this port asks for more rights than the server does at its own.
+fn needs_administrator(request: &Request) -> bool {
+    match request {
+        // As for `/v1/status`.
+        Request::Report(_) => true,
+        // The store lets a writer of all keys compact and set alarms, and etcd's API does not.
+        Request::Write { command, .. } => {
+            !matches!(Command::decode(command), Ok(Command::Txn(_) | Command::Message(_)))
+        }
+        _ => false,
+    }
+}
+
+fn response_with(answer: Answer) -> Message {
+    let reply = Reply { answer, forwarded_to: None };
+    encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() })
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_store::Txn;
+
+    use super::*;
+
+    #[test]
+    fn users_send_no_command_that_etcd_keeps_for_root() {
+        let needs_root = |command: Command| {
+            needs_administrator(&Request::Write {
+                session: 1,
+                sequence: 1,
+                lowest_unacknowledged: 1,
+                command: command.encode(),
+            })
+        };
+        assert!(!needs_root(Txn::put("beer", "cold").into()));
+        assert!(needs_root(Command::Compact(2)));
+        assert!(needs_root(Command::SetAlarm { member: 1, is_on: true }));
+    }
 }

@@ -11,7 +11,7 @@ use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::accept_loss::accept_loss_command;
 use crate::commands::recover;
-use crate::endpoints::endpoints_option;
+use crate::endpoints::{endpoints_option, uses_client_urls};
 use crate::errors::{
     Problem, add_command, how_to_join, init_or_join, other_program, refill_command, replace_command,
 };
@@ -183,7 +183,10 @@ impl StatusReport {
             Some(_) => return None,
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = first_step_hint(self);
+        problem.hint = match uses_client_urls() && !is_answered {
+            true => Some(NO_ANSWER_AT_URLS.into()),
+            false => first_step_hint(self),
+        };
         Some(problem)
     }
 }
@@ -544,6 +547,10 @@ fn join_names(rows: &[&ServerRow]) -> String {
     join_words(&rows.iter().map(|row| row.address.as_str()).collect::<Vec<_>>())
 }
 
+/// Next step if no client URL gives a report. The servers may run, and not know who may see it.
+const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down. Without a leader, only \
+    status, why and member accept-loss work there, and no login with a password";
+
 /// Next step if two clusters claim one address.
 const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop all \
     servers of the other one now. Keep their directories, move their secret files away if they \
@@ -551,6 +558,9 @@ const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop
 
 /// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
 fn hint_after_denial(is_answered: bool) -> String {
+    if uses_client_urls() {
+        return "give the credentials of a user with the role root, as for etcdctl: --cacert, --cert and --key, or --user".into();
+    }
     let login = "log in: run raft join-token on the machine of a server, then raft login TOKEN here. \
                  Or use a login with more rights";
     match is_answered {
