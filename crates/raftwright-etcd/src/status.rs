@@ -227,7 +227,7 @@ impl From<Refusal> for Status {
                 return Self::new(Code::DataLoss, "corrupt cluster")
                     .because(format_args!("not applied: {refusal}; see: etcdctl alarm list"));
             }
-            Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::OutOfTurn => {
+            Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::StaleStep => {
                 let text = format_args!("{refusal}; check that all members run the same version");
                 return Self::refusal(Code::Internal, text);
             }

@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use raftwright::budget::Place;
+use raftwright::budget::ConnectionPermit;
 use raftwright_etcd::{Api, Etcd, Phase};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
@@ -56,7 +56,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 /// An open HTTP connection.
 pub(crate) struct Connection {
     site: Arc<Site>,
-    pub(crate) place: Place,
+    pub(crate) place: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
     /// `None` at an address without etcd's API.
@@ -68,7 +68,7 @@ pub(crate) struct Connection {
 /// Serves a connection until it ends. `etcd` is the service for this thread.
 pub(crate) async fn serve(
     socket: Accepted,
-    place: Place,
+    place: ConnectionPermit,
     site: Arc<Site>,
     etcd: Option<Arc<Etcd>>,
 ) {

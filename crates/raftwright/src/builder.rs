@@ -551,7 +551,7 @@ impl From<LoadError> for Failure {
                 FailureClass::TooNew
             }
             LoadError::StateMachine(_) => FailureClass::StateMachine,
-            LoadError::Misfit(_) | LoadError::Recovered => FailureClass::OtherDatabase,
+            LoadError::Mismatch(_) | LoadError::Recovered => FailureClass::OtherDatabase,
         };
         Self { class, what: error.to_string() }
     }

@@ -107,7 +107,7 @@ fn failure(error: Error) -> Problem {
         Error::Cluster(why) => {
             Problem::new(Exit::Unknown, why).hint("the import may go on; raft status shows it")
         }
-        Error::OutOfTurn => {
+        Error::StaleStep => {
             Problem::new(Exit::Refused, "another command came first; nothing was changed")
                 .hint("see raft status")
         }

@@ -451,7 +451,7 @@ pub(super) fn problem(error: Error) -> Problem {
             Exit::Refused,
             "begin again when the source has fewer writes, or allow a longer pause with --max-pause",
         ),
-        Error::Unfit(_) | Error::Stalled(_) | Error::OutOfTurn => {
+        Error::Unfit(_) | Error::Stalled(_) | Error::StaleStep => {
             (Exit::Refused, "see raft status; then run the command again, or with --abort")
         }
     };

@@ -98,7 +98,7 @@ pub enum Action {
     /// Create a spare segment, if the log needs one.
     MakeSegment,
     /// Check how full the disk is.
-    LookAtDisk,
+    PollDisk,
     /// Write this node state into the data directory, durably, before any later action.
     Store(NodeState),
     /// Move the damaged files aside, and store this identity: see [`raftwright_log::DataDir::begin_again_as`].
@@ -129,9 +129,9 @@ pub enum Action {
         reply: Box<Reply>,
     },
     /// Show a notice to the operator.
-    Tell(Notice),
+    Log(Notice),
     /// Tell the operator about a refused connection.
-    TellRefused(Box<HelloRefused>),
+    LogRefusal(Box<HelloRefused>),
     /// Warn the operator of a protocol error made by the other end of a connection.
     WarnProtocolError(String),
     /// Record an event for `raft status` and the console: its kind and a text.

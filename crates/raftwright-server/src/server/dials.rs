@@ -474,7 +474,7 @@ impl Dials {
             && kept.told.len() < TOLD_MAX
             && kept.told.insert(why.to_string())
         {
-            out.push(Action::Tell(Notice::Warning(format!(
+            out.push(Action::Log(Notice::Warning(format!(
                 "cannot reach {}: {why}",
                 kept.to.address
             ))));

@@ -151,7 +151,7 @@ impl Joining {
     #[must_use]
     pub fn damaged(settings: Settings, damage: Damage, seed: u64, now: Time) -> Self {
         let mut joining = Self::new(settings, &NodeState::Member(damage.me.clone()), seed, now);
-        joining.actions.push(Action::Tell(Notice::Damaged(damage.what.clone())));
+        joining.actions.push(Action::Log(Notice::Damaged(damage.what.clone())));
         joining.damage = Some(damage);
         joining
     }
@@ -191,7 +191,7 @@ impl Joining {
                 self.handle_member_connection(now, connection, &welcome.from);
             }
             Some(DialOutcome::Unwelcome { refused, .. }) => {
-                self.actions.push(Action::TellRefused(refused));
+                self.actions.push(Action::LogRefusal(refused));
             }
             // Initial members are dialled until they answer, and no other servers are dialled.
             _ => {}
@@ -443,12 +443,12 @@ impl Joining {
                 Output::Formed(formed) => self.join_formed_cluster(formed),
                 Output::Send(id, report) => self.push(id, &Frame::Bootstrap(report)),
                 Output::Obstacle(
-                    misfit @ (Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }),
+                    mismatch @ (Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }),
                 ) => {
-                    self.end.get_or_insert(End::Misfit(misfit.to_string()));
+                    self.end.get_or_insert(End::Mismatch(mismatch.to_string()));
                     self.leave_at = Some(now + self.settings.election_timeout / 2);
                 }
-                Output::Obstacle(other) => self.actions.push(Action::Tell(other.operator_notice())),
+                Output::Obstacle(other) => self.actions.push(Action::Log(other.operator_notice())),
             }
         }
     }
@@ -508,8 +508,7 @@ impl Joining {
                     "a leader repairs this member as {id}; the files of {0} stay in damaged-{0}: check the disk",
                     old.id
                 );
-                self.actions
-                    .extend([Action::BeginAgainAs(me), Action::Tell(Notice::Warning(what))]);
+                self.actions.extend([Action::BeginAgainAs(me), Action::Log(Notice::Warning(what))]);
             }
             None => self.actions.push(Action::Store(NodeState::Member(me))),
         }
@@ -582,7 +581,7 @@ impl Joining {
         };
         if notice != self.reported {
             self.reported.clone_from(&notice);
-            self.actions.extend(notice.map(Action::Tell));
+            self.actions.extend(notice.map(Action::Log));
         }
     }
 
@@ -670,7 +669,7 @@ impl Joining {
         let claim = self.claims.iter().next().map(|claim| claim.by.clone());
         self.creates = claim.is_none() && self.claims_due.is_some();
         if let Some(by) = claim {
-            self.actions.push(Action::Tell(former_cluster_notice("creates no cluster", &by)));
+            self.actions.push(Action::Log(former_cluster_notice("creates no cluster", &by)));
         } else if self.claims_due.is_none() {
             self.create_cluster_of_one();
         }

@@ -84,7 +84,7 @@ pub enum End {
     /// The configuration at this index removed the member.
     Removed(Index),
     /// The server does not fit the cluster that it was to found; the text says why.
-    Misfit(String),
+    Mismatch(String),
     /// The files of the member are damaged; the text says where.
     Damaged(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
@@ -98,7 +98,7 @@ pub enum Next {
     /// directory first.
     Stop(Option<Box<NodeState>>),
     /// The server must end, because it does not fit the cluster that it was to found.
-    Misfit(String),
+    Mismatch(String),
     /// The server must end: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
     /// The server must end: its files are damaged, and it has no peer that could repair it.
@@ -282,17 +282,17 @@ impl Server {
         }
     }
 
-    /// Handles the end of a connection. `nonsense` describes received bytes that are not a valid
+    /// Handles the end of a connection. `protocol_error` describes received bytes that are not a valid
     /// frame.
     pub fn handle_closed_connection(
         &mut self,
         now: Time,
         id: ConnectionId,
-        nonsense: Option<String>,
+        protocol_error: Option<String>,
     ) {
         match self {
             Self::Joining(joining) => joining.handle_closed_connection(now, id),
-            Self::Member(member) => member.handle_closed_connection(now, id, nonsense),
+            Self::Member(member) => member.handle_closed_connection(now, id, protocol_error),
         }
     }
 
@@ -375,7 +375,7 @@ impl Server {
     pub fn into_next(self, end: End) -> Next {
         match (end, self) {
             (End::Stopped, _) => Next::Stop(None),
-            (End::Misfit(what), _) => Next::Misfit(what),
+            (End::Mismatch(what), _) => Next::Mismatch(what),
             (End::Halted(why), _) => Next::Halted(why),
             (End::Damaged(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
             (End::Damaged(what), Self::Member(member)) => {

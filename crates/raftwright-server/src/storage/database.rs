@@ -31,7 +31,7 @@ pub enum LoadError {
     StateMachine(#[from] io::Error),
     /// The database does not belong to the data directory. It was not changed.
     #[error("{0}; {REMEDY}")]
-    Misfit(#[from] Misfit),
+    Mismatch(#[from] Mismatch),
     /// The database was changed by a recovery, and the data directory was not.
     #[error(
         "the database was changed by a recovery, and this data directory is from before it; start \
@@ -46,7 +46,9 @@ impl LoadError {
     pub const fn is_damage(&self, log: &RecoveredLog) -> bool {
         match self {
             Self::Snapshot(SnapshotError::Damaged { .. }) => true,
-            Self::Misfit(Misfit::Ahead(..) | Misfit::OtherHistory(_)) => log.lost_through.is_some(),
+            Self::Mismatch(Mismatch::Ahead(..) | Mismatch::OtherHistory(_)) => {
+                log.lost_through.is_some()
+            }
             _ => false,
         }
     }
@@ -54,7 +56,7 @@ impl LoadError {
 
 /// The way in which a database does not belong to a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Misfit {
+pub enum Mismatch {
     /// The directory has never been that of a member.
     #[error("the database has the state of a cluster, and the data directory is new")]
     NewDirectory,
@@ -83,7 +85,7 @@ pub enum Misfit {
 pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), LoadError> {
     dir.set_has_database(machine.is_on_disk());
     if matches!(dir.identity(), NodeState::New { .. }) && machine.committed()?.is_some() {
-        return Err(Misfit::NewDirectory.into());
+        return Err(Mismatch::NewDirectory.into());
     }
     Ok(())
 }
@@ -116,7 +118,7 @@ pub(super) fn load(
     if let Some(theirs) = checkpoint.take_if(|checkpoint| checkpoint.cluster != cluster)
         && !is_superseded(&theirs, log, snapshots)?
     {
-        return Err(Misfit::OtherCluster(theirs.cluster, cluster).into());
+        return Err(Mismatch::OtherCluster(theirs.cluster, cluster).into());
     }
     if !recovers && checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_recovered) {
         return Err(LoadError::Recovered);
@@ -135,9 +137,9 @@ pub(super) fn load(
         *machine = newer;
     }
     let at = machine.database.map_or_else(LogId::default, |database| database.at);
-    if let Err(misfit) = check_fit(at, log) {
+    if let Err(mismatch) = check_fit(at, log) {
         // The file that the log depends on is the cause, and may be readable at the next start.
-        return Err(faults.into_iter().next().map_or(misfit.into(), LoadError::Snapshot));
+        return Err(faults.into_iter().next().map_or(mismatch.into(), LoadError::Snapshot));
     }
     machine.refresh();
     Ok(notices_of_unusable_snapshots(&faults))
@@ -175,13 +177,13 @@ fn newer_snapshot(
 }
 
 /// Checks that the log continues a database that ends with the entry `at`.
-fn check_fit(at: LogId, log: &RecoveredLog) -> Result<(), Misfit> {
+fn check_fit(at: LogId, log: &RecoveredLog) -> Result<(), Mismatch> {
     let run = log.term_starts.iter().rfind(|(first, _)| *first <= at.index);
     match at.index {
-        index if index > log.last_index => Err(Misfit::Ahead(at, log.last_index)),
-        Index(0) if at.index < log.start.index => Err(Misfit::Empty(log.start)),
-        index if index < log.start.index => Err(Misfit::Behind(at, log.start)),
-        _ if run.is_some_and(|(_, term)| *term != at.term) => Err(Misfit::OtherHistory(at)),
+        index if index > log.last_index => Err(Mismatch::Ahead(at, log.last_index)),
+        Index(0) if at.index < log.start.index => Err(Mismatch::Empty(log.start)),
+        index if index < log.start.index => Err(Mismatch::Behind(at, log.start)),
+        _ if run.is_some_and(|(_, term)| *term != at.term) => Err(Mismatch::OtherHistory(at)),
         _ => Ok(()),
     }
 }

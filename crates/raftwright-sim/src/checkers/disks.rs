@@ -11,7 +11,7 @@ use raftwright_log::{
     SnapshotError, SnapshotInfo, Snapshots, Write,
 };
 use raftwright_protocol::wire::decode_membership;
-use raftwright_server::storage::database::{LoadError, Misfit};
+use raftwright_server::storage::database::{LoadError, Mismatch};
 
 use super::log_matching::{decode_slices, digest_of};
 use super::{CheckResult, EntryDigest};
@@ -382,7 +382,7 @@ fn newest_readable_snapshot(
     log: &Log,
     database: LogId,
 ) -> Result<Index, LogError> {
-    let mut wrong = LoadError::Misfit(Misfit::Behind(database, log.recovered.start));
+    let mut wrong = LoadError::Mismatch(Mismatch::Behind(database, log.recovered.start));
     for id in log.recovered.snapshot.iter().chain(&log.recovered.older_snapshots) {
         match snapshots.open(*id).and_then(|reader| reader.verify()) {
             Ok(()) => return Ok(id.index),
@@ -408,10 +408,10 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
         {
             return OpenError::Io { doing: "fill", path: DATABASE.into(), source };
         }
-        LoadError::Misfit(why @ (Misfit::Ahead(..) | Misfit::OtherHistory(_))) => {
+        LoadError::Mismatch(why @ (Mismatch::Ahead(..) | Mismatch::OtherHistory(_))) => {
             return damaged("wal".into(), 0, why.to_string());
         }
-        LoadError::Misfit(why @ (Misfit::Behind(..) | Misfit::Empty(_))) => {
+        LoadError::Mismatch(why @ (Mismatch::Behind(..) | Mismatch::Empty(_))) => {
             return damaged("snap".into(), 0, why.to_string());
         }
         other => return damaged(DATABASE.into(), 0, other.to_string()),

@@ -172,7 +172,7 @@ impl Process {
                 let delay = world.random.below(200);
                 self.schedule(world, delay, Work::Spare);
             }
-            Action::LookAtDisk => {
+            Action::PollDisk => {
                 let delay = world.random.below(10);
                 self.schedule(world, delay, Work::FreeSpace);
             }
@@ -186,8 +186,8 @@ impl Process {
             Action::Answer { request, reply } => {
                 self.local.clients.handle_reply(world.now(), request, *reply);
             }
-            Action::Tell(notice) => self.tell(world, &notice),
-            Action::TellRefused(refused) => {
+            Action::Log(notice) => self.tell(world, &notice),
+            Action::LogRefusal(refused) => {
                 world.trace(format_args!("{}: {refused}", self.address));
                 world.checkers.probe(Probe::HelloRefused);
             }

@@ -370,7 +370,7 @@ impl Process {
             Next::Halted(why) if is_disk_fault(&why) => {
                 self.ends.get_or_insert(why.to_string());
             }
-            Next::Misfit(why) => world.checkers.fail("starts", why),
+            Next::Mismatch(why) => world.checkers.fail("starts", why),
             Next::Halted(why) => world.checkers.fail("starts", why.to_string()),
         }
         if self.ends.is_none() {

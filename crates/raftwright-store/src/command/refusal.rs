@@ -62,7 +62,7 @@ pub enum Refusal {
     Fenced,
     /// A step does not fit the state of the standby, or the store is none.
     #[error("the step does not fit the state of the standby")]
-    OutOfTurn,
+    StaleStep,
 }
 
 impl Refusal {
@@ -82,7 +82,7 @@ impl Refusal {
             Self::LeaseExists => (11, 0),
             Self::Standby => (12, 0),
             Self::Fenced => (13, 0),
-            Self::OutOfTurn => (14, 0),
+            Self::StaleStep => (14, 0),
         };
         to.put_u8(code);
         to.put_u64_le(number);
@@ -108,7 +108,7 @@ impl Refusal {
             (11, 0) => Self::LeaseExists,
             (12, 0) => Self::Standby,
             (13, 0) => Self::Fenced,
-            (14, 0) => Self::OutOfTurn,
+            (14, 0) => Self::StaleStep,
             _ => return Err(Self::Malformed),
         };
         Ok(refusal)

@@ -115,8 +115,8 @@ impl<C: Cluster> Follower<'_, C> {
             }
             // The source is meant to stop then.
             Error::Source(_) if state.phase == Phase::Stopping => return Ok(None),
-            Error::Cluster(_) | Error::OutOfTurn if !is_repeated => return Ok(None),
-            Error::OutOfTurn => Step::Problem("the leader is interrupted again and again".into()),
+            Error::Cluster(_) | Error::StaleStep if !is_repeated => return Ok(None),
+            Error::StaleStep => Step::Problem("the leader is interrupted again and again".into()),
             Error::Diverged(why) => Step::Diverged(why.clone()),
             Error::Gap(_) | Error::OtherSource { .. } => {
                 Step::Problem(format!("{error}. {WAYS_ON}"))
@@ -231,7 +231,7 @@ impl<C: Cluster> Follower<'_, C> {
             let (_, revision) = look(source, &before).await?;
             let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
             if state.reimport != Reimport::No {
-                return Err(Error::OutOfTurn);
+                return Err(Error::StaleStep);
             }
             good_looks += u64::from(state.revision > before.revision || state.revision >= revision);
             if good_looks == GOOD_LOOKS {
@@ -345,7 +345,7 @@ impl Chore {
             self.problem.replace(Some(format!("{} has failed: {error}", self.name)));
         }
         match error {
-            Error::Unfit(_) | Error::Compacted | Error::OutOfTurn => Ok(false),
+            Error::Unfit(_) | Error::Compacted | Error::StaleStep => Ok(false),
             error => Err(error),
         }
     }
@@ -469,7 +469,7 @@ async fn copy_leases_and_compactions(
         if state.phase == Phase::Following {
             leases = match copy_leases(cluster, source, state.epoch, 0).await {
                 // A take-over has just begun, and must not wait for a new connection.
-                Err(Error::OutOfTurn) => 0,
+                Err(Error::StaleStep) => 0,
                 result => result?,
             };
             if let Some(first) = source.compacted_above(compacted).await?

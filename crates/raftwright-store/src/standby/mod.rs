@@ -128,7 +128,7 @@ pub enum Error {
     #[error(
         "the take-over was ended or overtaken: by another command, or because the source has changed its fence or users, or compacted too early"
     )]
-    OutOfTurn,
+    StaleStep,
     #[error("the source has the cluster id {found:x}, but this standby is a copy of {wanted:x}")]
     OtherSource { found: u64, wanted: u64 },
     #[error("the standby has stopped following: {0}")]
@@ -172,7 +172,7 @@ pub enum Error {
 
 fn decode(response: &Bytes) -> Result<Answer, Error> {
     match Answer::decode(response) {
-        Ok(Answer::Refused(Refusal::OutOfTurn)) => Err(Error::OutOfTurn),
+        Ok(Answer::Refused(Refusal::StaleStep)) => Err(Error::StaleStep),
         Ok(Answer::Refused(Refusal::Compacted { .. })) => Err(Error::Compacted),
         Ok(Answer::Refused(refusal)) | Err(refusal) => Err(Error::Cluster(refusal.to_string())),
         Ok(answer) => Ok(answer),

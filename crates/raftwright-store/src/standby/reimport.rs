@@ -33,7 +33,7 @@ pub async fn reimport(
         } else if is_idle {
             let why = "the leader gets nothing from the source; do all servers have --source?";
             match apply_step(cluster, Step::Problem(why.into())).await {
-                Ok(_) | Err(Error::OutOfTurn) => {}
+                Ok(_) | Err(Error::StaleStep) => {}
                 Err(error) => return Err(error),
             }
         }

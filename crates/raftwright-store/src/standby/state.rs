@@ -431,7 +431,7 @@ impl Store {
         let mut standby = match &self.standby {
             None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
             Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
-            _ => return Answer::Refused(Refusal::OutOfTurn),
+            _ => return Answer::Refused(Refusal::StaleStep),
         };
         standby.time_ms = time_ms;
         let was_replacing = standby.reimport == Reimport::Running;

@@ -20,7 +20,7 @@ pub const MAX_PAUSE_MS: u64 = 5000;
 const LAG_SHARE: u64 = 5;
 
 /// Time for which a standby may have a problem, not look at its source, or get no closer to it, before a take-over gives up.
-const PATIENCE_MS: u64 = 15_000;
+const STALL_TIMEOUT_MS: u64 = 15_000;
 
 /// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
 const STOP_MS: u64 = 30_000;
@@ -215,13 +215,13 @@ async fn abort_epoch<S: Source>(
     epoch: u64,
 ) -> Result<usize, Error> {
     match apply_step(cluster, Step::Abort { epoch }).await {
-        Err(Error::OutOfTurn) => match read_state(cluster).await? {
+        Err(Error::StaleStep) => match read_state(cluster).await? {
             Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
             // The standby has seen the same obstacle, and was faster.
             state @ Standby { phase: Phase::Following, .. } => {
                 lift_fences(cluster, &connect().await?, &state).await
             }
-            _ => Err(Error::OutOfTurn),
+            _ => Err(Error::StaleStep),
         },
         state => lift_fences(cluster, &connect().await?, &state?).await,
     }
@@ -294,7 +294,7 @@ async fn fence_and_copy(
 ) -> Result<(), Error> {
     let state = read_following(cluster).await?;
     if state.epoch != epoch {
-        return Err(Error::OutOfTurn);
+        return Err(Error::StaleStep);
     }
     // The commit of the phase may have taken long.
     await_small_lag(cluster, source, operator).await?;
@@ -309,7 +309,7 @@ async fn fence_and_copy(
     }
     let (revision, addresses) = copied?;
     match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
-        Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
+        Err(Error::StaleStep) => Err(explain_refusal(cluster, epoch).await?),
         result => result.map(|_| operator.report(Progress::Copied(revision))),
     }
 }
@@ -369,7 +369,7 @@ async fn lift_fences(
         source.set_fence(*id, false).await?;
     }
     match apply_step(cluster, Step::Lifted { epoch: state.epoch }).await {
-        Ok(_) | Err(Error::OutOfTurn) => Ok(fences.len()),
+        Ok(_) | Err(Error::StaleStep) => Ok(fences.len()),
         Err(error) => Err(error),
     }
 }
@@ -388,18 +388,18 @@ async fn stop_and_promote(
         match state.phase {
             Phase::Promoted => return Ok(state),
             Phase::Stopping if state.epoch == epoch => {}
-            _ => return Err(Error::OutOfTurn),
+            _ => return Err(Error::StaleStep),
         }
         let open = open_addresses(operator, &state).await;
         let Some((address, why)) = open.first().cloned() else {
             return match apply_step(cluster, Step::Promote { epoch }).await {
-                Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
+                Err(Error::StaleStep) => Err(explain_refusal(cluster, epoch).await?),
                 result => result,
             };
         };
         // An operator who sees the alarm may disarm it. A source that is stopping gives no answer, and the promotion
         // must not wait for one.
-        let limit_ms = if last_stop.is_some() { LOOK_MS } else { PATIENCE_MS };
+        let limit_ms = if last_stop.is_some() { LOOK_MS } else { STALL_TIMEOUT_MS };
         if let Some(source) = source.filter(|_| open.len() == state.addresses.len())
             && let Some(Err(error @ (Error::FenceLifted | Error::UsersChanged))) =
                 within(cluster, limit_ms, check_intact(source, &state)).await
@@ -444,7 +444,7 @@ async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Er
     let state = read_following(cluster).await?;
     let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;
     Ok(match leases {
-        _ if state.epoch != epoch => Error::OutOfTurn,
+        _ if state.epoch != epoch => Error::StaleStep,
         _ if state.phase == Phase::Stopping && state.source_revision > state.final_revision => {
             Error::FenceLifted
         }
@@ -452,9 +452,9 @@ async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Er
             Some([id, _]) => {
                 Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease"))
             }
-            None => Error::OutOfTurn,
+            None => Error::StaleStep,
         },
-        _ => Error::OutOfTurn,
+        _ => Error::StaleStep,
     })
 }
 
@@ -510,7 +510,7 @@ async fn await_small_lag(
             operator.report(Progress::Lagging(lag_ms));
             least_ms = lag_ms;
             gained_ms = cluster.date_ms();
-        } else if cluster.date_ms().abs_diff(gained_ms) > PATIENCE_MS {
+        } else if cluster.date_ms().abs_diff(gained_ms) > STALL_TIMEOUT_MS {
             // The load may have ended during this long round.
             let last = within(cluster, allowed_ms, catch_up(cluster, source)).await;
             return last.unwrap_or(Err(Error::Lagging { lag_ms, allowed_ms })).map(drop);
@@ -521,7 +521,7 @@ async fn await_small_lag(
 
 /// Waits until the standby has the users that the source has now.
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
-    let backoff = Backoff::up_to(PATIENCE_MS);
+    let backoff = Backoff::up_to(STALL_TIMEOUT_MS);
     loop {
         let state = wait(cluster, |state| state.users.is_ok()).await?;
         if users_version(source, &state).await?.is_none_or(|version| state.users == Ok(version)) {
@@ -529,7 +529,7 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
         }
         // Each round costs a snapshot.
         let pause_ms = backoff.fail();
-        if pause_ms == PATIENCE_MS {
+        if pause_ms == STALL_TIMEOUT_MS {
             return Err(Error::UsersChanged);
         }
         apply_step(cluster, Step::Users(Err(String::new()))).await?;
@@ -551,7 +551,7 @@ async fn wait(
     loop {
         let state = read_following(cluster).await?;
         if *epoch.get_or_insert(state.epoch) != state.epoch {
-            return Err(Error::OutOfTurn);
+            return Err(Error::StaleStep);
         } else if is_reached(&state) {
             return Ok(state);
         }
@@ -561,7 +561,7 @@ async fn wait(
         let now = if must_copy { state.revision + state.piece } else { state.seen_ms };
         if progress.replace(now) != Some(now) && state.trouble().is_none() {
             well_ms = cluster.date_ms();
-        } else if cluster.date_ms().abs_diff(well_ms) > PATIENCE_MS {
+        } else if cluster.date_ms().abs_diff(well_ms) > STALL_TIMEOUT_MS {
             let why = state.trouble().unwrap_or("its leader gets nothing from the source");
             return Err(Error::Stalled(why.into()));
         }

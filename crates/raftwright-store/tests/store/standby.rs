@@ -63,7 +63,7 @@ pub(crate) fn state(store: &Store) -> &Standby {
 #[track_caller]
 fn refuses(mut store: Store, step: Step) {
     let before = saved(&store);
-    assert_eq!(run(&mut store, Command::Standby(step)), Answer::Refused(Refusal::OutOfTurn));
+    assert_eq!(run(&mut store, Command::Standby(step)), Answer::Refused(Refusal::StaleStep));
     assert!(saved(&store) == before, "a refused step has changed the store");
 }
 

@@ -1,6 +1,6 @@
 //! The budget for clients: the memory and the connections that they may take, over all listeners of a node.
 //!
-//! A listener gets a [`Place`] for each connection. The connection is a *stranger* until it has proved who its
+//! A listener gets a [`ConnectionPermit`] for each connection. The connection is a *stranger* until it has proved who its
 //! client is. Strangers share a few places, and a new one displaces an old one. Whatever a connection makes the
 //! server hold is a [`Charge`] to its [`Account`].
 
@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 pub use limits::{KEPT_FOR_MEMBERS, available_memory};
 pub use memory::{Account, Charge, OverBudget};
-pub use places::{Crowded, Place};
+pub use places::{ConnectionLimit, ConnectionPermit};
 
 /// Memory and connections for all clients of a node.
 #[derive(Debug)]

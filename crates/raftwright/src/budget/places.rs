@@ -26,7 +26,7 @@ const MACHINE_SHARE: usize = 16;
 
 /// Permission for one connection to be open.
 #[derive(Debug)]
-pub struct Place {
+pub struct ConnectionPermit {
     account: Arc<Account>,
     peer: IpAddr,
     number: u64,
@@ -42,7 +42,7 @@ pub struct Place {
     "too many connections are open: {clients}, and this process may have {files} open files; let clients \
      share connections, or raise the limit (ulimit -n) and the memory for clients"
 )]
-pub struct Crowded {
+pub struct ConnectionLimit {
     clients: usize,
     files: usize,
 }
@@ -78,7 +78,7 @@ impl Budget {
         socket: &impl AsRawFd,
         peer: IpAddr,
         bytes: usize,
-    ) -> Option<Place> {
+    ) -> Option<ConnectionPermit> {
         // The system assigns the lowest free number, so all lower ones are in use.
         if socket.as_raw_fd() as usize + kept_files(self.files) >= self.files {
             return None;
@@ -92,7 +92,13 @@ impl Budget {
         let stranger = Stranger { since: Instant::now(), is_displaced: sender, _permit };
         connections.strangers.entry(peer).or_default().insert(number, stranger);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Place { account: Account::new(self, false), peer, number, bytes, is_displaced })
+        Some(ConnectionPermit {
+            account: Account::new(self, false),
+            peer,
+            number,
+            bytes,
+            is_displaced,
+        })
     }
 
     /// Returns the numbers of authenticated connections and of strangers.
@@ -138,7 +144,7 @@ impl Connections {
         now + grace
     }
 
-    fn remove_stranger(&mut self, place: &Place) {
+    fn remove_stranger(&mut self, place: &ConnectionPermit) {
         if let Some(strangers) = self.strangers.get_mut(&place.peer)
             && strangers.remove(&place.number).is_some()
             && strangers.is_empty()
@@ -147,7 +153,7 @@ impl Connections {
         }
     }
 
-    fn remove_client(&mut self, place: &Place) {
+    fn remove_client(&mut self, place: &ConnectionPermit) {
         self.client_count -= 1;
         self.client_bytes -= place.bytes;
         if let Some(count) = self.clients.get_mut(&place.peer) {
@@ -159,7 +165,7 @@ impl Connections {
     }
 
     /// Returns `true` if the connection may get the place of a client. All connections may take half of the memory.
-    fn has_room(&self, place: &Place, budget: &Budget) -> bool {
+    fn has_room(&self, place: &ConnectionPermit, budget: &Budget) -> bool {
         let kept = kept_files(budget.files) + KEPT_FOR_MEMBERS + budget.strangers_max;
         let files = budget.files.saturating_sub(kept);
         let by_memory =
@@ -169,7 +175,7 @@ impl Connections {
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Returns the account for the memory of this connection.
     #[must_use]
     pub const fn account(&self) -> &Arc<Account> {
@@ -180,14 +186,14 @@ impl Place {
     ///
     /// # Errors
     /// There is no such place. The connection remains a stranger.
-    pub fn authenticate(&self) -> Result<(), Crowded> {
+    pub fn authenticate(&self) -> Result<(), ConnectionLimit> {
         if self.account.is_authenticated() {
             return Ok(());
         }
         let budget = &self.account.budget;
         let mut connections = lock(&budget.connections);
         if *self.is_displaced.borrow() || !connections.has_room(self, budget) {
-            return Err(Crowded { clients: connections.client_count, files: budget.files });
+            return Err(ConnectionLimit { clients: connections.client_count, files: budget.files });
         }
         if !self.account.is_authenticated.swap(true, Ordering::Relaxed) {
             connections.remove_stranger(self);
@@ -207,7 +213,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let budget = &self.account.budget;
         budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);

@@ -17,7 +17,7 @@ use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
-use crate::budget::{Account, Charge, Crowded, Place};
+use crate::budget::{Account, Charge, ConnectionLimit, ConnectionPermit};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
@@ -48,7 +48,7 @@ pub(crate) struct Connection {
     /// The other end is a client.
     pub(crate) is_client: Flag,
     /// Place of an inbound connection, until it ends or turns out to be that of a member.
-    place: Weak<Place>,
+    place: Weak<ConnectionPermit>,
     pub(crate) found_member: Notify,
     pub(crate) counters: Arc<AtomicCounters>,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -177,7 +177,7 @@ impl Connection {
     }
 
     /// Makes this the connection of a client. Returns the account for its memory, if it is inbound.
-    pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, Crowded> {
+    pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, ConnectionLimit> {
         self.is_client.set(true);
         let Some(place) = self.place.upgrade() else { return Ok(None) };
         place.authenticate()?;
@@ -295,7 +295,7 @@ pub(crate) async fn let_readers_deliver() {
 /// file descriptors are reserved for it. Runs as a task.
 async fn keep_place(
     connection: Arc<Connection>,
-    place: Arc<Place>,
+    place: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
     tokio::select! {
@@ -303,7 +303,7 @@ async fn keep_place(
         () = connection.found_member.notified() => {}
         () = place.displaced() => {
             // The reactor outlives its connections.
-            let _sent = incoming.send(ReactorEvent::Crowded);
+            let _sent = incoming.send(ReactorEvent::ConnectionLimit);
             let _sent = incoming.send(ReactorEvent::Cut(connection.id));
         }
     }
@@ -450,7 +450,7 @@ mod tests {
             assert_eq!(budget.connection_counts(), (0, 0));
         }
         let ((_, _other, mut incoming), event) = greeted(Role::Client, &budget).await;
-        assert!(matches!(event, ReactorEvent::Crowded), "{event:?}");
+        assert!(matches!(event, ReactorEvent::ConnectionLimit), "{event:?}");
         assert!(matches!(incoming.recv().await, Some(ReactorEvent::Closed { .. })));
     }
 

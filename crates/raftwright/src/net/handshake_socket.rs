@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_protocol::wire::{Frame, FrameDecoder, RawFrame, WireError};
 use socket2::TcpKeepalive;
 
-use crate::budget::Place;
+use crate::budget::ConnectionPermit;
 use crate::net::transport::Transport;
 
 /// Smallest buffer space for a read, in bytes.
@@ -25,7 +25,7 @@ pub(crate) struct HandshakeSocket {
     pub(crate) transport: Transport,
     pub(crate) decoder: FrameDecoder,
     /// Place of an inbound connection in the budget for clients.
-    pub(crate) place: Option<Place>,
+    pub(crate) place: Option<ConnectionPermit>,
 }
 
 impl HandshakeSocket {

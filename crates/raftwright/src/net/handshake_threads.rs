@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::budget::{Budget, Place};
+use crate::budget::{Budget, ConnectionPermit};
 use crate::net::dial;
 use crate::net::transport::NewConnection;
 use crate::notice;
@@ -184,20 +184,20 @@ impl Acceptor {
             match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
                 Some(place) => _ = tokio::spawn(Arc::clone(&self).accept(stream, place)),
                 // The node may have ended.
-                None => _ = self.events.send(ReactorEvent::Crowded),
+                None => _ = self.events.send(ReactorEvent::ConnectionLimit),
             }
         }
     }
 
     /// Passes a new connection to the reactor after its handshake, or tells why it was refused.
-    async fn accept(self: Arc<Self>, stream: TcpStream, place: Place) {
+    async fn accept(self: Arc<Self>, stream: TcpStream, place: ConnectionPermit) {
         let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
         let done = tokio::select! {
             () = place.displaced() => None,
             done = self.shake_hands(stream, from) => Some(done),
         };
         let event = match done {
-            None => ReactorEvent::Crowded,
+            None => ReactorEvent::ConnectionLimit,
             Some(Ok(Some(connection))) => ReactorEvent::Accepted { connection, place },
             Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 let text = format!("refused a connection from {from}: {error}");

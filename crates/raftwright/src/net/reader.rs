@@ -9,7 +9,7 @@ use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout_at};
 
-use crate::budget::{Account, Charge, Crowded};
+use crate::budget::{Account, Charge, ConnectionLimit};
 use crate::net::connection::Connection;
 use crate::net::handshake_socket::{READ_BYTES_MIN, invalid_data_error, next};
 use crate::net::transport::Transport;
@@ -140,7 +140,10 @@ fn next_buffer_size(room: usize, taken: usize) -> usize {
 }
 
 /// Gives a connection the role in its hello, if that is among the frames. Returns the account of a client.
-fn take_role(connection: &Connection, frames: &[Frame]) -> Result<Option<Arc<Account>>, Crowded> {
+fn take_role(
+    connection: &Connection,
+    frames: &[Frame],
+) -> Result<Option<Arc<Account>>, ConnectionLimit> {
     let role = |frame: &Frame| match frame {
         Frame::Hello(hello) => Some(hello.role),
         Frame::DialledBack { .. } => Some(Role::Peer),
@@ -187,7 +190,7 @@ pub(crate) async fn read(
             match take_role(&connection, &frames) {
                 Ok(account) => bounds = account.as_ref().map(PartialFrameLimits::new),
                 Err(crowded) => {
-                    let _sent = incoming.send(ReactorEvent::Crowded);
+                    let _sent = incoming.send(ReactorEvent::ConnectionLimit);
                     break io::Error::other(crowded);
                 }
             }

@@ -11,7 +11,7 @@ use raftwright_server::server::{self, DialId};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 
-use crate::budget::Place;
+use crate::budget::ConnectionPermit;
 use crate::net::connection::{Connection, FlushResult};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
@@ -33,7 +33,7 @@ impl Sockets {
         &mut self,
         context: &mut NodeContext,
         connection: NewConnection,
-        place: Option<Place>,
+        place: Option<ConnectionPermit>,
     ) -> std::io::Result<(ConnectionId, Credential)> {
         let credential = connection.credential;
         let talk = HandshakeSocket::new(Transport::new(connection)?)?;

@@ -140,7 +140,7 @@ impl NodeContext {
     }
 
     /// Tells the operator about a refused connection, unless the same refusal was reported before.
-    pub(crate) fn tell_refused(&mut self, refused: &HelloRefused) {
+    pub(crate) fn log_refusal(&mut self, refused: &HelloRefused) {
         if self.reported.is_new_refusal(refused) {
             self.report_peer_problem(&Notice::for_refused_connection(refused));
         }
@@ -154,14 +154,14 @@ impl NodeContext {
     }
 
     /// Tells the operator that one end of a connection has no access to the other; once for each text.
-    pub(crate) fn tell_denied(&mut self, text: String) {
+    pub(crate) fn log_denial(&mut self, text: String) {
         if self.reported.is_new_denial(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
     /// Tells the operator once that a connection was closed because the budget has no place for it.
-    pub(crate) fn tell_crowded(&mut self) {
+    pub(crate) fn log_connection_limit(&mut self) {
         let files = self.budget.files();
         let mebibytes = self.budget.bytes_max() >> 20;
         self.warn_protocol_error(format!(

@@ -14,7 +14,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 
-use crate::budget::Place;
+use crate::budget::ConnectionPermit;
 use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
 use crate::monitor::Monitor;
@@ -26,9 +26,9 @@ use crate::{Failure, Faults, Leadership, Membership};
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
     /// A new inbound connection, with its place in the budget.
-    Accepted { connection: NewConnection, place: Place },
+    Accepted { connection: NewConnection, place: ConnectionPermit },
     /// An inbound connection was closed, because the budget has no place for it.
-    Crowded,
+    ConnectionLimit,
     /// A connection was refused by one of its ends, because the other has no access.
     Denied { text: String },
     /// A secret is no longer accepted, so clients that may have used it have to connect again.

@@ -25,7 +25,7 @@ use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
-use crate::budget::Place;
+use crate::budget::ConnectionPermit;
 use crate::clients::batch::{Call, Caller, deliver};
 use crate::clients::driver::Submission;
 use crate::net::connection::{Connection, let_readers_deliver};
@@ -270,7 +270,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// Passes a new inbound connection to the server, unless its socket is broken already.
-    fn accept(&mut self, now: Time, connection: NewConnection, place: Place) {
+    fn accept(&mut self, now: Time, connection: NewConnection, place: ConnectionPermit) {
         let Ok(peer) = connection.stream.peer_addr() else { return };
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(place)) {
             self.calls.add_connection(id, peer.ip());
@@ -284,10 +284,10 @@ impl<'a> Reactor<'a> {
         let now = self.context.now();
         match event {
             ReactorEvent::Accepted { connection, place } => self.accept(now, connection, place),
-            ReactorEvent::Denied { text } => self.context.tell_denied(text),
+            ReactorEvent::Denied { text } => self.context.log_denial(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
             ReactorEvent::DeniedMember { cause, from } => self.handle_denied_member(cause, from),
-            ReactorEvent::Crowded => self.context.tell_crowded(),
+            ReactorEvent::ConnectionLimit => self.context.log_connection_limit(),
             ReactorEvent::Frames { connection, frames } => {
                 self.handle_frames(now, connection, frames)
             }
@@ -295,9 +295,9 @@ impl<'a> Reactor<'a> {
                 self.server.note_partial_frame(now, connection)
             }
             ReactorEvent::Closed { connection, error } => {
-                let is_nonsense = error.kind() == io::ErrorKind::InvalidData;
-                let nonsense = is_nonsense.then(|| error.to_string());
-                self.server.handle_closed_connection(now, connection, nonsense);
+                let is_protocol_error = error.kind() == io::ErrorKind::InvalidData;
+                let protocol_error = is_protocol_error.then(|| error.to_string());
+                self.server.handle_closed_connection(now, connection, protocol_error);
             }
             ReactorEvent::Cut(connection) => {
                 self.server.handle_closed_connection(now, connection, None);
@@ -369,7 +369,7 @@ impl<'a> Reactor<'a> {
     }
 
     fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
-        self.context.tell_denied(format!("refused a connection from {from}: {cause}"));
+        self.context.log_denial(format!("refused a connection from {from}: {cause}"));
         self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
@@ -481,9 +481,7 @@ impl<'a> Reactor<'a> {
             Action::MakeSegment => {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Spare))
             }
-            Action::LookAtDisk => {
-                self.with_workers(|workers| workers.helper.submit(HelperJob::Disk))
-            }
+            Action::PollDisk => self.with_workers(|workers| workers.helper.submit(HelperJob::Disk)),
             Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
             Action::BeginAgainAs(me) => self.store_identity(|dir| dir.begin_again_as(me)),
             Action::RecordDivergence(at) => self.store_identity(|dir| dir.record_divergence(at)),
@@ -498,8 +496,8 @@ impl<'a> Reactor<'a> {
                 self.context.clients.handle_reply(now, request, *reply);
             }
             Action::Report { origin, reply } => self.send_report(origin, *reply),
-            Action::Tell(notice) => self.tell(&notice),
-            Action::TellRefused(refused) => self.context.tell_refused(&refused),
+            Action::Log(notice) => self.tell(&notice),
+            Action::LogRefusal(refused) => self.context.log_refusal(&refused),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
             Action::RecordEvent(kind, text) => {
                 notice::emit_event(kind, &text);

@@ -82,7 +82,7 @@ pub(crate) async fn run(
         match reactor.run().await? {
             Next::Stop(None) => return Ok(()),
             Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
-            Next::Misfit(what) => return Err(Failure::new(FailureClass::InitialMembers, what)),
+            Next::Mismatch(what) => return Err(Failure::new(FailureClass::InitialMembers, what)),
             Next::Halted(Halt::TooNew(what)) => {
                 return Err(Failure::new(FailureClass::TooNew, what));
             }

@@ -4,7 +4,7 @@ use std::io::stdin;
 use std::iter;
 use std::sync::Arc;
 
-use raftwright::budget::{Account, Budget, Charge, KEPT_FOR_MEMBERS, Place};
+use raftwright::budget::{Account, Budget, Charge, ConnectionPermit, KEPT_FOR_MEMBERS};
 
 fn take_all(account: &Arc<Account>) -> Vec<Charge> {
     iter::from_fn(|| account.charge(1000).ok()).collect()
@@ -38,7 +38,7 @@ fn a_refused_charge_stays_as_it_is() {
 }
 
 /// Admits a connection from the machine with this number.
-async fn admit(budget: &Arc<Budget>, machine: u8) -> Place {
+async fn admit(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
     budget.admit(&stdin(), [10, 0, 0, machine].into(), 1000).await.expect("descriptors")
 }
 

@@ -120,7 +120,7 @@ impl Member {
         if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
             self.replica.hand_over(now);
             let notice = former_cluster_notice("stops serving", &peer.address);
-            self.actions.extend([Action::Fence, Action::Tell(notice)]);
+            self.actions.extend([Action::Fence, Action::Log(notice)]);
         }
     }
 
@@ -139,7 +139,7 @@ impl Member {
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         } else {
             self.note_refused_connection(now, &refused);
-            self.actions.push(Action::TellRefused(refused.clone()));
+            self.actions.push(Action::LogRefusal(refused.clone()));
         }
         self.connections.set_kind(id, ConnectionKind::Leaving);
         self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
@@ -167,8 +167,7 @@ impl Member {
             self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
         {
             // Another server answers at the peer's address, so there is no hurry.
-            let told =
-                (!refused.is_normal_handshake_step()).then_some(Action::TellRefused(refused));
+            let told = (!refused.is_normal_handshake_step()).then_some(Action::LogRefusal(refused));
             self.actions.extend(told.into_iter().chain([Action::Close(id)]));
             return self.dials.handle_lost_connection(now, peer.0, false, &mut self.actions);
         }
@@ -278,7 +277,7 @@ impl Member {
             }
             Direction::Outbound => {
                 self.note_refused_connection(now, &refused);
-                self.actions.push(Action::TellRefused(refused));
+                self.actions.push(Action::LogRefusal(refused));
                 self.drop_connection(now, id);
             }
         }

@@ -72,9 +72,9 @@ impl ElectionEvents {
             Some(id) => {
                 let address = address_or_id(id, members);
                 let own = id == self.me;
-                out.push(Action::Tell(Notice::Leads { address, term, own }));
+                out.push(Action::Log(Notice::Leads { address, term, own }));
             }
-            None if had_one => out.push(Action::Tell(Notice::NoLeader { term })),
+            None if had_one => out.push(Action::Log(Notice::NoLeader { term })),
             None => {}
         }
         true

@@ -252,13 +252,13 @@ impl Member {
         self.connections.resume_reading(id, &mut self.actions);
     }
 
-    /// Handles the end of a connection. `nonsense` describes received bytes that are not a valid
+    /// Handles the end of a connection. `protocol_error` describes received bytes that are not a valid
     /// frame.
     pub fn handle_closed_connection(
         &mut self,
         now: Time,
         id: ConnectionId,
-        nonsense: Option<String>,
+        protocol_error: Option<String>,
     ) {
         if self.dials.is_in_handshake(id) {
             if let Some(outcome) = self.dials.handle_closed_connection(now, id, &mut self.actions) {
@@ -269,7 +269,7 @@ impl Member {
         let Some(kind) = self.connections.kind(id) else {
             return;
         };
-        if let Some(what) = nonsense {
+        if let Some(what) = protocol_error {
             self.warn_protocol_error(kind, &what);
         }
         self.drop_connection(now, id);

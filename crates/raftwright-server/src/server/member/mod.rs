@@ -181,7 +181,7 @@ impl Member {
         let membership = Arc::clone(member.replica.raft().membership());
         member
             .actions
-            .extend(member.replica.lost_entries().map(Notice::LostEntries).map(Action::Tell));
+            .extend(member.replica.lost_entries().map(Notice::LostEntries).map(Action::Log));
         member.warn_of_other_address(&membership);
         member.dial_members(now, &membership);
         member.space.request_segment(&mut member.actions);
@@ -350,7 +350,7 @@ impl Member {
 
     /// Handles a log write that waits for disk space.
     pub fn no_space(&mut self, what: String) {
-        self.actions.push(Action::Tell(Notice::NoSpace { what }));
+        self.actions.push(Action::Log(Notice::NoSpace { what }));
         self.space.request_check(&mut self.actions);
     }
 

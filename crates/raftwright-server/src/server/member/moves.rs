@@ -98,7 +98,7 @@ impl Member {
     pub(super) fn handle_address_change_reply(&mut self, reply: &Reply) {
         match &reply.answer {
             Answer::Changed(changed @ Changed::Updated { .. }) => {
-                self.actions.push(Action::Tell(Notice::Fact(changed.to_string())));
+                self.actions.push(Action::Log(Notice::Fact(changed.to_string())));
             }
             Answer::Refused(Refusal { reason, .. })
                 if matches!(

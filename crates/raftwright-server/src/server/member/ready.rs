@@ -196,7 +196,7 @@ impl Member {
                 "{skipped} entries up to index {} came in a snapshot: their lines are not shown here",
                 at.index
             );
-            self.actions.push(Action::Tell(Notice::Fact(what)));
+            self.actions.push(Action::Log(Notice::Fact(what)));
         }
     }
 
@@ -215,7 +215,7 @@ impl Member {
             )),
         };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
-        self.actions.push(Action::Tell(notice));
+        self.actions.push(Action::Log(notice));
     }
 
     /// Warns the operator if the configuration has another address for this member than its own.
@@ -231,7 +231,7 @@ impl Member {
                  directory",
                 own.address
             );
-            self.actions.push(Action::Tell(Notice::Warning(what)));
+            self.actions.push(Action::Log(Notice::Warning(what)));
         }
     }
 }

@@ -80,7 +80,7 @@ impl Member {
         if let Some(at) = self.removal.removed_at(self.me.id, self.members()) {
             self.end_with(End::Removed(at));
         } else if !refused.is_normal_handshake_step() && !refused.waits_for_a_cluster() {
-            self.actions.push(Action::TellRefused(refused));
+            self.actions.push(Action::LogRefusal(refused));
         }
     }
 
@@ -95,7 +95,7 @@ impl Member {
                  only when a majority of the members that it knows say so",
                 refused.refuser
             );
-            self.actions.push(Action::Tell(Notice::Warning(what)));
+            self.actions.push(Action::Log(Notice::Warning(what)));
         }
     }
 

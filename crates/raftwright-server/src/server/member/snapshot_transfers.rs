@@ -306,7 +306,7 @@ impl Member {
             let until = now + PAUSE_TIMEOUTS * self.settings.election_timeout;
             let before = self.transfers.paused.insert(peer, (until, text.clone()));
             if before.is_none_or(|(_, told)| told != text) {
-                self.actions.push(Action::Tell(Notice::Warning(text)));
+                self.actions.push(Action::Log(Notice::Warning(text)));
             }
         } else {
             self.transfers.paused.remove(&peer);
@@ -334,7 +334,7 @@ impl Member {
         match done {
             SnapshotDone::Written(result) => {
                 if let Err(what) = &result {
-                    self.actions.push(Action::Tell(Notice::NoSpace { what: what.clone() }));
+                    self.actions.push(Action::Log(Notice::NoSpace { what: what.clone() }));
                 }
                 self.replica.snapshot_written(now, result);
             }
@@ -519,7 +519,7 @@ impl Member {
                 let from = self.address_or_id(incoming.from);
                 let text = format!("the snapshot of {from} cannot be used here: {why}");
                 if self.transfers.told.as_ref() != Some(&text) {
-                    self.actions.push(Action::Tell(Notice::Warning(text.clone())));
+                    self.actions.push(Action::Log(Notice::Warning(text.clone())));
                 }
                 Some(text)
             }

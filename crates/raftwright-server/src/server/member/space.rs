@@ -99,7 +99,7 @@ impl DiskMonitor {
         self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
         let was_failing = std::mem::replace(&mut self.failing, result.is_err());
         if let Some(error) = result.err().filter(|_| !was_failing) {
-            out.push(Action::Tell(Notice::NoSpace { what: error.to_string() }));
+            out.push(Action::Log(Notice::NoSpace { what: error.to_string() }));
         }
         self.set_room(room);
     }
@@ -122,7 +122,7 @@ impl DiskMonitor {
     /// Requests a check of the free disk space, unless one is under way.
     pub(super) fn request_check(&mut self, out: &mut Vec<Action>) {
         if !std::mem::replace(&mut self.looking, true) {
-            out.push(Action::LookAtDisk);
+            out.push(Action::PollDisk);
         }
     }
 

@@ -13,7 +13,7 @@ use raftwright_log::{
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{Checkpoint, Halt, Limits, Machine};
-use raftwright_server::storage::database::{LoadError, Misfit, attach, load_state};
+use raftwright_server::storage::database::{LoadError, Mismatch, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_server::{
     Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted, Output, Queries, Snapshot,
@@ -265,18 +265,18 @@ fn a_start_continues_after_the_commit_with_the_stored_answers() {
 #[test]
 fn a_database_that_does_not_fit_is_refused() {
     let (data, _) = committed_leader();
-    let misfit = |data: &Data, log| match data.load(&log) {
-        Err(LoadError::Misfit(misfit)) => misfit,
+    let mismatch = |data: &Data, log| match data.load(&log) {
+        Err(LoadError::Mismatch(mismatch)) => mismatch,
         other => panic!("{other:?}"),
     };
-    assert_eq!(misfit(&data, log(0, 2, 1)), Misfit::Ahead(THIRD, Index(2)));
-    assert_eq!(misfit(&data, log(4, 5, 1)), Misfit::Behind(THIRD, LogId::new(4, 1)));
-    assert_eq!(misfit(&data, log(0, 5, 2)), Misfit::OtherHistory(THIRD));
-    assert_eq!(misfit(&Data::of_cluster(9), log(3, 5, 1)), Misfit::Empty(THIRD));
+    assert_eq!(mismatch(&data, log(0, 2, 1)), Mismatch::Ahead(THIRD, Index(2)));
+    assert_eq!(mismatch(&data, log(4, 5, 1)), Mismatch::Behind(THIRD, LogId::new(4, 1)));
+    assert_eq!(mismatch(&data, log(0, 5, 2)), Mismatch::OtherHistory(THIRD));
+    assert_eq!(mismatch(&Data::of_cluster(9), log(3, 5, 1)), Mismatch::Empty(THIRD));
     let other = Data { tally: data.tally.clone(), ..Data::of_cluster(8) };
-    assert_eq!(misfit(&other, log(0, 5, 1)), Misfit::OtherCluster(9, 8));
+    assert_eq!(mismatch(&other, log(0, 5, 1)), Mismatch::OtherCluster(9, 8));
     let attached = attach(&mut new_directory().1, &Hosted::on_disk(data.tally.clone()));
-    assert!(matches!(attached, Err(LoadError::Misfit(Misfit::NewDirectory))), "{attached:?}");
+    assert!(matches!(attached, Err(LoadError::Mismatch(Mismatch::NewDirectory))), "{attached:?}");
     assert_eq!(data.tally.last_commit(), Some((THIRD, 1)), "nothing was changed");
 }
 

@@ -201,7 +201,7 @@ fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
     assert_eq!(server.take_end(), None);
     server.step(Time(T / 2 + 1), &mut ());
     take(&mut server);
-    let Some(End::Misfit(why)) = server.take_end() else { panic!("the server does not end") };
+    let Some(End::Mismatch(why)) = server.take_end() else { panic!("the server does not end") };
     assert!(why.contains("was started with other initial members"), "{why}");
 }
 
@@ -333,7 +333,7 @@ fn incoming_connections_cannot_remove_a_member() {
     server.step(Time(0), &mut ());
     let actions = take(&mut server);
     let told = |action: &Action| match action {
-        Action::Tell(notice) => notice.to_string().contains("removed"),
+        Action::Log(notice) => notice.to_string().contains("removed"),
         _ => false,
     };
     assert!(actions.iter().any(told), "{actions:?}");

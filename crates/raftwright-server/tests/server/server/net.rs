@@ -300,7 +300,7 @@ impl Net {
             Action::Answer { reply, .. } | Action::Report { reply, .. } => {
                 self.answers.push(reply.answer);
             }
-            Action::Tell(notice) => self.notices.push((address.to_owned(), notice)),
+            Action::Log(notice) => self.notices.push((address.to_owned(), notice)),
             Action::Snapshot(job) => self.run_snapshot_job(address, job),
             Action::Store(state) => drop(self.stored.insert(address.to_owned(), state)),
             _ => {}

@@ -167,8 +167,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "removal",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/removal.rs",
-            find: "            self.actions.push(Action::Tell(Notice::Warning(what)));",
-            replace: "            self.actions.push(Action::Tell(Notice::Warning(what)));
+            find: "            self.actions.push(Action::Log(Notice::Warning(what)));",
+            replace: "            self.actions.push(Action::Log(Notice::Warning(what)));
             if MUTATED {
                 self.end_with(End::Removed(at));
             }",
