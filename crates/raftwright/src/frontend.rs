@@ -63,7 +63,7 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// the state that was read.
     ///
     /// # Errors
-    /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
+    /// The same as for [`Node::read`]; [`Reason::Denied`] without the permission.
     #[expect(
         async_fn_in_trait,
         reason = "callers know the only implementation, and so if its future is Send"

@@ -125,7 +125,7 @@ impl Builder {
 }
 
 impl Recovery {
-    /// Asks the recovered state: see [`Queries::query`].
+    /// Asks the recovered state: see [`query`](crate::state_machine::Queries::query).
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
         self.machine.query(query)

@@ -152,7 +152,7 @@ impl Builder {
 }
 
 impl Restore {
-    /// Asks the state that was read: see [`Queries::query`]. The answer is empty for a state on disk.
+    /// Asks the state that was read: see [`query`](crate::state_machine::Queries::query). The answer is empty for a state on disk.
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
         self.machine.query(query)
