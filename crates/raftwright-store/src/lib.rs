@@ -284,6 +284,14 @@ impl Store {
         }
     }
 
+    /// Returns the revision up to which the history should be compacted, unless it is already.
+    fn due_compaction(&self, time_ms: u64) -> Option<u64> {
+        let bytes_max = self.history_bytes_max();
+        let oldest =
+            self.limits.history.oldest_kept(&self.map, &self.revision_times, time_ms, bytes_max);
+        (oldest > self.map.oldest).then_some(oldest)
+    }
+
     fn compact(&mut self, revision: u64) -> Answer {
         *self.awaited_bytes.get_mut() = 0;
         self.map.compact(revision)
@@ -323,6 +331,8 @@ impl StateMachine for Store {
     /// [`io::ErrorKind::Unsupported`] for a command in an unknown format.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.time_ms = entry.time_ms;
+
+        // Most commands are single puts, which are read in place.
         if let Some((key, value)) = parse_single_put(&entry.command)
             && self.closed().is_none()
         {
@@ -331,10 +341,12 @@ impl StateMachine for Store {
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
+
         let command = Command::decode(&entry.command).and_then(|command| self.check_open(command));
         if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
             *self.refused_bytes.get_mut() = 0;
         }
+
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
             Ok(Command::Txn(txn)) => self.map.apply(&txn),
@@ -385,9 +397,10 @@ impl StateMachine for Store {
     /// A restored standby remains one, with the revisions of its source. But it no longer knows if that is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
         self.fences = Alarms::default();
-        match self.is_following() {
-            true => self.standby.iter_mut().for_each(Standby::abort),
-            false => self.map.bump_revision(date_ms),
+        if !self.is_following() {
+            self.map.bump_revision(date_ms);
+        } else if let Some(standby) = &mut self.standby {
+            standby.abort();
         }
     }
 
@@ -435,6 +448,7 @@ impl Queries for Store {
 
     /// Returns the number of changes of the text log and the map.
     fn version(&self, _: Index) -> u64 {
+        // A new import may take the revision back, but the version must not fall.
         (self.map.revision + self.messages.count()).saturating_add(self.replaced_revisions())
     }
 
@@ -460,20 +474,22 @@ impl Queries for Store {
 impl Maintenance for Store {
     /// Returns the compaction that is due, or the beginning of a standby.
     fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
-        let compact = match self.closed() {
-            _ if self.is_new_standby() => return Some(Step::Begin.encode()),
-            // The history may be needed to go back to the last good revision.
-            _ if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) => {
-                return None;
+        if self.is_new_standby() {
+            return Some(Step::Begin.encode());
+        }
+        // The history may be needed to go back to the last good revision.
+        if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) {
+            return None;
+        }
+        let command = match self.closed() {
+            None => Command::Compact(self.due_compaction(time_ms)?),
+            Some(Refusal::Standby) => {
+                Command::Standby(Step::Compact(self.due_compaction(time_ms)?))
             }
-            None => Command::Compact,
-            Some(Refusal::Standby) => |oldest| Command::Standby(Step::Compact(oldest)),
+            // A fenced store would refuse it.
             Some(_) => return None,
         };
-        let bytes_max = self.history_bytes_max();
-        let oldest =
-            self.limits.history.oldest_kept(&self.map, &self.revision_times, time_ms, bytes_max);
-        (oldest > self.map.oldest).then(|| compact(oldest).encode())
+        Some(command.encode())
     }
 
     fn reclaim(&mut self) -> bool {

@@ -23,7 +23,13 @@ pub struct Retention {
 /// Cluster times at which the map had some revisions, the oldest first. They are in no snapshot: after a start, all
 /// revisions in the snapshot count as new.
 #[derive(Debug, Default)]
-pub(crate) struct RevisionTimes(VecDeque<(u64, u64)>);
+pub(crate) struct RevisionTimes(VecDeque<RevisionTime>);
+
+#[derive(Debug)]
+struct RevisionTime {
+    time_ms: u64,
+    revision: u64,
+}
 
 impl Retention {
     /// Keeps an hour, and 100,000 revisions.
@@ -60,13 +66,20 @@ impl Retention {
     ) -> u64 {
         let by_count = map.revision.saturating_sub(self.revisions);
         let by_count = by_count - by_count % (self.revisions / STEPS).max(1);
-        let expired = times.0.iter().take_while(|(time, _)| self.has_expired(*time, now));
-        let by_age = expired.last().map_or(0, |(_, revision)| *revision);
-        let is_large = map.history.bytes() > bytes_max;
-        let kept = bytes_max - bytes_max / (2 * STEPS);
-        let by_size = is_large.then(|| map.history.oldest_within(kept).unwrap_or(map.revision));
+
+        let expired = times.0.iter().take_while(|it| self.has_expired(it.time_ms, now));
+        let by_age = expired.last().map_or(0, |it| it.revision);
+
+        let by_size = if map.history.bytes() > bytes_max {
+            // The margin keeps the next put from causing another compaction.
+            let kept = bytes_max - bytes_max / (2 * STEPS);
+            map.history.oldest_within(kept).unwrap_or(map.revision)
+        } else {
+            0
+        };
+
         // The changes of a revision can be watched only if the one before it is kept.
-        by_count.min(by_age).saturating_sub(1).max(by_size.unwrap_or(0))
+        by_count.min(by_age).saturating_sub(1).max(by_size)
     }
 
     const fn has_expired(self, time: u64, now: u64) -> bool {
@@ -78,12 +91,15 @@ impl RevisionTimes {
     /// Records the revision of the map at a cluster time. Keeps the last one of each step of the policy.
     pub(crate) fn record(&mut self, retention: Retention, now: u64, revision: u64) {
         let step = (retention.age_ms / STEPS).max(1);
+        let new = RevisionTime { time_ms: now, revision };
         match self.0.back_mut() {
-            Some((_, last)) if *last == revision => {}
-            Some(last) if last.0 / step == now / step => *last = (now, revision),
-            _ => self.0.push_back((now, revision)),
+            Some(last) if last.revision == revision => {}
+            Some(last) if last.time_ms / step == now / step => *last = new,
+            _ => self.0.push_back(new),
         }
-        while self.0.get(1).is_some_and(|(time, _)| retention.has_expired(*time, now)) {
+
+        // The newest expired revision stays: it says how far the history may be compacted.
+        while self.0.get(1).is_some_and(|next| retention.has_expired(next.time_ms, now)) {
             self.0.pop_front();
         }
     }

@@ -56,11 +56,16 @@ impl Snapshot for StoreSnapshot {
             to.write_all(&self.map.marked.to_le_bytes())?;
             self.alarms.write(to)?;
             self.fences.write(to)?;
+
             let mut standby = Vec::new();
-            self.standby.iter().for_each(|state| state.encode(&mut standby));
+            if let Some(state) = &self.standby {
+                state.encode(&mut standby);
+            }
             write_piece(to, &standby)?;
             to.write_all(&(self.staged.pieces.len() as u64).to_le_bytes())?;
-            self.staged.pieces.iter().try_for_each(|piece| write_piece(to, piece))?;
+            for piece in &self.staged.pieces {
+                write_piece(to, piece)?;
+            }
         }
         Ok(())
     }
@@ -80,33 +85,10 @@ fn write_messages(
 
 /// Reads a snapshot into a store with the default limits.
 pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
-    let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from), Vec::new());
-    let mut messages = Messages::default();
-    loop {
-        let [kind, format] = from.array()?;
-        if format != FORMAT {
-            let what =
-                format!("the store's snapshot has format {format}; this version reads {FORMAT}");
-            return Err(io::Error::new(io::ErrorKind::Unsupported, what));
-        }
-        let sealed = messages.segments().0.len() as u64;
-        if !matches!(kind, SEGMENT | REST) || from.u64()? != sealed {
-            return Err(damage_error("a part is missing or at a wrong place"));
-        }
-        for _ in 0..from.u64()? {
-            messages.push(&Bytes::copy_from_slice(from.piece()?));
-        }
-        let (now, open) = messages.segments();
-        if kind == SEGMENT {
-            if now.len() as u64 != sealed + 1 || open.count() != 0 {
-                return Err(damage_error("a segment of the text log is not whole"));
-            }
-        } else if now.len() as u64 != sealed {
-            return Err(damage_error("the rest of the text log is more than a segment"));
-        } else {
-            break;
-        }
-    }
+    let input = BufReader::with_capacity(BUFFER_BYTES, from);
+    let from = &mut SnapshotReader { input, buffer: Vec::new() };
+
+    let messages = read_messages(from)?;
     let mut map = VersionedMap::read(from)?;
     map.marked = from.u64()?;
     let alarms = Alarms::read(from)?;
@@ -120,11 +102,52 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
     Ok(Store { messages, map, alarms, fences, standby, staged, ..Store::default() })
 }
 
+/// Reads the sealed segments, and the messages with which the last part begins.
+fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<Messages> {
+    let mut messages = Messages::default();
+    loop {
+        let sealed_before = messages.segments().0.len();
+        let kind = read_part_header(from, sealed_before)?;
+        for _ in 0..from.u64()? {
+            messages.push(&Bytes::copy_from_slice(from.piece()?));
+        }
+
+        // All members seal at the same size, so the pushes must seal exactly where the writer did.
+        let (sealed, open) = messages.segments();
+        if kind == REST {
+            if sealed.len() != sealed_before {
+                return Err(damage_error("the rest of the text log is more than a segment"));
+            }
+            return Ok(messages);
+        }
+        if sealed.len() != sealed_before + 1 || open.count() != 0 {
+            return Err(damage_error("a segment of the text log is not whole"));
+        }
+    }
+}
+
+/// Checks the format and the number of the next part. Returns its kind.
+fn read_part_header(from: &mut SnapshotReader<impl Read>, number: usize) -> io::Result<u8> {
+    let [kind, format] = from.array()?;
+    if format != FORMAT {
+        let what = format!("the store's snapshot has format {format}; this version reads {FORMAT}");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+    }
+    if !matches!(kind, SEGMENT | REST) || from.u64()? != number as u64 {
+        return Err(damage_error("a part is missing or at a wrong place"));
+    }
+    Ok(kind)
+}
+
 fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let malformed = |_| damage_error("the state of the standby is malformed");
     let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-    let standby = (!bytes.is_empty()).then(|| Standby::decode(&mut reader)).transpose();
-    let standby = standby.and_then(|standby| reader.end().map(|()| standby));
-    standby.map_err(|_| damage_error("the state of the standby is malformed"))
+    let standby = Standby::decode(&mut reader).map_err(malformed)?;
+    reader.end().map_err(malformed)?;
+    Ok(Some(standby))
 }
 
 /// Writes a byte string, preceded by its length.
@@ -140,12 +163,15 @@ pub(crate) fn damage_error(what: &str) -> io::Error {
 
 /// Reader for a snapshot of the store. It allocates memory for bytes that arrive, not for a claimed
 /// length, and uses one buffer for all byte strings.
-pub(crate) struct SnapshotReader<R>(R, Vec<u8>);
+pub(crate) struct SnapshotReader<R> {
+    input: R,
+    buffer: Vec<u8>,
+}
 
 impl<R: Read> SnapshotReader<R> {
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.0.read_exact(&mut bytes)?;
+        self.input.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
@@ -155,16 +181,16 @@ impl<R: Read> SnapshotReader<R> {
 
     pub(crate) fn piece(&mut self) -> io::Result<&[u8]> {
         let length = u32::from_le_bytes(self.array()?);
-        self.1.clear();
-        self.0.by_ref().take(length.into()).read_to_end(&mut self.1)?;
-        if self.1.len() as u64 != u64::from(length) {
+        self.buffer.clear();
+        self.input.by_ref().take(length.into()).read_to_end(&mut self.buffer)?;
+        if self.buffer.len() as u64 != u64::from(length) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(&self.1)
+        Ok(&self.buffer)
     }
 
     fn end(&mut self) -> io::Result<()> {
-        match self.0.read(&mut [0])? {
+        match self.input.read(&mut [0])? {
             0 => Ok(()),
             _ => Err(damage_error("something follows its end")),
         }

@@ -225,12 +225,13 @@ impl View {
 
 /// Returns the number of leading messages that fit into `room` bytes together, each with a space.
 fn count_fitting<'a>(messages: impl Iterator<Item = &'a [u8]>, mut room: u64) -> usize {
-    let fits = |message: &&[u8]| {
-        let left = room.checked_sub(message.len() as u64 + 1);
-        room = left.unwrap_or(0);
-        left.is_some()
-    };
-    messages.take_while(fits).count()
+    let mut count = 0;
+    for message in messages {
+        let Some(left) = room.checked_sub(message.len() as u64 + 1) else { break };
+        room = left;
+        count += 1;
+    }
+    count
 }
 
 /// Writes messages with one space between them.

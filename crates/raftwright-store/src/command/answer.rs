@@ -164,7 +164,8 @@ impl Query {
             4 => Self::Leases,
             _ => return Err(Refusal::Malformed),
         };
-        reader.end().map(|()| query)
+        reader.end()?;
+        Ok(query)
     }
 }
 
@@ -212,11 +213,16 @@ impl Answer {
             }
             Self::Standby(standby) => {
                 to.put_slice(&[8, standby.is_some().into()]);
-                standby.iter().for_each(|standby| standby.encode(to));
+                if let Some(standby) = standby {
+                    standby.encode(to);
+                }
             }
             Self::Leases(leases) => {
                 to.put_u8(9);
-                put_list(to, leases, |lease, to| lease.iter().for_each(|it| to.put_u64_le(*it)));
+                put_list(to, leases, |[id, ttl_ms], to| {
+                    to.put_u64_le(*id);
+                    to.put_u64_le(*ttl_ms);
+                });
             }
         }
         bytes.into()
@@ -256,7 +262,8 @@ impl Answer {
             }
             _ => return Err(Refusal::Malformed),
         };
-        reader.end().map(|()| answer)
+        reader.end()?;
+        Ok(answer)
     }
 }
 

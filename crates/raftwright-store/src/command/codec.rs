@@ -14,7 +14,9 @@ pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
 /// Appends a list, preceded by its length.
 pub(crate) fn put_list<T>(to: &mut Vec<u8>, list: &[T], put: impl Fn(&T, &mut Vec<u8>)) {
     to.put_u32_le(list.len() as u32);
-    list.iter().for_each(|item| put(item, to));
+    for item in list {
+        put(item, to);
+    }
 }
 
 /// Decoder of numbers and byte strings. The byte strings share memory with the input.

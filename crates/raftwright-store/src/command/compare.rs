@@ -97,7 +97,9 @@ impl Test {
             }
             Self::Range { end, test } => {
                 to.put_slice(&[6, u8::from(end.is_some())]);
-                end.iter().for_each(|end| put_piece(to, end));
+                if let Some(end) = end {
+                    put_piece(to, end);
+                }
                 test.encode(to);
             }
         }

@@ -116,7 +116,8 @@ impl Command {
             _ => {
                 let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
                 let txn = Txn::decode(&mut reader)?;
-                reader.end().map(|()| Self::Txn(txn))
+                reader.end()?;
+                Ok(Self::Txn(txn))
             }
         }
     }
@@ -156,6 +157,7 @@ pub(crate) fn parse_single_put(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (value, rest) = split_byte_string(rest)?;
     let fits = (1..=KEY_BYTES_MAX).contains(&key.len())
         && RECORD_BYTES + key.len() + value.len() <= CHANGE_BYTES_MAX;
+    // The rest is the length of the second branch, which must be empty.
     (fits && rest == [0; 4]).then_some((key, value))
 }
 

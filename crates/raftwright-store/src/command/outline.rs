@@ -57,6 +57,7 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refus
         return Ok(Some(("txn", reader.start_of_piece()?, compares > 1)));
     }
     let ops = reader.u32()?;
+    // The numbers are the kinds that `Op::encode` and `Keys::encode` write.
     let (verb, is_one_key) = match (ops, reader.u8()?) {
         (0, _) | (_, 4) => return Ok(None),
         (_, 0 | 3) => ("put", true),

@@ -161,7 +161,8 @@ impl Keys {
             2 => Self::From(from.piece()?),
             _ => return Err(Refusal::Malformed),
         };
-        keys.check().map(|()| keys)
+        keys.check()?;
+        Ok(keys)
     }
 }
 
@@ -291,7 +292,8 @@ impl Txn {
         // The memory for the parts, and the time of their checks, grow faster than their bytes.
         from.limit_items(NESTED_OPS_MAX);
         let txn = Self::decode_parts(from, NESTING_MAX)?;
-        txn.check_parts(COMMAND_OPS_MAX).map(|()| txn)
+        txn.check_parts(COMMAND_OPS_MAX)?;
+        Ok(txn)
     }
 
     fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
@@ -329,32 +331,41 @@ impl<'a> ChangedKeys<'a> {
     fn of(ops: &'a [Op]) -> Result<Self, Refusal> {
         let mut all = Self::default();
         for op in ops {
-            let mut more = Self::default();
-            match op {
-                Op::Put(key, _) | Op::Update { key, .. } => drop(more.put.insert(key)),
-                Op::Delete(keys) => more.deleted.push(keys),
-                Op::Get(_) => {}
-                // Only one of its branches runs, so both may change the same key.
-                Op::Txn(txn) => {
-                    more.add(Self::of(&txn.success)?);
-                    more.add(Self::of(&txn.failure)?);
-                }
-            }
-            let overlaps = |one: &Self, other: &Self| {
-                let first_put = |keys: &Keys| {
-                    one.put.range::<[u8], _>((Included(keys.first()), Unbounded)).next()
-                };
-                other
-                    .deleted
-                    .iter()
-                    .any(|keys| first_put(keys).is_some_and(|key| keys.contains(key)))
-            };
-            if !all.put.is_disjoint(&more.put) || overlaps(&all, &more) || overlaps(&more, &all) {
+            let more = Self::of_op(op)?;
+            if !all.put.is_disjoint(&more.put)
+                || all.puts_any(&more.deleted)
+                || more.puts_any(&all.deleted)
+            {
                 return Err(Refusal::DuplicateKey);
             }
             all.add(more);
         }
         Ok(all)
+    }
+
+    fn of_op(op: &'a Op) -> Result<Self, Refusal> {
+        let mut changed = Self::default();
+        match op {
+            Op::Put(key, _) | Op::Update { key, .. } => {
+                changed.put.insert(key);
+            }
+            Op::Delete(keys) => changed.deleted.push(keys),
+            Op::Get(_) => {}
+            // Only one of its branches runs, so both may change the same key.
+            Op::Txn(txn) => {
+                changed.add(Self::of(&txn.success)?);
+                changed.add(Self::of(&txn.failure)?);
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Returns `true` if a key in one of these selections is put.
+    fn puts_any(&self, selections: &[&Keys]) -> bool {
+        selections.iter().any(|keys| {
+            let mut from_first = self.put.range::<[u8], _>((Included(keys.first()), Unbounded));
+            from_first.next().is_some_and(|key| keys.contains(key))
+        })
     }
 
     fn add(&mut self, mut more: Self) {
@@ -384,9 +395,13 @@ impl Op {
                 to.put_u8(3);
                 put_piece(to, key);
                 to.put_u8(u8::from(value.is_some()));
-                value.iter().for_each(|value| put_piece(to, value));
+                if let Some(value) = value {
+                    put_piece(to, value);
+                }
                 to.put_u8(u8::from(lease.is_some()));
-                lease.iter().for_each(|lease| to.put_u64_le(*lease));
+                if let Some(lease) = lease {
+                    to.put_u64_le(*lease);
+                }
             }
             Self::Txn(txn) => {
                 to.put_u8(4);

@@ -43,6 +43,12 @@ struct Scans {
     largest: u64,
 }
 
+impl Scans {
+    const fn one(keys: u64) -> Self {
+        Self { count: 1, keys, largest: keys }
+    }
+}
+
 impl Add for Scans {
     type Output = Self;
 
@@ -123,7 +129,9 @@ impl VersionedMap {
                  smaller ranges"
             )));
         }
-        if count.saturating_sub(1).saturating_mul(ahead / PUT_BYTES_MIN) > POSSIBLE_KEYS_MAX {
+
+        let possible_keys = count.saturating_sub(1).saturating_mul(ahead / PUT_BYTES_MIN);
+        if possible_keys > POSSIBLE_KEYS_MAX {
             let what = "the transaction has many ranges, which the writes before it may fill";
             return Err(NotAdmitted::Undecided(what.into()));
         }
@@ -132,18 +140,21 @@ impl VersionedMap {
 
     /// Returns the scans of the conditions and of the more expensive branch.
     fn scans(&self, txn: &Txn) -> Scans {
-        let one = |keys| Scans { count: 1, keys, largest: keys };
-        let of_op = |op: &Op| match op {
-            Op::Get(range) if is_scan(range) => one(self.read_keys(range)),
-            Op::Txn(txn) => self.scans(txn),
-            _ => Scans::default(),
-        };
-        let [success, failure] = [&txn.success, &txn.failure]
-            .map(|ops| ops.iter().map(of_op).fold(Scans::default(), Add::add));
+        let success = self.branch_scans(&txn.success);
+        let failure = self.branch_scans(&txn.failure);
         let branch = if success.keys < failure.keys { failure } else { success };
         let branch = Scans { count: success.count.max(failure.count), ..branch };
         let compares = txn.compares.iter().filter_map(|compare| self.compared_keys(compare));
-        compares.map(one).fold(branch, Add::add)
+        compares.map(Scans::one).fold(branch, Add::add)
+    }
+
+    fn branch_scans(&self, ops: &[Op]) -> Scans {
+        let of_op = |op: &Op| match op {
+            Op::Get(range) if is_scan(range) => Scans::one(self.read_keys(range)),
+            Op::Txn(txn) => self.scans(txn),
+            _ => Scans::default(),
+        };
+        ops.iter().map(of_op).fold(Scans::default(), Add::add)
     }
 
     /// Returns the keys that a condition scans, if it is one for a range.

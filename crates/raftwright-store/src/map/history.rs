@@ -52,8 +52,8 @@ pub(crate) struct ChangeId(pub(super) u64);
 struct HistoryChunk {
     /// Id of the first change.
     first: u64,
-    notes: Vec<ChangeSummary>,
-    /// The changes, one for each note.
+    summaries: Vec<ChangeSummary>,
+    /// The changes, one for each summary.
     changes: Vec<KeyChange>,
     /// Bytes that all earlier chunks have kept, and those that this one keeps.
     bytes_before: u64,
@@ -104,7 +104,8 @@ impl ChangeHistory {
         let previous = match &replaced {
             Some(replaced) => replaced.change,
             None => {
-                self.deleted.remove(record.key()).map_or_else(ChangeId::default, |held| held.change)
+                let deletion = self.deleted.remove(record.key());
+                deletion.map_or_else(ChangeId::default, |held| held.change)
             }
         };
         if record.is_deleted() {
@@ -127,17 +128,21 @@ impl ChangeHistory {
     }
 
     fn append(&mut self, change: KeyChange, previous: ChangeId) {
+        // All searches rely on this order. Snapshots and imports are checked for it before they get here.
+        assert!(
+            change.record.mod_revision() >= self.newest_revision(),
+            "a change is older than the one before it"
+        );
+
         self.count += 1;
         if self.chunks.back().is_none_or(|chunk| chunk.is_full()) {
-            let first = self.count;
-            let bytes_before = self.bytes;
-            self.chunks
-                .push_back(HistoryChunk { first, bytes_before, ..Default::default() }.into());
+            let chunk =
+                HistoryChunk { first: self.count, bytes_before: self.bytes, ..Default::default() };
+            self.chunks.push_back(Arc::new(chunk));
             self.new_chunks += 1;
         }
-        if let Some(chunk) = self.chunks.back_mut() {
-            self.bytes += Arc::make_mut(chunk).push(change, previous);
-        }
+        let chunk = self.chunks.back_mut().expect("there is a chunk with room");
+        self.bytes += Arc::make_mut(chunk).push(change, previous);
     }
 
     /// Stops counting the bytes of the changes up to a revision.
@@ -159,21 +164,29 @@ impl ChangeHistory {
 
     /// Frees some of the chunks that have no change after a revision.
     pub(crate) fn free_slice(&mut self, revision: u64) {
-        for _ in 0..FREED_AT_ONCE + std::mem::take(&mut self.new_chunks) {
+        // The slice grows with the writes, so that they cannot outrun it.
+        let slice = FREED_AT_ONCE + self.new_chunks;
+        self.new_chunks = 0;
+
+        for _ in 0..slice {
             let chunk = self.chunks.pop_front_if(|chunk| chunk.last_revision() <= revision);
             let Some(chunk) = chunk else { return };
-            for (id, (note, change)) in (chunk.first..).zip(chunk.noted()) {
-                let is_last = |held: &LeafRecord| held.change == ChangeId(id);
-                if note.is_deletion
-                    && self.deleted.get_held(change.record.key()).is_some_and(is_last)
-                {
-                    self.deleted.remove(change.record.key());
+            for (id, (summary, change)) in (chunk.first..).zip(chunk.iter()) {
+                if summary.is_deletion {
+                    self.forget_deletion(change.record.key(), ChangeId(id));
                 }
             }
         }
     }
 
-    /// Returns the number of chunks that have no change after a revision, and so the place of the first that has.
+    /// Removes a key from the deleted ones, unless it was deleted again later: reads still need that change.
+    fn forget_deletion(&mut self, key: &[u8], id: ChangeId) {
+        if self.deleted.get_held(key).is_some_and(|held| held.change == id) {
+            self.deleted.remove(key);
+        }
+    }
+
+    /// Returns the number of chunks that have no change after a revision, and so the position of the first that has.
     pub(crate) fn chunk_after(&self, revision: u64) -> usize {
         self.chunks.partition_point(|chunk| chunk.last_revision() <= revision)
     }
@@ -188,12 +201,14 @@ impl ChangeHistory {
         until: u64,
     ) -> impl Iterator<Item = &'a KeyChange> + 'a {
         let only = if let Keys::One(key) = keys { Some(hash_key(key)) } else { None };
-        let noted = self.chunks.range(self.chunk_after(after)..).flat_map(|chunk| chunk.noted());
-        let likely =
-            noted.take_while(move |(note, _)| note.revision <= until).filter(move |(note, _)| {
-                note.revision > after && only.is_none_or(|hash| hash == note.hash)
-            });
-        likely.map(|(_, change)| change).filter(|change| keys.contains(change.record.key()))
+        self.chunks
+            .range(self.chunk_after(after)..)
+            .flat_map(|chunk| chunk.iter())
+            .take_while(move |(summary, _)| summary.revision <= until)
+            .filter(move |(summary, _)| summary.revision > after)
+            .filter(move |(summary, _)| only.is_none_or(|hash| hash == summary.hash))
+            .map(|(_, change)| change)
+            .filter(|change| keys.contains(change.record.key()))
     }
 
     /// Returns the id of the first change after a revision, which must be within the history.
@@ -201,7 +216,10 @@ impl ChangeHistory {
         let Some(chunk) = self.chunks.get(self.chunk_after(revision)) else {
             return self.next_id();
         };
-        ChangeId(chunk.first + chunk.notes.partition_point(|note| note.revision <= revision) as u64)
+        ChangeId(
+            chunk.first
+                + chunk.summaries.partition_point(|summary| summary.revision <= revision) as u64,
+        )
     }
 
     /// Returns the number of changes after a revision, which must be within the history.
@@ -219,9 +237,9 @@ impl ChangeHistory {
         let mut record = (newest.version > 0).then_some(&newest.record);
         let mut id = newest.change;
         while id >= since {
-            let (note, change) = self.get(id)?;
+            let (summary, change) = self.get(id)?;
             record = change.before.as_ref();
-            id = note.previous;
+            id = summary.previous;
         }
         record
     }
@@ -229,8 +247,8 @@ impl ChangeHistory {
     fn get(&self, ChangeId(id): ChangeId) -> Option<(&ChangeSummary, &KeyChange)> {
         let behind = self.chunks.partition_point(|chunk| chunk.first <= id);
         let chunk = self.chunks.get(behind.checked_sub(1)?)?;
-        let place = (id - chunk.first) as usize;
-        Some((chunk.notes.get(place)?, chunk.changes.get(place)?))
+        let position = (id - chunk.first) as usize;
+        Some((chunk.summaries.get(position)?, chunk.changes.get(position)?))
     }
 }
 
@@ -241,7 +259,7 @@ impl HistoryChunk {
 
     /// Returns the revision of the last change in the chunk.
     fn last_revision(&self) -> u64 {
-        self.notes.last().map_or(0, |note| note.revision)
+        self.summaries.last().map_or(0, |summary| summary.revision)
     }
 
     /// Adds a change. Returns the bytes of records that it keeps.
@@ -249,31 +267,31 @@ impl HistoryChunk {
         let record = &change.record;
         let revision = record.mod_revision();
         let hash = hash_key(record.key());
-        let note = ChangeSummary { revision, previous, hash, is_deletion: record.is_deleted() };
-        let bytes = change.kept(note);
-        self.notes.push(note);
+        let summary = ChangeSummary { revision, previous, hash, is_deletion: record.is_deleted() };
+        let bytes = change.kept(summary);
+        self.summaries.push(summary);
         self.changes.push(change);
         self.bytes += bytes;
         bytes
     }
 
-    fn noted(&self) -> impl Iterator<Item = (&ChangeSummary, &KeyChange)> {
-        self.notes.iter().zip(&self.changes)
+    fn iter(&self) -> impl Iterator<Item = (&ChangeSummary, &KeyChange)> {
+        self.summaries.iter().zip(&self.changes)
     }
 
     /// Returns the revision of each change, with the bytes that it and all earlier ones have kept.
     fn running_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.noted().scan(self.bytes_before, |bytes, (note, change)| {
-            *bytes += change.kept(*note);
-            Some((note.revision, *bytes))
+        self.iter().scan(self.bytes_before, |bytes, (summary, change)| {
+            *bytes += change.kept(*summary);
+            Some((summary.revision, *bytes))
         })
     }
 }
 
 impl KeyChange {
     /// Returns the bytes of records that exist only for this change.
-    fn kept(&self, note: ChangeSummary) -> u64 {
-        let deletion = if note.is_deletion { self.record.size() } else { 0 };
+    fn kept(&self, summary: ChangeSummary) -> u64 {
+        let deletion = if summary.is_deletion { self.record.size() } else { 0 };
         deletion + self.before.as_ref().map_or(0, Record::size)
     }
 }

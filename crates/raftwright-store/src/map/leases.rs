@@ -60,7 +60,8 @@ impl Leases {
     /// Gives a lease its full time again, which it returns; 0 if there is no such lease.
     pub(crate) fn renew(&mut self, id: u64, now: u64) -> u64 {
         let Some(lease) = self.all.get_mut(&id) else { return 0 };
-        self.ends.remove(&(lease.ends_at, id));
+        let was_scheduled = self.ends.remove(&(lease.ends_at, id));
+        assert!(was_scheduled, "lease {id} has no scheduled end");
         lease.ends_at = now.saturating_add(lease.ttl_ms);
         self.ends.insert((lease.ends_at, id));
         lease.ttl_ms
@@ -76,7 +77,8 @@ impl Leases {
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<Lease> {
         let lease = self.all.remove(&id)?;
-        self.ends.remove(&(lease.ends_at, id));
+        let was_scheduled = self.ends.remove(&(lease.ends_at, id));
+        assert!(was_scheduled, "lease {id} has no scheduled end");
         Some(lease)
     }
 

@@ -65,6 +65,7 @@ impl<T> SortedList<T> {
 
 impl<T: Keyed> SortedList<T> {
     pub(super) fn of(items: Vec<T>) -> Self {
+        assert!(items.len() <= LIST_MAX, "a list has more items than heads");
         let mut list = Self { items, ..Self::default() };
         list.compute_heads();
         list
@@ -91,6 +92,7 @@ impl<T: Keyed> SortedList<T> {
             Ordering::Greater => return Err(self.items.len()),
             Ordering::Equal => {}
         }
+
         let wanted = key_head(key, self.shared.len());
         // Compares all heads instead of a binary search, so that the waits for memory overlap.
         let less = self.heads.iter().filter(|head| **head < wanted).count();
@@ -103,6 +105,8 @@ impl<T: Keyed> SortedList<T> {
         if contains_rest(wanted) {
             return Ok(from);
         }
+
+        // Only long keys with equal heads have to be read.
         let tied = self.items.get(from..from + tied).unwrap_or_default();
         let found = tied.binary_search_by(|item| item.key().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
@@ -119,6 +123,7 @@ impl<T: Keyed> SortedList<T> {
         if at == self.items.len() {
             return Some(Self::of(vec![item]));
         }
+
         let split = self.split_position();
         let mut right = Self::of(self.items.split_off(split));
         // A new allocation: the allocator would keep the whole old one, and this part may never grow.
@@ -145,9 +150,11 @@ impl<T: Keyed> SortedList<T> {
     fn insert_without_split(&mut self, at: usize, item: T) {
         let key = item.key();
         let begins_alike = self.items.len() > T::SKIP + 1 && key.starts_with(&self.shared);
-        if begins_alike && let Some(heads) = self.heads.get_mut(at..=self.items.len()) {
+        if begins_alike {
+            // The common prefix stays, and so do the other heads.
+            let heads = &mut self.heads[at..=self.items.len()];
             heads.rotate_right(1);
-            heads.iter_mut().take(1).for_each(|first| *first = key_head(key, self.shared.len()));
+            heads[0] = key_head(key, self.shared.len());
         }
         if self.items.len() == self.items.capacity() {
             self.items.reserve_exact(GROWTH.min(LIST_MAX - self.items.len()));

@@ -138,7 +138,13 @@ impl VersionedMap {
     fn commit_changes(&mut self) {
         if self.has_changed() {
             self.revision += 1;
+            assert_eq!(self.history.newest_revision(), self.revision, "a change skips a revision");
         }
+    }
+
+    /// Stops counting the bytes of a record that has left `current`.
+    fn subtract_bytes(&mut self, bytes: u64) {
+        self.bytes = self.bytes.checked_sub(bytes).expect("the map has counted each record");
     }
 
     /// Creates a lease at this cluster time.
@@ -188,7 +194,9 @@ impl VersionedMap {
 
     /// Frees a slice of the compacted changes. Returns `true` if some are left.
     pub(crate) fn free_slice(&mut self) -> bool {
-        self.released = self.released.max(self.oldest.min(*self.held.get_mut()));
+        let unneeded = self.oldest.min(*self.held.get_mut());
+        // A hold that comes late cannot bring back what may be freed already.
+        self.released = self.released.max(unneeded);
         self.history.free_slice(self.released);
         self.history.chunk_after(self.oldest) > 0
     }

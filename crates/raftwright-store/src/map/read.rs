@@ -27,9 +27,10 @@ impl Budget {
         Self { bytes, fresh: true }
     }
 
-    /// Takes `bytes` from the budget if they fit. The first record always fits, so that every query
-    /// makes progress.
-    fn take(&mut self, bytes: u64) -> bool {
+    /// Takes the bytes of a record and of its length from the budget if they fit. The first record always fits, so
+    /// that every query makes progress.
+    fn take(&mut self, record: &Record) -> bool {
+        let bytes = record.size() + 4;
         let fits = bytes <= self.bytes || self.fresh;
         if fits {
             self.fresh = false;
@@ -47,7 +48,7 @@ impl Found {
         }
         let full = range.limit != 0 && self.records.len() as u64 >= range.limit;
         let record = if range.only == Only::Keys { record.without_value() } else { record.clone() };
-        if full || !budget.take(record.size() + 4) {
+        if full || !budget.take(&record) {
             self.more = true;
             return false;
         }
@@ -65,8 +66,8 @@ pub(super) fn scan_older<'a>(
     revision: u64,
 ) -> impl Iterator<Item = Option<&'a Record>> + use<'a> {
     let since = history.first_after(revision);
-    let [mut present, mut deleted] =
-        [current, &history.deleted].map(|tree| tree.select(keys).peekable());
+    let mut present = current.select(keys).peekable();
+    let mut deleted = history.deleted.select(keys).peekable();
     let merged = iter::from_fn(move || match (present.peek(), deleted.peek()) {
         (Some(one), Some(other)) if one.record.key() < other.record.key() => present.next(),
         (_, Some(_)) => deleted.next(),
@@ -104,6 +105,7 @@ impl VersionedMap {
     pub(super) fn read_range(&self, range: &Range, budget: &mut Budget) -> Found {
         let mut found = Found::default();
         let revision = range.revision;
+        // Within a transaction, the tree may already have changes of the next revision.
         let is_current = revision == 0 || revision == self.revision && !self.has_changed();
         if !is_current {
             for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten()
@@ -147,15 +149,18 @@ impl VersionedMap {
         if after < self.released {
             return Err(Refusal::Compacted { oldest: self.oldest });
         }
+
         let mut budget = Budget::new(bytes_max);
         let until = self.revision.min(after.saturating_add(SEARCHED_MAX));
-        let (mut changes, mut whole): (Vec<KeyChange>, _) = (Vec::new(), 0);
+        let mut changes: Vec<KeyChange> = Vec::new();
+        // Number of changes that belong to complete revisions.
+        let mut whole = 0;
         let revision_of = |change: &KeyChange| change.record.mod_revision();
         for change in self.history.of(keys, after, until) {
             if changes.last().is_some_and(|last| revision_of(last) < revision_of(change)) {
                 whole = changes.len();
             }
-            if !budget.take(change.record.size() + 4) {
+            if !budget.take(&change.record) {
                 if whole > 0 {
                     changes.truncate(whole);
                     let through = changes.last().map_or(after, revision_of);
@@ -179,7 +184,7 @@ impl VersionedMap {
         let mut events: Vec<Record> =
             changes.into_iter().skip(skip).map(|change| change.record).collect();
         let mut budget = Budget::new(EVENT_BYTES_MAX);
-        match events.iter().position(|event| !budget.take(event.size() + 4)) {
+        match events.iter().position(|event| !budget.take(event)) {
             None => Answer::Events { revision: self.revision, through, events },
             Some(fitting) => {
                 events.truncate(fitting);

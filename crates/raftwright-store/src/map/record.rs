@@ -25,6 +25,7 @@ impl Record {
     /// Builds a record in `scratch`, which must be empty, so that memory is allocated only once. The
     /// numbers are the revisions that created and changed it, its version, and its lease.
     pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], numbers: [u64; 4]) -> Self {
+        assert!(scratch.is_empty(), "the buffer has bytes of another record");
         for number in numbers {
             scratch.extend_from_slice(&number.to_le_bytes());
         }
@@ -73,6 +74,7 @@ impl Record {
         match self.version() {
             _ if self.key().is_empty() => false,
             0 => created == 0 && self.value().is_empty(),
+            // Each put after the first takes a revision.
             version => (1..=modified).contains(&created) && version - 1 <= modified - created,
         }
     }

@@ -26,8 +26,12 @@ impl MapView {
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self.revision.to_le_bytes())?;
         to.write_all(&self.oldest.to_le_bytes())?;
+
         to.write_all(&(self.current.len() as u64).to_le_bytes())?;
-        self.records().try_for_each(|record| write_piece(to, record.as_bytes()))?;
+        for record in self.records() {
+            write_piece(to, record.as_bytes())?;
+        }
+
         to.write_all(&self.history.count_after(self.oldest).to_le_bytes())?;
         for KeyChange { record, before } in self.changes() {
             to.write_all(&record.mod_revision().to_le_bytes())?;
@@ -36,14 +40,21 @@ impl MapView {
                 None => write_piece(to, Record::missing_key(record.key()).as_bytes())?,
             }
         }
+
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
-        let mut numbers = self.leases.iter().flatten();
-        numbers.try_for_each(|number| to.write_all(&number.to_le_bytes()))
+        for number in self.leases.iter().flatten() {
+            to.write_all(&number.to_le_bytes())?;
+        }
+        Ok(())
     }
 }
 
 /// A change that was read, with its revision and the previous change of its key.
-type ReadChange = (u64, KeyChange, ChangeId);
+struct ReadChange {
+    revision: u64,
+    change: KeyChange,
+    previous: ChangeId,
+}
 
 impl VersionedMap {
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
@@ -54,25 +65,35 @@ impl VersionedMap {
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             return Err(damage_error("the map's revisions cannot be"));
         }
-        let mut last: Option<Record> = None;
-        for _ in 0..from.u64()? {
-            let record = map.read_record(from)?;
-            if record.is_deleted() || last.is_some_and(|last| last.key() >= record.key()) {
-                return Err(damage_error("the map's keys are not in order"));
-            }
-            map.bytes += record.size();
-            map.current.put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
-            last = Some(record);
-        }
+
+        map.read_current(from)?;
         map.read_history(from)?;
         map.read_leases(from)?;
         Ok(map)
     }
 
+    /// Reads the records of the present keys.
+    fn read_current(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
+        let mut last: Option<Record> = None;
+        for _ in 0..from.u64()? {
+            let record = self.read_record(from)?;
+            if record.is_deleted() || last.is_some_and(|last| last.key() >= record.key()) {
+                return Err(damage_error("the map's keys are not in order"));
+            }
+            self.bytes += record.size();
+            self.current
+                .put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
+            last = Some(record);
+        }
+        Ok(())
+    }
+
     /// Reads the leases, and finds their keys.
     fn read_leases(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         for _ in 0..from.u64()? {
-            let [id, ttl_ms, ends_at] = [from.u64()?, from.u64()?, from.u64()?];
+            let id = from.u64()?;
+            let ttl_ms = from.u64()?;
+            let ends_at = from.u64()?;
             let added = self.leases.grant(id, ttl_ms, ends_at);
             added.map_err(|_| damage_error("a lease is there twice"))?;
         }
@@ -106,7 +127,7 @@ impl VersionedMap {
                 return Err(damage_error("a record of the map is none"));
             }
             let in_order = match changes.last() {
-                Some((same, last, _)) if *same == revision => last.record.key() != before.key(),
+                Some(last) if last.revision == revision => last.change.record.key() != before.key(),
                 _ => newest < revision,
             };
             if !in_order {
@@ -121,9 +142,12 @@ impl VersionedMap {
         if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
             return Err(damage_error("a revision of the map is missing"));
         }
+
         // One pass checks and adds a change, because each visit of its records waits for memory.
         let checked = changes.into_iter().map(|change| self.check_change(change));
         self.history = ChangeHistory::of_changes(checked, deleted)?;
+
+        // A key without a change in the history must be older than the history.
         let mut unchanged =
             self.current.from(b"").filter(|held| held.change == ChangeId::default());
         if unchanged.any(|held| held.record.mod_revision() > self.oldest) {
@@ -151,25 +175,31 @@ impl VersionedMap {
             }
         };
         let before = (!before.is_deleted()).then_some(before);
-        let place = (previous.0 as usize).checked_sub(1);
-        if let Some((revision, earlier, _)) = place.and_then(|place| changes.get_mut(place)) {
-            let deletion = || Record::deleted(record.key(), *revision);
-            earlier.record = before.clone().unwrap_or_else(deletion);
+
+        // Ids are counted from 1.
+        if let Some(position) = (previous.0 as usize).checked_sub(1)
+            && let Some(earlier) = changes.get_mut(position)
+        {
+            earlier.change.record = match &before {
+                Some(before) => before.clone(),
+                None => Record::deleted(record.key(), earlier.revision),
+            };
         }
-        changes.push((revision, KeyChange { record, before }, previous));
+        changes.push(ReadChange { revision, change: KeyChange { record, before }, previous });
     }
 
     /// Checks that a change is a step from a state at the oldest revision to the present one.
     fn check_change(
         &self,
-        (revision, change, previous): ReadChange,
+        ReadChange { revision, change, previous }: ReadChange,
     ) -> io::Result<(KeyChange, ChangeId)> {
         let KeyChange { record, before } = &change;
         if record.mod_revision() != revision || !record.follows(before.as_ref()) {
             return Err(damage_error("a change of the map cannot be"));
         }
-        let first_replaced = before.as_ref().filter(|_| previous == ChangeId::default());
-        if first_replaced.is_some_and(|record| record.mod_revision() > self.oldest) {
+        // The first change of a key replaces a record from before the history.
+        let is_first = previous == ChangeId::default();
+        if is_first && before.as_ref().is_some_and(|record| record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
         }
         Ok((change, previous))

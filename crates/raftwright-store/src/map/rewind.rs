@@ -34,6 +34,7 @@ impl Store {
             return Err(Refusal::Compacted { oldest: old.oldest });
         }
         old.check_revision(revision)?;
+
         let mut map = VersionedMap {
             revision: old.revision,
             oldest: old.revision,
@@ -43,6 +44,7 @@ impl Store {
         for (id, lease) in old.leases.iter() {
             map.leases.grant(id, lease.ttl_ms, lease.ends_at)?;
         }
+
         let mut left_out = 0;
         for record in scan_older(&old.current, &old.history, &all, revision).flatten() {
             if record.lease() != 0 && map.leases.get(record.lease()).is_none() {
@@ -52,6 +54,7 @@ impl Store {
             map.copy_change(record.clone(), false);
         }
         self.map = map;
+
         if let Some(mut standby) = self.standby.take_if(|it| it.phase != Phase::Promoted) {
             self.promote(&mut standby);
             self.standby = Some(standby);

@@ -23,6 +23,7 @@ impl VersionedMap {
     /// Applies a transaction that was already checked.
     pub(crate) fn apply(&mut self, txn: &Txn) -> Answer {
         let plan = self.plan(txn);
+        // Nothing undoes an operation, so all are checked before the first one runs.
         if let Err(refusal) = self.check_plan(&plan, &mut 0) {
             return Answer::Refused(refusal);
         }
@@ -62,16 +63,7 @@ impl VersionedMap {
                 Op::Put(key, value) => *bytes += RECORD_BYTES + key.len() + value.len(),
                 Op::Get(range) => self.check_revision(range.revision)?,
                 Op::Update { key, value, lease } => {
-                    let keeps_a_part = value.is_none() || lease.is_none();
-                    let record = keeps_a_part.then(|| self.current.get(key)).flatten();
-                    if keeps_a_part && record.is_none() {
-                        return Err(Refusal::KeyNotFound);
-                    }
-                    if lease.is_some_and(|lease| lease != 0 && self.leases.get(lease).is_none()) {
-                        return Err(Refusal::LeaseNotFound);
-                    }
-                    let kept = record.map_or(0, |record| record.value().len());
-                    *bytes += RECORD_BYTES + key.len() + value.as_ref().map_or(kept, Bytes::len);
+                    *bytes += self.check_update(key, value.as_ref(), *lease)?;
                 }
                 Op::Delete(_) | Op::Txn(_) => {}
             }
@@ -80,6 +72,25 @@ impl VersionedMap {
             }
         }
         plan.inner.iter().try_for_each(|plan| self.check_plan(plan, bytes))
+    }
+
+    /// Checks that an [`Op::Update`] is possible. Returns the size of its record.
+    fn check_update(
+        &self,
+        key: &[u8],
+        value: Option<&Bytes>,
+        lease: Option<u64>,
+    ) -> Result<usize, Refusal> {
+        let keeps_a_part = value.is_none() || lease.is_none();
+        let old_length = if keeps_a_part {
+            self.current.get(key).ok_or(Refusal::KeyNotFound)?.value().len()
+        } else {
+            0
+        };
+        if lease.is_some_and(|lease| lease != 0 && self.leases.get(lease).is_none()) {
+            return Err(Refusal::LeaseNotFound);
+        }
+        Ok(RECORD_BYTES + key.len() + value.map_or(old_length, Bytes::len))
     }
 
     fn run(&mut self, plan: &TxnPlan<'_>, budget: &mut Budget) -> Vec<Done> {
@@ -98,7 +109,7 @@ impl VersionedMap {
                 Op::Delete(keys) => Done::Deleted(self.delete(keys)),
                 Op::Get(range) => Done::Got(self.read_range(range, budget)),
                 Op::Txn(_) => {
-                    let Some(plan) = inner.next() else { continue };
+                    let plan = inner.next().expect("each inner transaction has a plan");
                     Done::Txn { succeeded: plan.succeeded, done: self.run(plan, budget) }
                 }
             });
@@ -126,16 +137,18 @@ impl VersionedMap {
             let lease = lease.unwrap_or_else(|| old.map_or(0, Record::lease));
             let value = value.unwrap_or_else(|| old.map(Record::value).unwrap_or_default());
             let numbers = [created, revision, version, lease];
-            let record = made.insert(Record::new(&mut self.scratch, key, value, numbers)).clone();
+            let record = Record::new(&mut self.scratch, key, value, numbers);
+            made = Some(record.clone());
             LeafRecord { record, created, version, change }
         });
-        let Some(record) = made else { return };
+        let record = made.expect("the tree stores each put");
+
         let replaced = before.as_ref().map(|old| &old.record);
         if !self.leases.is_empty() {
             self.leases.move_key(key, replaced.map_or(0, Record::lease), record.lease());
         }
         self.bytes += record.size();
-        self.bytes -= replaced.map_or(0, Record::size);
+        self.subtract_bytes(replaced.map_or(0, Record::size));
         self.history.push(record, before);
     }
 
@@ -146,7 +159,7 @@ impl VersionedMap {
             let record = Record::deleted(old.key(), self.revision + 1);
             let before = self.current.remove(old.key());
             self.leases.move_key(old.key(), old.lease(), 0);
-            self.bytes -= old.size();
+            self.subtract_bytes(old.size());
             self.history.push(record, before);
         }
         gone.len() as u64

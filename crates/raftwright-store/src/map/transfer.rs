@@ -112,12 +112,14 @@ impl MapImport {
         let revision = record.mod_revision();
         let before = map.current.get(record.key());
         check_change(&record, before, map.revision, self.compacted)?;
+
         let deletion = map.history.deleted.get(record.key());
         if before.or(deletion).is_some_and(|last| last.mod_revision() == revision) {
             // Nested transactions of etcd can change a key twice. The history has no form for that.
             self.oldest = self.oldest.max(revision);
         }
         map.copy_change(record, revision > self.oldest);
+
         if self.store.map_bytes() > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
@@ -180,6 +182,7 @@ impl VersionedMap {
                 return Err(key_error(ErrorKind::InvalidData, record, what));
             }
         }
+
         for record in records {
             self.expect_lease(record.lease());
             self.copy_change(record.clone(), true);
@@ -194,14 +197,18 @@ impl VersionedMap {
     /// Adds a change that was checked.
     pub(super) fn copy_change(&mut self, record: Record, is_history: bool) {
         let change = if is_history { self.history.next_id() } else { ChangeId::default() };
-        let before = match record.is_deleted() {
-            true => self.current.remove(record.key()),
-            false => self.current.put(record.key(), |_| LeafRecord::new(record.clone(), change)),
+        let before = if record.is_deleted() {
+            self.current.remove(record.key())
+        } else {
+            self.bytes += record.size();
+            self.current.put(record.key(), |_| LeafRecord::new(record.clone(), change))
         };
+
         let replaced = before.as_ref().map(|old| &old.record);
         self.leases.move_key(record.key(), replaced.map_or(0, Record::lease), record.lease());
-        self.bytes += if record.is_deleted() { 0 } else { record.size() };
-        self.bytes -= replaced.map_or(0, Record::size);
+        self.subtract_bytes(replaced.map_or(0, Record::size));
+
+        // An import and a rewind also add records that are older than the map.
         self.revision = self.revision.max(record.mod_revision());
         if is_history {
             self.history.push(record, before);

@@ -161,9 +161,10 @@ impl Tree {
         let (old, right) = Arc::make_mut(&mut self.root).put(key, make);
         self.len += usize::from(old.is_none());
         if let Some(right) = right {
-            let node = std::mem::take(self).root;
+            // The tree grows only at its root, so all leaves have the same depth.
+            let node = Arc::clone(&self.root);
             let left = Branch { least: Arc::from([]), len: node.len(), node };
-            self.len = left.len + right.len;
+            assert_eq!(left.len + right.len, self.len, "a split changes the number of records");
             self.root = Arc::new(TreeNode::Inner(SortedList::of(vec![left, right])));
         }
         old
@@ -221,7 +222,7 @@ impl TreeNode {
             }
             Self::Inner(branches) => {
                 let index = branch_for_key(branches, key);
-                let Some(below) = branches.get_mut(index) else { return (None, None) };
+                let below = branches.get_mut(index).expect("some branch covers each key");
                 let (old, right) = Arc::make_mut(&mut below.node).put(key, make);
                 below.len += usize::from(old.is_none());
                 let Some(right) = right else { return (old, None) };
@@ -276,11 +277,10 @@ fn merge_with_neighbour(branches: &mut SortedList<Branch>, small: usize) {
     if one.node.items() + other.node.items() > LIST_MAX {
         return;
     }
-    // Both nodes are of the same kind, because all leaves have the same depth.
     match (Arc::make_mut(&mut one.node), Arc::make_mut(&mut other.node)) {
         (TreeNode::Leaf(one), TreeNode::Leaf(other)) => one.append(other),
         (TreeNode::Inner(one), TreeNode::Inner(other)) => one.append(other),
-        _ => return,
+        _ => unreachable!("all leaves have the same depth"),
     }
     one.len += other.len;
     drop(branches.remove(left + 1));

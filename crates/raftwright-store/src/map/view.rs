@@ -25,9 +25,13 @@ impl VersionedMap {
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
         let oldest = oldest_wanted.clamp(self.oldest_readable(), self.revision);
         let history = (oldest < self.revision).then(|| self.history.copy_after(oldest));
-        let revision = self.revision;
-        let compacted = self.compacted();
-        ReadView { revision, oldest, compacted, current: self.current.clone(), history }
+        ReadView {
+            revision: self.revision,
+            oldest,
+            compacted: self.compacted(),
+            current: self.current.clone(),
+            history,
+        }
     }
 }
 

@@ -82,15 +82,18 @@ pub(super) async fn compare_keys<C: Cluster>(
             return Err(Error::NoStandby);
         };
         let revision = if revision == 0 { newest } else { revision };
+
         // etcd counts all keys of a range, so this one ends with the page.
         let last = found.records.last().filter(|_| found.more);
         let end = last.map(|last| Bytes::from([last.key(), &[0]].concat()));
         let keys = end.clone().map_or(Keys::From(from.clone()), |end| Keys::Between(from, end));
+        // One more key shows if the source has any that the standby lacks.
         let theirs = source.range(keys, revision, found.records.len() as u64 + 1).await?;
         if let Some(key) = first_difference(&found.records, &theirs) {
             let key = key.get(..SHOWN_BYTES).unwrap_or(key).escape_ascii().to_string();
             return Err(Error::Differs { key, revision });
         }
+
         report(count + theirs.len() as u64, count + found.count);
         count += theirs.len() as u64;
         let Some(end) = end else { return Ok(count) };

@@ -87,7 +87,8 @@ pub async fn follow<S: Source>(
             }
         };
         if let Some(error) = news {
-            log(logged.insert(error));
+            log(&error);
+            logged = Some(error);
         }
         cluster.sleep(follower.connections.fail()).await;
     }
@@ -102,6 +103,7 @@ impl<C: Cluster> Follower<'_, C> {
             Error::Compacted => Error::Gap(state.revision),
             error => error,
         };
+
         let is_repeated = self.starts.is_repeated() || self.connections.is_repeated();
         let step = match &error {
             // The request came after this connection, and has had no attempt yet.
@@ -123,10 +125,13 @@ impl<C: Cluster> Follower<'_, C> {
             }
             _ => Step::Problem(error.to_string()),
         };
+
+        // A known problem needs no second entry, unless that has to end a new import.
         if state.reimport == Reimport::No && step == Step::Problem(state.problem) {
             return Ok(None);
         }
-        apply_step(self.cluster, step).await.map(|_| Some(error))
+        apply_step(self.cluster, step).await?;
+        Ok(Some(error))
     }
 
     async fn follow_member<S: Source>(
@@ -166,6 +171,7 @@ impl<C: Cluster> Follower<'_, C> {
         let begun = cluster.date_ms();
         let (mut upload, mut state) = Upload::begin(cluster).await?;
         let imports = state.phase == Phase::Importing || state.reimport == Reimport::Running;
+
         // The watch comes first. So the changes during an import wait in it, even if the source compacts them. And it
         // breaks if the source that was checked ends.
         let watch = source.watch(if imports { 0 } else { state.revision }).await?;
@@ -175,6 +181,7 @@ impl<C: Cluster> Follower<'_, C> {
         } else {
             beside(check_continuity(cluster, source), show_life(cluster, source)).await?;
         }
+
         let all = try_join5(
             copy_revisions(watch, upload, state.revision),
             self.measure_lag(source),
@@ -195,15 +202,19 @@ impl<C: Cluster> Follower<'_, C> {
         if is_first && !before.problem.is_empty() && !self.starts.is_repeated() {
             apply_step(self.cluster, Step::Problem(String::new())).await?;
         }
+
         let (id, _) = source.revision().await?;
+        // The version is read first, so a change of the users during the download leads to another copy.
         let version = source.users_version().await?;
         let mut snapshot = source.snapshot().await?;
+
         // The first keys must not be open to all. But an old copy keeps its users as long as its keys.
         if is_first {
             // This is refused if another leader has imported meanwhile.
             upload.send(|after, bytes| Step::Stage { after, bytes }).await?;
             copy_users(self.cluster, &snapshot, version).await?;
         }
+
         while let Some(records) = snapshot.next().await? {
             upload.add(records).await?;
         }
@@ -214,6 +225,7 @@ impl<C: Cluster> Follower<'_, C> {
         if !state.problem.is_empty() {
             return Err(Error::Unfit(state.problem));
         }
+
         if !is_first {
             copy_users(self.cluster, &snapshot, version).await?;
         }
@@ -231,9 +243,13 @@ impl<C: Cluster> Follower<'_, C> {
             let (_, revision) = look(source, &before).await?;
             let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
             if state.reimport != Reimport::No {
+                // An import needs a new connection.
                 return Err(Error::StaleStep);
             }
-            good_looks += u64::from(state.revision > before.revision || state.revision >= revision);
+
+            if state.revision > before.revision || state.revision >= revision {
+                good_looks += 1;
+            }
             if good_looks == GOOD_LOOKS {
                 good_looks = 0;
                 self.starts.relax();
@@ -258,15 +274,14 @@ impl<C: Cluster> Follower<'_, C> {
             let state = read_following(cluster).await?;
             let now = cluster.date_ms();
             if state.phase == Phase::Stopping {
-                match check_intact(source, &state).await {
-                    Err(Error::FenceLifted | Error::UsersChanged) => {
-                        apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
-                    }
-                    result => result?,
-                }
+                abort_unless_intact(cluster, source, &state).await?;
+            }
+
+            let is_pause_over = self.users.backoff.tick();
+            if !is_pause_over || state.phase != Phase::Following {
+                continue;
             }
             let is_due = match state.users {
-                _ if !self.users.backoff.tick() || state.phase != Phase::Following => false,
                 Err(_) => true,
                 Ok(_) if self.users.problem().is_some() => true,
                 Ok(_) if now.abs_diff(checked_ms) < USERS_MS => false,
@@ -402,13 +417,27 @@ pub(super) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Er
 
 /// Checks that nobody has disarmed the fence of a take-over, or has changed what it does not protect.
 pub(super) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
-    let has_grown = state.phase == Phase::Stopping && state.source_revision > state.final_revision;
-    if has_grown || !source.fences().await?.contains(&state.epoch) {
+    if state.source_has_passed_fence() || !source.fences().await?.contains(&state.epoch) {
         return Err(Error::FenceLifted);
     }
     match source.users_version().await? {
         Some(version) if state.users != Ok(version) => Err(Error::UsersChanged),
         _ => Ok(()),
+    }
+}
+
+/// Aborts a take-over that fails [`check_intact`].
+async fn abort_unless_intact(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    state: &Standby,
+) -> Result<(), Error> {
+    match check_intact(source, state).await {
+        Err(Error::FenceLifted | Error::UsersChanged) => {
+            apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
+            Ok(())
+        }
+        result => result,
     }
 }
 
@@ -452,7 +481,7 @@ async fn copy_users(
     version: Option<u64>,
 ) -> Result<(), Error> {
     // No take-over begins meanwhile.
-    apply_step(cluster, Step::Users(Err(String::new()))).await?;
+    apply_step(cluster, Step::INVALIDATE_USERS).await?;
     snapshot.copy_users().await?;
     apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await.map(drop)
 }
@@ -496,16 +525,28 @@ pub(super) async fn copy_leases(
     };
     let own: BTreeMap<u64, u64> = own.into_iter().map(Into::into).collect();
     let known = |id: &u64| own.get(id).copied().unwrap_or(0);
+
     // A member lists its own leases, so it must be up to date.
     source.revision().await?;
     let listed = BTreeSet::from_iter(source.leases().await?);
+
+    // Unknown leases have the time 0, so they come first, and the shortest ones next.
     let mut asked = Vec::from_iter(listed.iter().copied());
     asked.sort_by_key(known);
-    asked.truncate(asked.partition_point(|id| known(id) == 0).saturating_add(rechecked));
-    let ttls_ms = asked.iter().zip(source.ttls_ms(&asked).await?);
-    let changed = ttls_ms.filter(|(id, ttl_ms)| known(id) != *ttl_ms).map(|(id, ttl)| [*id, ttl]);
-    let gone = own.keys().filter(|id| !listed.contains(id)).map(|id| [*id, 0]);
-    for ttls_ms in changed.chain(gone).collect::<Vec<_>>().chunks(LEASES_MAX) {
+    let unknown = asked.partition_point(|id| known(id) == 0);
+    asked.truncate(unknown.saturating_add(rechecked));
+    let answers = source.ttls_ms(&asked).await?;
+
+    let mut changes = Vec::new();
+    for (id, ttl_ms) in asked.into_iter().zip(answers) {
+        if known(&id) != ttl_ms {
+            changes.push([id, ttl_ms]);
+        }
+    }
+    let gone = own.keys().filter(|id| !listed.contains(id));
+    changes.extend(gone.map(|id| [*id, 0]));
+
+    for ttls_ms in changes.chunks(LEASES_MAX) {
         apply_step(cluster, Step::Leases { epoch, ttls_ms: ttls_ms.into() }).await?;
     }
     Ok(listed.len() as u64)

@@ -89,8 +89,8 @@ pub struct Standby {
     /// The standby has all changes that the source had acknowledged at this date. Before the first import, it is the
     /// date of the beginning.
     pub complete_ms: u64,
-    /// Revision and date of the look that will be the next `complete_ms`.
-    awaited: [u64; 2],
+    /// The look whose date will be the next `complete_ms`. Its revision is 0 if there is none.
+    awaited: Observation,
     /// Cluster time of the last step.
     time_ms: u64,
     /// Number of the last step that has staged bytes.
@@ -110,6 +110,13 @@ pub struct Standby {
     pub reimport: Reimport,
     /// Sum of the last revisions of all copies that were replaced with that permission.
     pub replaced_revisions: u64,
+}
+
+/// A revision that the source had at a date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Observation {
+    revision: u64,
+    date_ms: u64,
 }
 
 /// Bytes of records that are not published yet.
@@ -144,7 +151,7 @@ impl Standby {
             final_revision: 0,
             seen_ms: 0,
             complete_ms: date_ms,
-            awaited: [0; 2],
+            awaited: Observation::default(),
             time_ms: 0,
             piece: 0,
             users: Err(String::new()),
@@ -191,9 +198,18 @@ impl Standby {
     /// Returns the problem that the leader has recorded.
     #[must_use]
     pub fn trouble(&self) -> Option<&str> {
-        [Some(&self.problem), self.users.as_ref().err()]
-            .into_iter()
-            .find_map(|text| text.map(String::as_str).filter(|text| !text.is_empty()))
+        if !self.problem.is_empty() {
+            return Some(&self.problem);
+        }
+        match &self.users {
+            Err(why) if !why.is_empty() => Some(why),
+            _ => None,
+        }
+    }
+
+    /// Returns `true` if the source has made revisions after its final one, which a fence would have prevented.
+    pub(super) fn source_has_passed_fence(&self) -> bool {
+        self.phase == Phase::Stopping && self.source_revision > self.final_revision
     }
 
     /// Returns `true` if a step fits this state. These are the rules that keep a take-over safe.
@@ -206,20 +222,26 @@ impl Standby {
             let is_final = self.revision == revision && self.source_revision <= revision;
             is_final && !self.has_diverged && !has_unknown_lease()
         };
+
         match step {
             _ if self.phase == Phase::Promoted => false,
             Step::Begin => false,
             Step::Reimport { epoch } => is(Phase::Following, epoch),
+
+            // A copy that is about to be replaced gets no further revisions, and does not take over.
             Step::Publish { .. } | Step::Fence { .. } if self.reimport != Reimport::No => false,
+            // Each such step ends the new import, so one that only clears a problem is refused.
             Step::Problem(why) if self.reimport != Reimport::No => !why.is_empty(),
             Step::Import { after, .. } if self.reimport != Reimport::No => {
                 self.reimport == Reimport::Running && *after == self.piece
             }
+
             Step::Stage { after, .. } => continues(after),
             Step::Publish { after, .. } => continues(after) && self.phase != Phase::Importing,
             Step::Import { after, source, .. } => {
                 continues(after) && (self.phase == Phase::Importing || self.source == *source)
             }
+
             Step::Leases { epoch, .. } => is_before_stop(epoch),
             // The fence does not protect the users. In etcd 3.5 and before, it even lets everybody change them.
             Step::Users(_) => matches!(self.phase, Phase::Importing | Phase::Following),
@@ -229,10 +251,41 @@ impl Standby {
             Step::Hold { epoch, .. } => is(Phase::Stopping, epoch),
             Step::Promote { epoch } => is(Phase::Stopping, epoch) && has_all(self.final_revision),
             Step::PromoteAlone => self.phase != Phase::Importing,
+
+            // The reason for a divergence must not be overwritten.
             Step::Problem(_) => !self.has_diverged,
             Step::Abort { epoch } => self.epoch == *epoch,
             Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) => true,
         }
+    }
+
+    /// Begins a take-over in the epoch that follows this one.
+    const fn begin_fencing(&mut self, epoch: u64) {
+        self.phase = Phase::Fencing;
+        self.epoch = epoch.wrapping_add(1);
+        self.may_be_fenced = true;
+    }
+
+    fn begin_stopping(&mut self, final_revision: u64, addresses: Vec<String>) {
+        self.phase = Phase::Stopping;
+        self.final_revision = final_revision;
+        let old = |address| OldAddress { address, is_held: false };
+        self.addresses = addresses.into_iter().map(old).collect();
+    }
+
+    /// Records that a member has bound an address of the source.
+    fn hold(&mut self, address: &str) {
+        for old in &mut self.addresses {
+            if old.address == address {
+                old.is_held = true;
+            }
+        }
+    }
+
+    /// Ends following until a new import.
+    fn diverge(&mut self, why: String) {
+        self.has_diverged = true;
+        self.problem = why;
     }
 
     /// Ends a take-over or a new import, if there is one.
@@ -260,7 +313,7 @@ impl Standby {
         self.replaced_revisions = self.replaced_revisions.wrapping_add(self.revision);
         self.has_diverged = false;
         self.source_revision = 0;
-        self.awaited = [0; 2];
+        self.awaited = Observation::default();
         self.users = Err(String::new());
     }
 
@@ -273,8 +326,8 @@ impl Standby {
     fn see(&mut self, revision: u64, date_ms: u64) {
         self.source_revision = self.source_revision.max(revision);
         self.seen_ms = date_ms;
-        if self.awaited[0] == 0 || revision <= self.revision {
-            self.awaited = [revision, date_ms];
+        if self.awaited.revision == 0 || revision <= self.revision {
+            self.awaited = Observation { revision, date_ms };
         }
         self.reach(self.revision);
     }
@@ -284,8 +337,9 @@ impl Standby {
         if self.phase == Phase::Importing {
             return;
         }
-        if (1..=revision).contains(&self.awaited[0]) && !self.has_diverged {
-            self.complete_ms = mem::take(&mut self.awaited)[1];
+        if (1..=revision).contains(&self.awaited.revision) && !self.has_diverged {
+            self.complete_ms = self.awaited.date_ms;
+            self.awaited = Observation::default();
         }
         self.revision = revision;
         self.source_revision = self.source_revision.max(revision);
@@ -293,24 +347,30 @@ impl Standby {
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         to.put_u8(self.phase as u8);
-        to.put_u8(
-            u8::from(self.has_diverged) * HAS_DIVERGED
-                + u8::from(self.has_reimport()) * HAS_REIMPORT,
-        );
-        to.put_slice(&[self.may_be_fenced, self.users.is_ok()].map(u8::from));
+        let diverged = if self.has_diverged { HAS_DIVERGED } else { 0 };
+        let reimport = if self.has_reimport() { HAS_REIMPORT } else { 0 };
+        to.put_u8(diverged | reimport);
+        to.put_u8(self.may_be_fenced.into());
+        to.put_u8(self.users.is_ok().into());
         match &self.users {
             Ok(version) => to.put_u64_le(*version),
             Err(why) => put_piece(to, why.as_bytes()),
         }
+
         let ids = [self.epoch, self.first_epoch, self.source, self.piece];
-        let revisions = [self.revision, self.source_revision, self.final_revision, self.awaited[0]];
-        let dates = [self.awaited[1], self.seen_ms, self.complete_ms, self.time_ms];
-        ids.iter().chain(&revisions).chain(&dates).for_each(|number| to.put_u64_le(*number));
+        let revisions =
+            [self.revision, self.source_revision, self.final_revision, self.awaited.revision];
+        let dates = [self.awaited.date_ms, self.seen_ms, self.complete_ms, self.time_ms];
+        for number in ids.into_iter().chain(revisions).chain(dates) {
+            to.put_u64_le(number);
+        }
+
         put_piece(to, self.problem.as_bytes());
         put_list(to, &self.addresses, |old, to| {
             put_piece(to, old.address.as_bytes());
             to.put_u8(old.is_held.into());
         });
+
         if self.has_reimport() {
             to.put_u64_le(self.replaced_revisions);
             match self.reimport {
@@ -341,7 +401,7 @@ impl Standby {
             revision: from.u64()?,
             source_revision: from.u64()?,
             final_revision: from.u64()?,
-            awaited: [from.u64()?, from.u64()?],
+            awaited: Observation { revision: from.u64()?, date_ms: from.u64()? },
             seen_ms: from.u64()?,
             complete_ms: from.u64()?,
             time_ms: from.u64()?,
@@ -380,9 +440,10 @@ impl Staged {
                 visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
                 rest = after;
             }
+            // The next piece continues a record that is cut off.
             buffer.drain(..buffer.len() - rest.len());
         }
-        buffer.is_empty().then_some(()).ok_or_else(malformed)
+        if buffer.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 }
 
@@ -434,7 +495,20 @@ impl Store {
             _ => return Answer::Refused(Refusal::StaleStep),
         };
         standby.time_ms = time_ms;
+
         let was_replacing = standby.reimport == Reimport::Running;
+        self.run_step(&mut standby, step, date_ms);
+        if was_replacing && standby.reimport != Reimport::Running {
+            // The upload ends with its permission.
+            self.take_staged(&mut standby, 0, Bytes::new());
+        }
+
+        self.standby = Some(standby.clone());
+        Answer::Standby(Some(Box::new(standby)))
+    }
+
+    /// Carries out a step that the state allows.
+    fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) {
         match step {
             Step::Begin => {}
             Step::Seen { revision, date_ms } => standby.see(revision, date_ms),
@@ -442,44 +516,36 @@ impl Store {
                 if after == 0 {
                     standby.begin_upload(date_ms);
                 }
-                self.staged = self.take_staged(&mut standby, after, bytes);
+                self.staged = self.take_staged(standby, after, bytes);
             }
             Step::Publish { after, bytes } => {
-                let staged = self.take_staged(&mut standby, after, bytes);
-                self.publish(&mut standby, staged);
+                let staged = self.take_staged(standby, after, bytes);
+                self.publish(standby, staged);
             }
             Step::Import { after, source, compacted, bytes } => {
-                let staged = self.take_staged(&mut standby, after, bytes);
-                self.import(&mut standby, staged, source, compacted);
+                let staged = self.take_staged(standby, after, bytes);
+                self.import(standby, staged, source, compacted);
             }
             Step::Compact(revision) => _ = self.compact(revision),
             Step::Leases { ttls_ms, .. } => {
-                ttls_ms.into_iter().for_each(|[id, ttl_ms]| self.map.copy_lease(id, ttl_ms));
+                for [id, ttl_ms] in ttls_ms {
+                    self.map.copy_lease(id, ttl_ms);
+                }
             }
             Step::Users(users) => standby.users = users,
             Step::Problem(why) => {
                 standby.problem = why;
                 standby.reimport = Reimport::No;
             }
-            Step::Diverged(why) => (standby.has_diverged, standby.problem) = (true, why),
-            Step::Fence { epoch } => {
-                standby.phase = Phase::Fencing;
-                standby.epoch = epoch.wrapping_add(1);
-                standby.may_be_fenced = true;
-            }
-            Step::Stop { revision, addresses, .. } => {
-                standby.phase = Phase::Stopping;
-                standby.final_revision = revision;
-                let old = |address| OldAddress { address, is_held: false };
-                standby.addresses = addresses.into_iter().map(old).collect();
-            }
-            Step::Hold { address, .. } => {
-                standby.addresses.iter_mut().for_each(|old| old.is_held |= old.address == address);
-            }
-            Step::Promote { .. } => self.promote(&mut standby),
+            Step::Diverged(why) => standby.diverge(why),
+            Step::Fence { epoch } => standby.begin_fencing(epoch),
+            Step::Stop { revision, addresses, .. } => standby.begin_stopping(revision, addresses),
+            Step::Hold { address, .. } => standby.hold(&address),
+            Step::Promote { .. } => self.promote(standby),
             Step::PromoteAlone => {
+                // Clients may have seen revisions of the source that the copy lacks.
                 self.map.bump_revision(date_ms);
-                self.promote(&mut standby);
+                self.promote(standby);
             }
             Step::Abort { .. } => standby.abort(),
             Step::Lifted { .. } => standby.may_be_fenced = false,
@@ -488,11 +554,6 @@ impl Store {
                 standby.reimport = Reimport::Requested { date_ms };
             }
         }
-        if was_replacing && standby.reimport != Reimport::Running {
-            // The upload ends with its permission.
-            self.take_staged(&mut standby, 0, Bytes::new());
-        }
-        Answer::Standby(Some(self.standby.insert(standby).clone().into()))
     }
 
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
@@ -504,39 +565,54 @@ impl Store {
 
     /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
     fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Staged {
-        let mut staged =
-            Some(mem::take(&mut self.staged)).filter(|_| after != 0).unwrap_or_default();
+        let earlier = mem::take(&mut self.staged);
+        let mut staged = if after == 0 { Staged::default() } else { earlier };
         staged.push(bytes);
         standby.piece = standby.piece.wrapping_add(1);
         staged
     }
 
-    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
     fn publish(&mut self, standby: &mut Standby, staged: Staged) {
-        let known = self.revision();
-        let mut records = Vec::new();
-        let read = staged.visit(|record| {
-            records.extend(Some(record).filter(|record| record.mod_revision() > known));
-            Ok(())
-        });
-        let mut revisions = records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
-        let copied = read.and_then(|()| revisions.try_for_each(|all| self.map.copy_revision(all)));
+        let copied = self.copy_new_revisions(staged);
         standby.reach(self.revision());
         if let Err(error) = copied {
-            standby.has_diverged = true;
-            standby.problem = error.to_string();
+            standby.diverge(error.to_string());
         }
+    }
+
+    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<()> {
+        let known = self.revision();
+        let mut records = Vec::new();
+        staged.visit(|record| {
+            if record.mod_revision() > known {
+                records.push(record);
+            }
+            Ok(())
+        })?;
+        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
+            self.map.copy_revision(revision)?;
+        }
+        Ok(())
     }
 
     /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
     /// keep their effect: the snapshot counts if it can be a later state of the map.
     fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
-        let replaces = mem::replace(&mut standby.reimport, Reimport::No) == Reimport::Running;
+        let replaces = standby.reimport == Reimport::Running;
+        // The permission is for one attempt, even if that fails.
+        standby.reimport = Reimport::No;
+
         let new = match self.read_import(staged, compacted, !replaces) {
             Ok(new) => new,
-            Err(error) => return standby.problem = format!("in its snapshot, {error}"),
+            Err(error) => {
+                standby.problem = format!("in its snapshot, {error}");
+                return;
+            }
         };
         standby.problem.clear();
+
         if standby.phase == Phase::Importing {
             standby.phase = Phase::Following;
             standby.source = source;
@@ -548,8 +624,8 @@ impl Store {
             // It is late: another leader has gone on meanwhile.
             return;
         } else if !self.is_continued_by(&new) {
-            standby.problem = "the source has an older state of some key; it was restored".into();
-            return standby.has_diverged = true;
+            standby.diverge("the source has an older state of some key; it was restored".into());
+            return;
         } else if new.revision() == self.revision() {
             // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
             return;
@@ -561,8 +637,10 @@ impl Store {
     /// Builds the map of a snapshot.
     fn read_import(&self, staged: Staged, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
-        for (id, lease) in self.map.leases.iter().filter(|_| keeps_leases) {
-            import.add_lease(id, lease.ttl_ms, 0)?;
+        if keeps_leases {
+            for (id, lease) in self.map.leases.iter() {
+                import.add_lease(id, lease.ttl_ms, 0)?;
+            }
         }
         staged.visit(|record| import.add_copy(record))?;
         import.finish()

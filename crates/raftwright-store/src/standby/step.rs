@@ -61,6 +61,12 @@ pub enum Step {
 }
 
 impl Step {
+    /// Leaves the copy as it is, because no history ends at revision 0. It shows that the standby can commit.
+    pub(super) const NO_OP: Self = Self::Compact(0);
+
+    /// Marks the users as not copied. The leader then copies them again, and no take-over begins until it has.
+    pub(super) const INVALIDATE_USERS: Self = Self::Users(Err(String::new()));
+
     /// Returns `true` if an encoded command is a [`Step::Reimport`].
     pub(crate) fn is_reimport(command: &[u8]) -> bool {
         command.starts_with(&[STANDBY_FORMAT, REIMPORT])

@@ -126,16 +126,20 @@ pub async fn check(
         operator.report(Progress::Importing);
     }
     let state = wait(cluster, |state| state.phase != Phase::Importing).await?;
+
     look(source, &state).await?;
     own_fences(source, &state).await?;
     let addresses = live_addresses(source, operator).await?;
+
     await_users(cluster, source).await?;
     let revision = catch_up(cluster, source).await?;
     let report = |done, all| operator.report(Progress::Compared(done, all));
     let keys = compare_keys(cluster, source, revision, report).await?;
+
     operator.check_servers().await?;
     await_small_lag(cluster, source, operator).await?;
-    Ok(Plan { revision, keys, leases: source.leases().await?.len() as u64, addresses })
+    let leases = source.leases().await?.len() as u64;
+    Ok(Plan { revision, keys, leases, addresses })
 }
 
 /// Takes over from the source, or goes on with a take-over. Returns the state after the promotion.
@@ -157,6 +161,7 @@ pub async fn take_over<S: Source>(
         Phase::Stopping => connect().await.ok(),
         _ => Some(connect().await?),
     };
+
     let epoch = match (state.phase, &source) {
         (Phase::Importing | Phase::Following, Some(source)) => {
             prepare(cluster, source, operator).await?
@@ -169,8 +174,11 @@ pub async fn take_over<S: Source>(
         }
         _ => state.epoch,
     };
+
     let finish = async {
-        if let Some(source) = source.as_ref().filter(|_| state.phase != Phase::Stopping) {
+        if state.phase != Phase::Stopping
+            && let Some(source) = &source
+        {
             fence_and_copy(cluster, source, operator, epoch).await?;
         }
         stop_and_promote(cluster, source.as_ref(), operator, epoch).await
@@ -243,14 +251,19 @@ pub async fn check_lost(
             Phase::Importing => return Err(Error::Stalled("it has no data yet".into())),
             _ => cluster.sleep(LOOK_MS).await,
         }
-        // This changes nothing, but shows that a look could have been committed.
-        let before = std::mem::replace(&mut state, apply_step(cluster, Step::Compact(0)).await?);
-        looks += u32::from(state.seen_ms != before.seen_ms);
+
+        // Silence proves something only if a look could have been committed.
+        let seen_before_ms = state.seen_ms;
+        state = apply_step(cluster, Step::NO_OP).await?;
+        if state.seen_ms != seen_before_ms {
+            looks += 1;
+        }
         // One look from before the loss may have been on its way into the log.
         if looks > 1 {
             return Err(Error::NotLost("it still answers the standby".into()));
         }
     }
+
     // A source that refuses the standby's login or certificate may well serve its own clients.
     match operator.find_answer(state.source).await? {
         Some(answer) => Err(Error::NotLost(answer)),
@@ -279,7 +292,7 @@ async fn prepare(
     let epoch = read_following(cluster).await?.epoch;
     check(cluster, source, operator).await?;
     // The standby's own users may have been changed, and etcd 3.4 does not tell if its users have.
-    apply_step(cluster, Step::Users(Err(String::new()))).await?;
+    apply_step(cluster, Step::INVALIDATE_USERS).await?;
     await_users(cluster, source).await?;
     copy_leases(cluster, source, epoch, usize::MAX).await?;
     await_small_lag(cluster, source, operator).await?;
@@ -296,17 +309,20 @@ async fn fence_and_copy(
     if state.epoch != epoch {
         return Err(Error::StaleStep);
     }
+
     // The commit of the phase may have taken long.
     await_small_lag(cluster, source, operator).await?;
     operator.report(Progress::Fencing);
     let limit_ms = operator.max_pause_ms();
     let copied = within(cluster, limit_ms, copy_fenced(cluster, source, operator, &state)).await;
     let copied = copied.unwrap_or(Err(Error::PauseTooLong(limit_ms)));
+
     // Only this command sends the next step of its epoch, and now it never will. So the pause can end at once, even if
     // the standby is unable to commit the abort.
     if copied.is_err() && source.set_fence(epoch, false).await.is_ok() {
         operator.report(Progress::Lifted);
     }
+
     let (revision, addresses) = copied?;
     match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
         Err(Error::StaleStep) => Err(explain_refusal(cluster, epoch).await?),
@@ -390,6 +406,7 @@ async fn stop_and_promote(
             Phase::Stopping if state.epoch == epoch => {}
             _ => return Err(Error::StaleStep),
         }
+
         let open = open_addresses(operator, &state).await;
         let Some((address, why)) = open.first().cloned() else {
             return match apply_step(cluster, Step::Promote { epoch }).await {
@@ -397,15 +414,18 @@ async fn stop_and_promote(
                 result => result,
             };
         };
+
         // An operator who sees the alarm may disarm it. A source that is stopping gives no answer, and the promotion
         // must not wait for one.
         let limit_ms = if last_stop.is_some() { LOOK_MS } else { STALL_TIMEOUT_MS };
-        if let Some(source) = source.filter(|_| open.len() == state.addresses.len())
+        if open.len() == state.addresses.len()
+            && let Some(source) = source
             && let Some(Err(error @ (Error::FenceLifted | Error::UsersChanged))) =
                 within(cluster, limit_ms, check_intact(source, &state)).await
         {
             return Err(error);
         }
+
         let stop = operator.stop_source();
         if last_stop.as_ref() != Some(&stop) {
             last_stop = Some(stop.clone());
@@ -443,19 +463,18 @@ async fn open_addresses(operator: &impl Operator, state: &Standby) -> Vec<(Strin
 async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Error> {
     let state = read_following(cluster).await?;
     let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;
-    Ok(match leases {
-        _ if state.epoch != epoch => Error::StaleStep,
-        _ if state.phase == Phase::Stopping && state.source_revision > state.final_revision => {
-            Error::FenceLifted
-        }
-        Answer::Leases(all) => match all.iter().find(|[_, ttl_ms]| *ttl_ms == 0) {
-            Some([id, _]) => {
-                Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease"))
-            }
-            None => Error::StaleStep,
-        },
-        _ => Error::StaleStep,
-    })
+    if state.epoch != epoch {
+        return Ok(Error::StaleStep);
+    }
+    if state.source_has_passed_fence() {
+        return Ok(Error::FenceLifted);
+    }
+    if let Answer::Leases(all) = leases
+        && let Some([id, _]) = all.iter().find(|[_, ttl_ms]| *ttl_ms == 0)
+    {
+        return Ok(Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease")));
+    }
+    Ok(Error::StaleStep)
 }
 
 /// Returns the addresses of the source. Each must accept connections now, or its refusal later would prove nothing.
@@ -486,8 +505,10 @@ async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, E
 
 /// Waits until the standby has the revision that the source has now, and returns it.
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
-    let (_, revision) = look(source, &read_following(cluster).await?).await?;
-    wait(cluster, |state| state.revision >= revision).await.map(|_| revision)
+    let before = read_following(cluster).await?;
+    let (_, revision) = look(source, &before).await?;
+    wait(cluster, |state| state.revision >= revision).await?;
+    Ok(revision)
 }
 
 /// Waits until the standby catches up in a small part of the maximum pause. It then lacks only the writes of that time.
@@ -506,7 +527,10 @@ async fn await_small_lag(
         let lag_ms = cluster.date_ms().abs_diff(begun);
         if lag_ms <= allowed_ms {
             return Ok(());
-        } else if lag_ms < least_ms - least_ms / 10 {
+        }
+
+        // Only a gain of a tenth counts as progress, so the wait ends if the lag merely varies.
+        if lag_ms < least_ms - least_ms / 10 {
             operator.report(Progress::Lagging(lag_ms));
             least_ms = lag_ms;
             gained_ms = cluster.date_ms();
@@ -532,7 +556,7 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
         if pause_ms == STALL_TIMEOUT_MS {
             return Err(Error::UsersChanged);
         }
-        apply_step(cluster, Step::Users(Err(String::new()))).await?;
+        apply_step(cluster, Step::INVALIDATE_USERS).await?;
         if backoff.is_repeated() {
             cluster.sleep(pause_ms).await;
         }
@@ -545,23 +569,28 @@ async fn wait(
     is_reached: impl Fn(&Standby) -> bool,
 ) -> Result<Standby, Error> {
     let begun = cluster.date_ms();
-    let mut progress = None;
-    let mut well_ms = begun;
+    let mut last_progress = None;
+    let mut progressed_ms = begun;
     let mut epoch = None;
     loop {
         let state = read_following(cluster).await?;
-        if *epoch.get_or_insert(state.epoch) != state.epoch {
+        let first_epoch = *epoch.get_or_insert(state.epoch);
+        if state.epoch != first_epoch {
             return Err(Error::StaleStep);
-        } else if is_reached(&state) {
+        }
+        if is_reached(&state) {
             return Ok(state);
         }
         check_no_gap(&state)?;
+
         // If it lacks revisions, or writes may pause, it is not enough that the standby looks at the source.
         let must_copy = state.phase == Phase::Fencing || state.lag_revisions() > 0;
-        let now = if must_copy { state.revision + state.piece } else { state.seen_ms };
-        if progress.replace(now) != Some(now) && state.trouble().is_none() {
-            well_ms = cluster.date_ms();
-        } else if cluster.date_ms().abs_diff(well_ms) > STALL_TIMEOUT_MS {
+        let progress = if must_copy { state.revision + state.piece } else { state.seen_ms };
+        let has_progressed = last_progress != Some(progress);
+        last_progress = Some(progress);
+        if has_progressed && state.trouble().is_none() {
+            progressed_ms = cluster.date_ms();
+        } else if cluster.date_ms().abs_diff(progressed_ms) > STALL_TIMEOUT_MS {
             let why = state.trouble().unwrap_or("its leader gets nothing from the source");
             return Err(Error::Stalled(why.into()));
         }

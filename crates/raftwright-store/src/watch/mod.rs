@@ -63,6 +63,7 @@ impl Watch {
         };
         // A server that is behind may return a lower revision than was already reported.
         self.after = self.after.max(through);
+        // If the server has further revisions, the next query must not wait for a change.
         self.version = if through < revision { 0 } else { version };
         // Without events, the server does not have the incomplete revision yet. It is read anew.
         let incomplete = std::mem::take(&mut self.incomplete);
