@@ -6,6 +6,7 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
+mod cluster_id;
 pub mod notice;
 pub mod replica;
 pub mod server;

@@ -44,9 +44,10 @@ impl Users {
     /// Restores the users from a snapshot.
     pub(crate) fn new(view: UsersView) -> Self {
         let mut users = Self { view, logins: BTreeMap::new() };
-        users.view.users.keys().cloned().collect::<Vec<_>>().iter().for_each(|name| {
+        let names: Vec<_> = users.view.users.keys().cloned().collect();
+        for name in &names {
             users.update_login(name);
-        });
+        }
         users
     }
 
@@ -77,7 +78,9 @@ impl Users {
         });
         let audit_records = all[all.len() - fitting.count()..].to_vec();
         let mut users = users.clone();
-        users.values_mut().for_each(|user| user.password_hash.clear());
+        for user in users.values_mut() {
+            user.password_hash.clear();
+        }
         fill!(UsersView { users, roles: roles.clone(), audit_records, token_key: None })
     }
 

@@ -89,6 +89,9 @@ impl Machine {
     pub(crate) fn commit(&mut self, is: &Snapshot) -> io::Result<()> {
         let database = self.database.filter(|database| database.at != is.at);
         let Some(Database { cluster, .. }) = database else { return Ok(()) };
+        // The next start would skip the entries in between.
+        assert!(is.at.index <= self.applied(), "a checkpoint names an entry that is not applied");
+
         let checkpoint = self.encode_checkpoint(cluster, is.clone(), false);
         self.apply.commit(&checkpoint)?;
         let checkpoint_bytes = checkpoint.len() as u64;

@@ -12,9 +12,13 @@ use raftwright_protocol::{
 };
 
 use super::members::ChangeRequest;
-use super::proposals::{EntryHeader, QueuedRequest};
+use super::postponed::PostponedRequest;
+use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
 use super::queries::QueryRequest;
 use super::{Origin, Replica};
+
+/// Session and sequence numbers of the leader's own commands, which nobody waits for or repeats.
+pub(super) const NO_SESSION: [u64; 3] = [0; 3];
 
 impl Replica {
     /// Handles a request of a client, or of a member for its client. The reply may come later.
@@ -31,6 +35,7 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
         self.receive_hash(now, from, request, &reply.answer);
+        // The answer proves that its entry is committed, before the leader's next message says so.
         if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
             self.step_core(now, Input::Committed { from, at: *at });
         }
@@ -85,15 +90,22 @@ impl Replica {
         if self.stopping {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
+
         let Rules { is_local, needs_sessions, .. } = request.rules();
         if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
+        // The sessions are away with the state machine. To its stand-in, all would seem expired.
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
+        self.serve_request(now, origin, request);
+    }
+
+    /// Carries out a request that this member can serve now.
+    fn serve_request(&mut self, now: Time, origin: Origin, request: Request) {
         match request {
-            // Handled above.
+            // `dispatch_request` has handled these.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
             Request::Read { query, consistency, wait } => {
                 let question = QueryRequest { query, consistency, wait };
@@ -108,7 +120,7 @@ impl Replica {
                 if let Err(reason) = self.check_session_owner(origin, session) {
                     return self.ready.refuse(origin, Outcome::NotApplied, reason);
                 }
-                self.queue_request(QueuedRequest::session_entry(origin, 2, &[session]));
+                self.queue_session_change(origin, SessionChange::End, &[session]);
             }
             Request::Write { session, sequence, lowest_unacknowledged, command } => {
                 if self.is_new_write(origin, session, sequence) {
@@ -177,7 +189,7 @@ impl Replica {
         if self.postponed.is_empty() || must_wait {
             return;
         }
-        for (origin, request, arrival) in self.postponed.take_all() {
+        for PostponedRequest { origin, request, arrival } in self.postponed.take_all() {
             self.postponed.continued = Some(arrival);
             self.dispatch_request(now, origin, request);
         }
@@ -188,14 +200,19 @@ impl Replica {
     /// Opens a session for a client, to which it belongs if the client has a secret.
     fn register_session(&mut self, origin: Origin, one_shot: bool) {
         let owner = origin.owner;
-        let queued = match owner.is_known() {
-            true => {
-                let halves = [owner.0 as u64, (owner.0 >> 64) as u64];
-                QueuedRequest::session_entry(origin, 4 + u8::from(one_shot), &halves)
-            }
-            false => QueuedRequest::session_entry(origin, u8::from(one_shot), &[]),
+        let change = match (owner.is_known(), one_shot) {
+            (false, false) => SessionChange::Register,
+            (false, true) => SessionChange::RegisterOneShot,
+            (true, false) => SessionChange::RegisterWithOwner,
+            (true, true) => SessionChange::RegisterOneShotWithOwner,
         };
-        self.queue_request(queued);
+        let halves = [owner.0 as u64, (owner.0 >> 64) as u64];
+        let numbers: &[u64] = if owner.is_known() { &halves } else { &[] };
+        self.queue_session_change(origin, change, numbers);
+    }
+
+    fn queue_session_change(&mut self, origin: Origin, change: SessionChange, numbers: &[u64]) {
+        self.queue_request(QueuedRequest::session_entry(origin, change, numbers));
     }
 
     /// Checks that a session exists and belongs to the client. A write to a session that does not
@@ -237,13 +254,14 @@ impl Replica {
             }
             Err(reason) => return self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
+
         let stored = self.machine.sessions().stored_answer(name.session, name.sequence);
         if let Some((at, response)) = stored {
             let applied = WriteResult::Applied { at, response };
             return self.ready.reply(origin, Answer::WriteResult(applied));
         }
         // Anything else is true only from an entry on.
-        self.queue_request(QueuedRequest::session_entry(origin, 3, &[name.session, name.sequence]));
+        self.queue_session_change(origin, SessionChange::Withdraw, &[name.session, name.sequence]);
     }
 
     /// Queues a client's command for the log. `numbers` are its session, its sequence number, and the
@@ -260,9 +278,8 @@ impl Replica {
     /// Queues a command of an administrator for the log, like [`Self::queue_command`].
     pub(super) fn queue_admin(&mut self, origin: Origin, numbers: [u64; 3], admin: &AdminCommand) {
         let header = EntryHeader::with_user(self.with_time(numbers), origin.user);
-        let kind = Kind::ADMIN;
         let command = encode_admin_command(admin);
-        self.queue_request(QueuedRequest { origin, kind, header, command });
+        self.queue_request(QueuedRequest { origin, kind: Kind::ADMIN, header, command });
     }
 
     /// Adds the cluster time and the date to the numbers of a command. Any command may end leases, so
@@ -291,24 +308,29 @@ impl Replica {
     }
 
     fn queue_time_entry(&mut self) {
-        let kind = Kind::TIME;
         let header = self.clock.wake();
         let command = Bytes::new();
-        self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+        self.queue_request(QueuedRequest {
+            origin: Origin::NOBODY,
+            kind: Kind::TIME,
+            header,
+            command,
+        });
     }
 
     /// Proposes the command that the state machine wants, if any. It decides from a state that has all entries of
     /// earlier leaders, and its own last command.
     pub(super) fn propose_own_command(&mut self, now: Time) {
         let is_ready = self.machine.applied() >= self.own_command_at;
-        let machine = self.idle_machine().filter(|_| is_ready && self.accepts_entries());
-        if let Some(command) =
-            machine.and_then(|machine| machine.leader_proposal(self.clock.time()))
-        {
-            self.queue_command(Origin::NOBODY, [0; 3], command);
-            self.propose_queued_requests(now);
-            self.own_command_at = self.raft.last_log_id().index;
+        let Some(machine) = self.idle_machine() else { return };
+        if !is_ready || !self.accepts_entries() {
+            return;
         }
+        let Some(command) = machine.leader_proposal(self.clock.time()) else { return };
+
+        self.queue_command(Origin::NOBODY, NO_SESSION, command);
+        self.propose_queued_requests(now);
+        self.own_command_at = self.raft.last_log_id().index;
     }
 
     /// Queues a client's request for the log, or refuses it. A refusal here is definite, because
@@ -335,6 +357,7 @@ impl Replica {
                 Err(reason) => return Some(reason),
             }
         }
+
         let wanted = self.required_log_bytes(queued);
         if !self.space.has_room(wanted, &self.raft) {
             return Some(self.reason_for_lack_of_space(wanted));

@@ -123,7 +123,8 @@ impl ClusterClock {
         self.leads = leads;
         self.woken = 0;
         self.time = self.settled;
-        (self.commit, self.apply) = Default::default();
+        self.commit = ProgressWatch::default();
+        self.apply = ProgressWatch::default();
         self.run_until(self.now);
     }
 
@@ -142,9 +143,12 @@ impl ClusterClock {
         let wanted = wanted.filter(|_| self.leads)?;
         // The last entry may still be on its way.
         let is_unapplied = applied < self.woken;
-        let (last, pause) =
-            if is_unapplied { (self.woken, RETRY) } else { (applied, WAKE_INTERVAL) };
-        Some(wanted.max(last.saturating_add(pause)))
+        let earliest = if is_unapplied {
+            self.woken.saturating_add(RETRY)
+        } else {
+            applied.saturating_add(WAKE_INTERVAL)
+        };
+        Some(wanted.max(earliest))
     }
 
     /// Decides at the end of a leader's step how long the cluster time runs from now on.

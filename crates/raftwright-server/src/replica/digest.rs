@@ -45,6 +45,7 @@ impl Replica {
             return;
         }
         self.clock.observe_leader(term, digest.time);
+        // If each digest replaced the one before, a member that lags would never compare any.
         let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !waits {
             self.expected = Some(digest);

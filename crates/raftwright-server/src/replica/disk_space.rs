@@ -29,9 +29,12 @@ pub(super) struct DiskSpace {
 impl DiskSpace {
     /// Creates the state before the first report, in which space is unlimited.
     pub(super) fn new() -> Self {
-        let free = BTreeMap::new();
-        let unwritten = VecDeque::new();
-        Self { own_free: u64::MAX, free, unwritten, successor: None }
+        Self {
+            own_free: u64::MAX,
+            free: BTreeMap::new(),
+            unwritten: VecDeque::new(),
+            successor: None,
+        }
     }
 
     /// Counts the entries of a write that was submitted to the log.

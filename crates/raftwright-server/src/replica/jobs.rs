@@ -94,52 +94,72 @@ pub enum Halt {
 impl MachineJob {
     /// Does the work. May take as long as the state machine needs.
     #[must_use]
-    pub fn run(self) -> MachineResult {
-        let Self { number, mut machine, entries, reads, snapshot, now, answer_bytes_max, .. } =
-            self;
-        let unloaded = machine.unloaded.take();
-        let mut applied = Vec::with_capacity(entries.len());
+    pub fn run(mut self) -> MachineResult {
+        let mut applied = Vec::with_capacity(self.entries.len());
         let mut lines = Vec::new();
+        let mut halt = self.update_state(&mut applied, &mut lines).err();
+
+        // After a failure the state may have half of a change. It must be neither saved nor read.
+        let mut frozen = None;
+        if halt.is_none() {
+            match self.save_state() {
+                Ok(state) => frozen = state,
+                Err(why) => halt = Some(why),
+            }
+        }
+
+        let mut bytes_left = if halt.is_none() { self.answer_bytes_max } else { 0 };
+        let mut reads = Vec::with_capacity(self.reads.len());
+        for (number, read) in self.reads {
+            let result = read.result(self.now, &self.machine, &mut bytes_left);
+            reads.push((number, read, result));
+        }
+
+        let Self { number, machine, .. } = self;
+        MachineResult { number, machine, applied, lines, reads, frozen, halt }
+    }
+
+    /// Fills the database if a snapshot waits for that, and applies the entries. Adds their results and lines.
+    fn update_state(
+        &mut self,
+        applied: &mut Vec<AppliedEntry>,
+        lines: &mut Vec<(Index, Vec<Show>)>,
+    ) -> Result<(), Halt> {
+        let Self { machine, entries, .. } = self;
+        let unloaded = machine.unloaded.take();
         let work = || {
             if let Some(file) = &unloaded {
                 machine.fill_database(file).map_err(|why| Halt::StateMachine(why.to_string()))?;
             }
-            machine.apply_entries(&entries, &mut applied, &mut lines)?;
+            machine.apply_entries(entries, applied, lines)?;
             machine.refresh();
             Ok(())
         };
-        let mut halt = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+            // The first entry without a result is the one that has panicked.
             let what = match entries.get(applied.len()) {
                 Some(Entry { index, term, .. }) => format!("applying entry {index} of term {term}"),
                 None if unloaded.is_some() => "restoring a snapshot into the database".into(),
                 None => "asking for the version or the next wake".into(),
             };
             Err(Halt::for_panic(&what, &*panic))
-        });
-        let frozen = snapshot.filter(|_| halt.is_ok()).and_then(|is| {
-            let doing =
-                if self.wants_file { "taking a snapshot" } else { "committing the database" };
-            let what = format!("{doing} at entry {}", is.at);
-            let save = || {
-                machine.commit(&is)?;
-                self.wants_file.then(|| machine.freeze(is)).transpose()
-            };
-            match catch_unwind(AssertUnwindSafe(save)) {
-                Ok(Ok(frozen)) => return frozen,
-                Ok(Err(error)) => {
-                    halt = Err(Halt::StateMachine(format!("{what} failed: {error}")));
-                }
-                Err(panic) => halt = Err(Halt::for_panic(&what, &*panic)),
-            }
-            None
-        });
-        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
-        let answered = reads.into_iter().map(|(read_number, read)| {
-            let result = read.result(now, &machine, &mut bytes_left);
-            (read_number, read, result)
-        });
-        let reads = answered.collect();
-        MachineResult { number, machine, applied, lines, reads, frozen, halt: halt.err() }
+        })
+    }
+
+    /// Commits the database and copies the state, as far as this job asks for that.
+    fn save_state(&mut self) -> Result<Option<FrozenState>, Halt> {
+        let Some(position) = self.snapshot.take() else { return Ok(None) };
+        let doing = if self.wants_file { "taking a snapshot" } else { "committing the database" };
+        let what = format!("{doing} at entry {}", position.at);
+        let save = || {
+            self.machine.commit(&position)?;
+            if self.wants_file { self.machine.freeze(position).map(Some) } else { Ok(None) }
+        };
+        match catch_unwind(AssertUnwindSafe(save)) {
+            Ok(Ok(frozen)) => Ok(frozen),
+            Ok(Err(error)) => Err(Halt::StateMachine(format!("{what} failed: {error}"))),
+            Err(panic) => Err(Halt::for_panic(&what, &*panic)),
+        }
     }
 }
 
@@ -177,8 +197,8 @@ impl Jobs {
     /// Records that a snapshot replaced the state machine. If the previous one is at work, the new one
     /// has to wait: only one works at a time, so that a thread is left for consensus.
     pub(super) fn note_replacement(&mut self) {
-        // The stand-in would keep the old state in memory.
         self.is_replaced = self.is_working;
+        // The stand-in would keep the old state in memory.
         self.stand_in = None;
     }
 }
@@ -253,8 +273,10 @@ impl Replica {
         if self.is_machine_busy() {
             return;
         }
+
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
         let snapshot = self.state_to_hash(now).or_else(|| self.snapshot_to_take(now));
+        // The position of a snapshot is fixed by now, so its job must not apply anything.
         let entries = match snapshot {
             Some(_) => Vec::new(),
             None => self.entries_to_apply(now),
@@ -276,17 +298,25 @@ impl Replica {
         reads: Vec<(u64, PendingRead)>,
         snapshot: Option<Snapshot>,
     ) {
+        // A second job would get the stand-in, which has no sessions.
+        assert!(!self.jobs.is_working, "the state machine is lent to two jobs");
+        if let Some(Snapshot { at, .. }) = &snapshot {
+            assert_eq!(at.index, self.machine.applied(), "a snapshot must name the applied index");
+        }
+
         if let Some(commits) = &mut self.commits {
             commits.bytes += entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
         }
         self.jobs.last_number += 1;
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
+
         // While the state machine is away, a stand-in knows what is applied.
         let mut stand_in =
             self.jobs.stand_in.take().unwrap_or_else(|| Box::new(self.machine.stand_in()));
         stand_in.copy_position(&self.machine);
         let machine = std::mem::replace(&mut self.machine, stand_in);
+
         let is_file_due = self.snapshots.file_due_at().is_some_and(|due| due <= now);
         self.jobs.next = Some(Box::new(MachineJob {
             number,
@@ -304,6 +334,7 @@ impl Replica {
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
         let applied = self.machine.applied();
         let bound = self.apply_bound(now);
+        // All members must hash their states at the same index.
         let bound = self.verifier.wanted.map_or(bound, |(wanted, _)| wanted.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
@@ -311,11 +342,18 @@ impl Replica {
 
     /// Takes the state machine back after a job, and answers the clients that waited for it. Moves the
     /// results of this call and of all others since the last step into `ready`, which must be empty.
+    ///
+    /// # Panics
+    /// The result is not that of the last job of this replica.
     pub fn finish_job(&mut self, now: Time, result: MachineResult, ready: &mut Ready) {
         self.clock.advance(now);
         let MachineResult { number, machine, applied, lines, reads, frozen, halt } = result;
-        debug_assert!(self.jobs.is_working && self.jobs.last_number == number);
+        assert!(
+            self.jobs.is_working && self.jobs.last_number == number,
+            "job {number} returns a state machine that is not lent to it"
+        );
         self.jobs.is_working = false;
+
         if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine meanwhile. The new one answers.
             self.queries.put_back(reads);
@@ -323,8 +361,31 @@ impl Replica {
             self.halt_if(halt.filter(|_| self.commits.is_some()));
             return self.take_ready(now, ready);
         }
+
         let before = self.machine.applied();
         self.jobs.stand_in = Some(std::mem::replace(&mut self.machine, machine));
+        self.finish_entries(now, applied);
+        self.note_refusals(now, Asked::Write);
+        let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
+        self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
+        self.halt_if(halt);
+
+        self.clock.observe(self.machine.time);
+        if self.machine.applied() > before {
+            self.step_core(now, Input::Applied(self.machine.applied()));
+        }
+        self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
+        self.note_refusals(now, Asked::Read);
+
+        if let Some(frozen) = frozen {
+            self.use_frozen_state(frozen);
+        }
+        self.follow_commits(now);
+        self.take_ready(now, ready);
+    }
+
+    /// Answers the proposals of applied entries, up to one that shows that this member has diverged.
+    fn finish_entries(&mut self, now: Time, applied: Vec<AppliedEntry>) {
         for mut entry in applied {
             let verified = entry.answer.take_if(|it| matches!(it, Answer::Verified(_)));
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
@@ -336,21 +397,6 @@ impl Replica {
                 break;
             }
         }
-        self.note_refusals(now, Asked::Write);
-        let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
-        self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
-        self.halt_if(halt);
-        self.clock.observe(self.machine.time);
-        if self.machine.applied() > before {
-            self.step_core(now, Input::Applied(self.machine.applied()));
-        }
-        self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
-        self.note_refusals(now, Asked::Read);
-        if let Some(frozen) = frozen {
-            self.use_frozen_state(frozen);
-        }
-        self.follow_commits(now);
-        self.take_ready(now, ready);
     }
 
     /// Stops this member if a job has given a reason.

@@ -41,9 +41,16 @@ pub(super) struct ReferencedEntries {
 impl ReplicaLog {
     /// Continues a recovered log that ends at `last`, and is committed up to `bound`.
     pub(super) fn new(last: Index, bound: Index) -> Self {
-        let buffer = LogBuffer::new(last.next());
-        let (merged, ahead, last_read, for_peers, for_machine) = Default::default();
-        Self { buffer, merged, handed: last, bound, ahead, last_read, for_peers, for_machine }
+        Self {
+            buffer: LogBuffer::new(last.next()),
+            merged: MergedPersist::default(),
+            handed: last,
+            bound,
+            ahead: VecDeque::new(),
+            last_read: 0,
+            for_peers: BTreeMap::new(),
+            for_machine: None,
+        }
     }
 
     /// Puts a leader's entries into the log buffer, in place of all entries from `first` on.
@@ -56,14 +63,7 @@ impl ReplicaLog {
         let count = (last.0 + 1 - first.0) as usize;
         let mut entries = &received.entries[start..start + count];
         for part in bytes {
-            let mut size = 0;
-            let whole = entries
-                .iter()
-                .take_while(|entry| {
-                    size += encoded_len(entry.payload.len());
-                    size <= part.len()
-                })
-                .count();
+            let whole = count_entries_within(entries, part.len());
             self.buffer.append_encoded(&entries[..whole], part);
             entries = &entries[whole..];
         }
@@ -127,9 +127,12 @@ impl ReplicaLog {
 
     /// Takes the result of a read from disk. Returns it with the core's number if it is for a peer.
     pub(super) fn end_read(&mut self, number: u64, chunk: Chunk) -> Option<(u64, Chunk)> {
-        if self.for_machine.take_if(|read| *read == number).is_none() {
-            return Some((self.for_peers.remove(&number)?, chunk));
+        if self.for_machine != Some(number) {
+            // Nobody waits for the state machine's read if a snapshot was installed meanwhile.
+            let request = self.for_peers.remove(&number)?;
+            return Some((request, chunk));
         }
+        self.for_machine = None;
         self.ahead = chunk.entries.into();
         None
     }
@@ -161,12 +164,14 @@ impl ReplicaLog {
             let Some(entry) = self.next_to_apply(index, bound) else {
                 if !self.is_reading_ahead() {
                     self.last_read += 1;
-                    let request = *self.for_machine.insert(self.last_read);
+                    let request = self.last_read;
+                    self.for_machine = Some(request);
                     let last = self.bound.min(raft.tail_start().previous());
                     ready.log_reads.push(LogRead { request, first: index, last, bytes_max });
                 }
                 break;
             };
+            assert_eq!(entry.index, index, "entries must be applied in order and without a gap");
             budget = budget.saturating_sub(encoded_len(entry.payload.len()) as u64);
             entries.push(entry);
         }
@@ -201,4 +206,16 @@ pub fn entry_metadata(entries: &[Entry]) -> Result<Vec<EntryMeta>, WireError> {
         Ok(EntryMeta { term: entry.term, size, kind })
     };
     entries.iter().map(meta).collect()
+}
+
+/// Returns how many of the first entries fit into this many bytes when they are encoded.
+fn count_entries_within(entries: &[Entry], bytes: usize) -> usize {
+    let mut size = 0;
+    for (count, entry) in entries.iter().enumerate() {
+        size += encoded_len(entry.payload.len());
+        if size > bytes {
+            return count;
+        }
+    }
+    entries.len()
 }

@@ -179,7 +179,8 @@ impl Machine {
 
     pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
         let version = commands_version(self.format);
-        self.apply.admits(command, version, ahead).map_err(|why| match why {
+        let Err(why) = self.apply.admits(command, version, ahead) else { return Ok(()) };
+        Err(match why {
             NotAdmitted::Full(what) => {
                 self.was_full = self.is_full();
                 Reason::Full { what }
@@ -347,6 +348,7 @@ impl Machine {
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
+
         let membership = decode_membership(&own.membership).map_err(invalid_data)?;
         let final_membership = decode_membership(&own.final_membership).map_err(invalid_data)?;
         let membership_index = Index(own.membership_index);
@@ -354,6 +356,7 @@ impl Machine {
         if final_membership_index > membership_index || membership_index > at.index {
             return Err(invalid_data("configurations that are younger than their snapshot"));
         }
+
         let request = |bytes: Bytes| <[u8; 16]>::try_from(&*bytes);
         let last_change = own.last_change.map(request).transpose();
         let last_change =
@@ -362,6 +365,7 @@ impl Machine {
             decode_users(&own.users).ok_or_else(|| invalid_data("users of unknown form"))?;
         let sessions = own.sessions.unwrap_or_default();
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
+
         self.applied = at.index;
         // Lines of entries that the snapshot covers are not produced here.
         self.suppress_output_until(at.index);
@@ -416,6 +420,7 @@ impl Machine {
                 let time_ms = self.time;
                 let request = RequestName { session, sequence };
                 let apply = |machine: &mut Self| {
+                    // The permissions may have changed since the leader admitted the command.
                     if let Err(why) = machine.permits_now(user, &bytes) {
                         return Ok(Err(why));
                     }
@@ -467,6 +472,7 @@ impl Machine {
                 Some(Answer::UpgradeFinished { format: self.format })
             }
         };
+
         self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
         Ok(answer)
@@ -529,20 +535,14 @@ impl Machine {
     /// Records an applied configuration. Shows a line if it ends a membership change that added,
     /// removed or replaced a member.
     fn apply_membership(&mut self, index: Index, membership: Membership, output: &mut Output) {
+        // Later configurations repeat the outcome, which is shown only once.
         if let Some((request, outcome)) = membership.outcomes.last()
-            && self.last_change.replace(*request) != Some(*request)
+            && self.last_change != Some(*request)
         {
-            let mut show = |text: String| output.show(|| Show::Text(text.into()));
-            match outcome {
-                ChangeOutcome::Added { address, .. } | ChangeOutcome::Replaced { address, .. } => {
-                    show(format!("Added new peer {address}"));
-                }
-                ChangeOutcome::Removed { address, .. } => show(format!("Removed peer {address}")),
-                ChangeOutcome::Undone { .. }
-                | ChangeOutcome::Demoted { .. }
-                | ChangeOutcome::Updated { .. } => {}
-            }
+            self.last_change = Some(*request);
+            show_change(outcome, output);
         }
+
         if !membership.is_joint() {
             let mut before = self.final_membership.1.members.keys();
             if before.any(|id| !membership.members.contains_key(id)) {
@@ -551,4 +551,18 @@ impl Machine {
             self.final_membership = (index, Arc::new(membership));
         }
     }
+}
+
+/// Shows a line if a membership change has added, removed or replaced a member.
+fn show_change(outcome: &ChangeOutcome, output: &mut Output) {
+    let text = match outcome {
+        ChangeOutcome::Added { address, .. } | ChangeOutcome::Replaced { address, .. } => {
+            format!("Added new peer {address}")
+        }
+        ChangeOutcome::Removed { address, .. } => format!("Removed peer {address}"),
+        ChangeOutcome::Undone { .. }
+        | ChangeOutcome::Demoted { .. }
+        | ChangeOutcome::Updated { .. } => return,
+    };
+    output.show(|| Show::Text(text.into()));
 }

@@ -308,9 +308,11 @@ impl Replica {
     fn propose_change(&mut self, now: Time, asked: ChangeRequest, change: Change) {
         let ChangeRequest { origin, request, change: asked } = asked;
         let record = (!self.is_known_change(request)).then(|| asked.to_string());
-        let waiting = self.members.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
-        waiting.1.push(origin);
+        let (_, origins) =
+            self.members.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
+        origins.push(origin);
         self.step_core(now, Input::ChangeMembership { request, change });
+        // The request is gone if the core has answered it at once.
         if let Some(record) = record
             && self.members.changes.contains_key(&request)
         {
@@ -378,17 +380,18 @@ impl Replica {
     /// Handles a client's request for a leadership transfer.
     pub(super) fn transfer_leadership(&mut self, now: Time, origin: Origin, to: Option<String>) {
         let wanted = to.clone();
-        let to = match to.map(|address| (self.member_at(&address), address)) {
-            None => None,
-            Some((Some((id, _)), to)) if id == self.raft.id() => {
-                return self.ready.reply(origin, Answer::Transferred { to });
-            }
-            Some((Some((id, _)), _)) => Some(id),
-            Some((None, address)) => {
+        let mut target = None;
+        if let Some(address) = to {
+            let Some((id, _)) = self.member_at(&address) else {
                 let reason = Reason::NotMember { address };
                 return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            };
+            if id == self.raft.id() {
+                return self.ready.reply(origin, Answer::Transferred { to: address });
             }
-        };
+            target = Some(id);
+        }
+
         // A request during a transfer joins it.
         let pause = self.members.transfer_pause;
         self.members.transferred.take_if(|last| *last + pause <= now);
@@ -396,6 +399,7 @@ impl Replica {
             let what = format!("leadership was handed over less than {pause} ms ago");
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
+
         if self.raft.handing_over().is_none() {
             let to = wanted.as_deref().unwrap_or("another member");
             self.audit(origin, format!("transfer leadership to {to}"));
@@ -403,7 +407,7 @@ impl Replica {
             self.propose_queued_requests(now);
         }
         self.members.transfers.push((origin, wanted));
-        self.step_core(now, Input::TransferLeadership { to });
+        self.step_core(now, Input::TransferLeadership { to: target });
         if self.raft.handing_over().is_some() {
             self.members.transferred.get_or_insert(now);
         }
@@ -453,6 +457,7 @@ impl Replica {
         if self.membership().pending_change.is_some() {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ChangeInProgress);
         }
+
         let obstacle = |(id, member): (&NodeId, &Member)| {
             Some(format!("{} {}", member.address, self.peers.reason_against_upgrade(*id, newest)?))
         };
@@ -460,10 +465,14 @@ impl Replica {
         let behind: Vec<String> = others.filter_map(obstacle).collect();
         if behind.is_empty() {
             self.audit(origin, format!("finish the upgrade to format version {newest}"));
-            let kind = Kind::FORMAT;
             let header = EntryHeader::new(None, &[]);
             let command = FormatChange::to(newest).encode().into();
-            return self.queue_request(QueuedRequest { origin, kind, header, command });
+            return self.queue_request(QueuedRequest {
+                origin,
+                kind: Kind::FORMAT,
+                header,
+                command,
+            });
         }
         let what = format!(
             "the upgrade to format version {newest} needs every member: {}",

@@ -136,12 +136,14 @@ impl Replica {
         let mut clock = ClusterClock::default();
         clock.advance(now);
         clock.observe(machine.time);
+
         let last = recovered.last_index;
         // A machine kept from an earlier run may have applied more than the log's commit hint
         // covers.
         let applied = machine.applied().min(last);
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
+
         let members = MemberRequests::new(config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
@@ -175,6 +177,7 @@ impl Replica {
             expected: None,
             diverged_at: None,
         };
+
         match replica.machine.divergence.take() {
             Some(divergence) => replica.stop_serving(divergence),
             None => replica.machine.make_current(),
@@ -189,6 +192,8 @@ impl Replica {
     pub fn finish_step(&mut self, now: Time, ready: &mut Ready) {
         self.begin_call(now);
         self.needs_step = false;
+
+        // These may queue entries, so they come before the batch is proposed.
         self.continue_postponed_requests(now);
         self.wake_state_machine();
         self.continue_verification(now);
@@ -196,11 +201,13 @@ impl Replica {
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);
+
         let requests = self.queries.take_batch();
         if !requests.is_empty() {
             self.step_core(now, Input::Read { requests });
         }
         self.note_refusals(now, Asked::Read);
+
         self.transfer_for_space(now);
         self.expire_files(now);
         self.prepare_job(now);
@@ -212,9 +219,11 @@ impl Replica {
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
         if self.diverged_at.is_some() {
+            // The core runs on, but nobody may hear it: see `stop_serving`.
             self.ready.messages.clear();
             self.ready.snapshot_receivers.clear();
         }
+
         if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
             write.is_log_complete = self.raft.lost_through().is_none();
             if !allows_first_release(self.machine.format()) {
@@ -227,6 +236,7 @@ impl Replica {
             let serves = self.is_current() && self.accepts_entries();
             self.clock.pace(&self.raft, self.machine.applied(), serves, !self.postponed.is_empty());
         }
+
         // Cached because the deadline is read several times between steps, and a leader counts
         // quorums to compute it.
         self.core_due = self.raft.next_deadline();
@@ -495,7 +505,7 @@ impl Replica {
             }
             Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),
             Output::SnapshotRefused { at: _, why } => self.snapshot_refused(why),
-            Output::Appended { at, entry } => self.encode(at, &entry),
+            Output::Appended { at, entry } => self.append_core_entry(at, &entry),
             Output::Received { first, last } => {
                 self.log.buffer_received_entries(first, last, &context.received)
             }
@@ -555,35 +565,40 @@ impl Replica {
     }
 
     /// Appends an entry that the Raft core created to the log buffer: a configuration or a no-op.
-    fn encode(&mut self, at: LogId, entry: &EntryMeta) {
+    fn append_core_entry(&mut self, at: LogId, entry: &EntryMeta) {
         self.log.buffer.truncate_from(at.index);
-        match &entry.kind {
+        let index = match &entry.kind {
             EntryKind::Membership(membership) => {
                 let payload = encode_membership(membership);
-                self.log.buffer.append(at.term, Kind::MEMBERSHIP, &[&payload]);
+                self.log.buffer.append(at.term, Kind::MEMBERSHIP, &[&payload])
             }
-            EntryKind::Noop | EntryKind::Command => {
-                self.leads_from = at.index;
-                self.own_command_at = at.index;
-                if self.machine.awaits_bump {
-                    return self.append_bump_entry(at);
-                }
-                // The first entry of a cluster states the format version that the cluster starts
-                // with.
-                let first = (at.index == Index(1))
-                    .then(|| self.peers.first_format(self.machine.newest_format));
-                let format =
-                    first.map_or_else(Vec::new, |format| FormatChange::to(format).encode());
-                self.log.buffer.append(at.term, Kind::NOOP, &[&format]);
-            }
+            EntryKind::Noop | EntryKind::Command => self.append_first_entry_of_term(at),
+        };
+        assert_eq!(index, at.index, "log buffer and core disagree");
+    }
+
+    /// Appends the entry with which this member begins to lead, and returns its index.
+    fn append_first_entry_of_term(&mut self, at: LogId) -> Index {
+        self.leads_from = at.index;
+        self.own_command_at = at.index;
+        if self.machine.awaits_bump {
+            return self.append_bump_entry(at);
         }
+
+        // The first entry of a cluster states the format version that the cluster starts with.
+        let payload = if at.index == Index(1) {
+            FormatChange::to(self.peers.first_format(self.machine.newest_format)).encode()
+        } else {
+            Vec::new()
+        };
+        self.log.buffer.append(at.term, Kind::NOOP, &[&payload])
     }
 
     /// Begins a term of a restored cluster with a time entry instead of a no-op. The first such entry that is
     /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
     /// it, because they all follow the first entry of a term.
-    fn append_bump_entry(&mut self, at: LogId) {
+    fn append_bump_entry(&mut self, at: LogId) -> Index {
         let header = EntryHeader::new(None, &[self.machine.time, self.clock.date]);
-        self.log.buffer.append(at.term, Kind::TIME, &[&header]);
+        self.log.buffer.append(at.term, Kind::TIME, &[&header])
     }
 }

@@ -9,6 +9,7 @@ use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
 use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
 
+use super::clients::NO_SESSION;
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
 
@@ -39,7 +40,7 @@ impl Replica {
     /// Writes an administrative change into the log.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
-        self.queue_admin(origin, [0; 3], &AdminCommand::Note(what));
+        self.queue_admin(origin, NO_SESSION, &AdminCommand::Note(what));
     }
 
     /// Lists the users and roles, and the last audit records.
@@ -114,10 +115,12 @@ impl Machine {
             return Ok(None);
         }
         let answer = self.apply_once(at, request, lowest_unacknowledged, |machine| {
-            Ok(machine.check_administrator(user).map(|()| {
-                // The answer to a command that changed something is empty.
-                change(machine).err().unwrap_or_default().into()
-            }))
+            if let Err(reason) = machine.check_administrator(user) {
+                return Ok(Err(reason));
+            }
+            // The answer to a command that changed something is empty.
+            let response = change(machine).err().unwrap_or_default();
+            Ok(Ok(response.into()))
         });
         answer.map(Some)
     }

@@ -21,6 +21,7 @@ impl MergedPersist {
         self.write_id = self.write_id.max(Some(persist.write_id));
         self.hard_state = persist.hard_state.or(self.hard_state);
         if persist.reset.is_some() {
+            // A reset drops the whole log, including what this step has written so far.
             self.reset = persist.reset;
             self.first = None;
         }
@@ -43,6 +44,7 @@ impl MergedPersist {
         let write_id = write_id?;
         let start = first.unwrap_or_else(|| last.next());
         let entries = if start <= last { slice(start, last) } else { Vec::new() };
+        // The disk has something to truncate only if an earlier write gave it an entry at `first`.
         let truncate_from = first.filter(|first| reset.is_none() && *first <= *handed);
         if first.is_some() {
             *handed = last;

@@ -11,11 +11,19 @@ const REQUEST_BYTES: u64 = 256;
 /// Client requests that wait for the state machine, in order of their arrival.
 #[derive(Debug, Default)]
 pub(super) struct PostponedRequests {
-    /// The requests, each with the cluster time of its arrival.
-    requests: Vec<(Origin, Request, u64)>,
+    requests: Vec<PostponedRequest>,
     bytes: u64,
     /// Arrival of the request that has left the list and is being handled.
     pub(super) continued: Option<u64>,
+}
+
+/// A client's request that waits for the state machine.
+#[derive(Debug)]
+pub(super) struct PostponedRequest {
+    pub(super) origin: Origin,
+    pub(super) request: Request,
+    /// Cluster time of its arrival.
+    pub(super) arrival: u64,
 }
 
 impl PostponedRequests {
@@ -25,13 +33,13 @@ impl PostponedRequests {
 
     /// Returns the cluster time at which the oldest request arrived that is not handled yet.
     pub(super) fn first_arrival(&self) -> Option<u64> {
-        self.continued.or_else(|| self.requests.first().map(|(_, _, arrival)| *arrival))
+        self.continued.or_else(|| self.requests.first().map(|first| first.arrival))
     }
 
     /// Drops the postponed requests of a closed connection.
     pub(super) fn drop_requests_of_connection(&mut self, connection: u64) {
-        self.requests.retain(|(origin, ..)| origin.connection != connection);
-        self.bytes = self.requests.iter().map(|(_, request, _)| bytes(request)).sum();
+        self.requests.retain(|postponed| postponed.origin.connection != connection);
+        self.bytes = self.requests.iter().map(|postponed| bytes(&postponed.request)).sum();
     }
 
     /// Keeps a request that arrived at this cluster time. Returns `false` if too many bytes wait.
@@ -39,13 +47,13 @@ impl PostponedRequests {
         let has_room = self.bytes + bytes(&request) <= max || origin.is_urgent();
         if has_room {
             self.bytes += bytes(&request);
-            self.requests.push((origin, request, arrival));
+            self.requests.push(PostponedRequest { origin, request, arrival });
         }
         has_room
     }
 
     /// Removes all requests, to handle them in order.
-    pub(super) fn take_all(&mut self) -> Vec<(Origin, Request, u64)> {
+    pub(super) fn take_all(&mut self) -> Vec<PostponedRequest> {
         std::mem::take(self).requests
     }
 }

@@ -32,6 +32,17 @@ pub(super) struct QueuedRequest {
     pub(super) command: Bytes,
 }
 
+/// First byte of a session entry. The values are part of the log's format.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SessionChange {
+    Register = 0,
+    RegisterOneShot = 1,
+    End = 2,
+    Withdraw = 3,
+    RegisterWithOwner = 4,
+    RegisterOneShotWithOwner = 5,
+}
+
 /// A client's request whose log entry is proposed but not applied yet.
 #[derive(Debug)]
 struct PendingProposal {
@@ -70,15 +81,15 @@ impl Proposals {
         self.batch.iter().map(|queued| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
     }
 
-    /// Appends the proposed batch of client requests to the log log. The requests then wait for
+    /// Appends the proposed batch of client requests to the log. The requests then wait for
     /// their entries to be applied.
     pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {
+        assert_eq!(count, self.batch.len() as u64, "the core must append the whole batch");
         log.buffer.truncate_from(first.index);
-        let batch = self.batch.drain(..).take(count as usize);
-        for (offset, queued) in batch.enumerate() {
+        for (offset, queued) in self.batch.drain(..).enumerate() {
             let index =
                 log.buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
-            debug_assert_eq!(index.0, first.index.0 + offset as u64);
+            assert_eq!(index.0, first.index.0 + offset as u64, "log buffer and core disagree");
             let term = first.term;
             let origin = queued.origin;
             let bytes = queued.encoded_bytes() as u64;
@@ -110,6 +121,7 @@ impl Proposals {
             return;
         }
         match answer {
+            // Only index and term together identify an entry.
             Some(answer) if waiting.index == index && waiting.term == term => {
                 ready.reply(waiting.origin, answer);
             }
@@ -129,8 +141,8 @@ impl Proposals {
 
 impl QueuedRequest {
     /// Creates the request for an entry that changes a client session.
-    pub(super) fn session_entry(origin: Origin, what: u8, numbers: &[u64]) -> Self {
-        let header = EntryHeader::new(Some(what), numbers);
+    pub(super) fn session_entry(origin: Origin, change: SessionChange, numbers: &[u64]) -> Self {
+        let header = EntryHeader::new(Some(change as u8), numbers);
         Self { origin, kind: Kind::SESSION, header, command: Bytes::new() }
     }
 
@@ -141,7 +153,7 @@ impl QueuedRequest {
 
     /// Returns `true` if the request ends a client session.
     pub(super) fn ends_session(&self) -> bool {
-        self.kind == Kind::SESSION && self.header.first() == Some(&2)
+        self.kind == Kind::SESSION && self.header.first() == Some(&(SessionChange::End as u8))
     }
 }
 
@@ -150,12 +162,12 @@ impl EntryHeader {
     /// [`USER_COMMAND_HEADER_BYTES`] together.
     pub(super) fn new(first: Option<u8>, numbers: &[u64]) -> Self {
         let mut header = Self { bytes: [0; USER_COMMAND_HEADER_BYTES], length: 0 };
-        let mut put = |part: &[u8]| {
-            header.bytes[header.length..header.length + part.len()].copy_from_slice(part);
-            header.length += part.len();
-        };
-        first.into_iter().for_each(|first| put(&[first]));
-        numbers.iter().for_each(|number| put(&number.to_le_bytes()));
+        if let Some(first) = first {
+            header.put(&[first]);
+        }
+        for number in numbers {
+            header.put(&number.to_le_bytes());
+        }
         header
     }
 
@@ -164,6 +176,11 @@ impl EntryHeader {
         let [session, sequence, lowest, time, date] = numbers;
         let halves = [user as u64, (user >> 64) as u64];
         Self::new(None, &[session, sequence, lowest, time, date, halves[0], halves[1]])
+    }
+
+    fn put(&mut self, part: &[u8]) {
+        self.bytes[self.length..self.length + part.len()].copy_from_slice(part);
+        self.length += part.len();
     }
 }
 

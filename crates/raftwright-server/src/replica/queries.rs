@@ -28,6 +28,9 @@ const WAITING_SHARE: u64 = 8;
 /// and its permission is checked again.
 const WAIT_MS_MAX: u32 = 60_000;
 
+/// Index for a ready read that needs no further entry to be applied.
+const AT_ONCE: Index = Index(0);
+
 /// Client reads in progress at this member, by a number of its own.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
@@ -42,9 +45,8 @@ pub(super) struct Queries {
     waiting: BTreeMap<(Time, u64), PendingRead>,
     /// Version of the state machine up to which all waiting reads were checked for changes.
     version: u64,
-    /// Unfinished check of the waiting reads: the version that it covers, and the last read that
-    /// was checked.
-    comparing: Option<(u64, Option<(Time, u64)>)>,
+    /// Unfinished check of the waiting reads.
+    check: Option<ChangeCheck>,
     /// Connections whose clients do not read the answers already sent to them.
     unread: BTreeSet<u64>,
     /// Reads held back for these connections, by connection and number.
@@ -55,6 +57,15 @@ pub(super) struct Queries {
     /// Bytes of reads for changes, by connection and all together.
     waiting_bytes: BTreeMap<u64, u64>,
     all_waiting_bytes: u64,
+}
+
+/// A check of all waiting reads for changes, which may take several steps.
+#[derive(Debug)]
+struct ChangeCheck {
+    /// Version of the state machine when the check began.
+    version: u64,
+    /// Key of the last read that was checked.
+    last: Option<(Time, u64)>,
 }
 
 /// Result of a client's read at the state machine.
@@ -106,18 +117,19 @@ impl PendingRead {
         {
             return ReadResult::Refused(reason);
         }
+
         let query = || {
-            let must_wait = self.must_wait(now, machine, 0);
-            (!must_wait).then(|| match is_barrier {
-                true => Bytes::new(),
-                false => machine.query(&self.question.query),
-            })
+            if self.must_wait(now, machine, 0) {
+                return None;
+            }
+            Some(if is_barrier { Bytes::new() } else { machine.query(&self.question.query) })
         };
         let Ok(response) = catch_unwind(AssertUnwindSafe(query)) else {
             let what = "the state machine panicked; the server's error output says why";
             return ReadResult::Refused(Reason::Invalid(what.into()));
         };
         let Some(response) = response else { return ReadResult::NoChanges };
+
         let size = response.len();
         *bytes_left = bytes_left.saturating_sub(size as u64 + READ_BYTES);
         if size > RESPONSE_BYTES_MAX {
@@ -149,37 +161,43 @@ impl Queries {
         limits: &Limits,
         ready: &mut Ready,
     ) {
-        let size = question.query.len() as u64;
-        let limit = limits.query_bytes_max;
-        let is_local = question.consistency == Consistency::Local;
         let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
-        let until = now + u64::from(within);
-        let read = PendingRead { origin, question, until };
-        let bytes_max = limits.waiting_query_bytes_max;
-        let refusal = if size > limit {
-            Reason::TooLarge { limit, size }
-        } else if self.bytes + read.bytes() > bytes_max {
-            Reason::Busy { what: "too many reads wait for their answers".into() }
-        } else if self.waiting_bytes_with(&read) > bytes_max / WAITING_SHARE {
-            Reason::Busy { what: "too many reads of this client wait for changes".into() }
-        } else if read.question.wait.is_some()
-            && self.all_waiting_bytes + read.bytes() > bytes_max / 2
-        {
-            // Other reads must always be possible.
-            Reason::Busy { what: "too many reads wait for changes".into() }
+        let read = PendingRead { origin, question, until: now + u64::from(within) };
+        if let Err(reason) = self.check_limits(&read, limits) {
+            return ready.refuse(origin, Outcome::NotApplied, reason);
+        }
+
+        self.add_read_bytes(&read);
+        self.last += 1;
+        let number = self.last;
+        if read.question.consistency == Consistency::Local {
+            self.ready.insert((AT_ONCE, number), read);
         } else {
-            self.add_read_bytes(&read);
-            self.last += 1;
-            let number = self.last;
-            if is_local {
-                self.ready.insert((Index(0), number), read);
-            } else {
-                self.asked.insert(number, read);
-                self.batch.push(number);
-            }
-            return;
-        };
-        ready.refuse(origin, Outcome::NotApplied, refusal);
+            self.asked.insert(number, read);
+            self.batch.push(number);
+        }
+    }
+
+    /// Checks that there is memory for one more read.
+    fn check_limits(&self, read: &PendingRead, limits: &Limits) -> Result<(), Reason> {
+        let size = read.question.query.len() as u64;
+        if size > limits.query_bytes_max {
+            return Err(Reason::TooLarge { limit: limits.query_bytes_max, size });
+        }
+
+        let busy = |what: &str| Err(Reason::Busy { what: what.into() });
+        let bytes_max = limits.waiting_query_bytes_max;
+        if self.bytes + read.bytes() > bytes_max {
+            return busy("too many reads wait for their answers");
+        }
+        if self.waiting_bytes_with(read) > bytes_max / WAITING_SHARE {
+            return busy("too many reads of this client wait for changes");
+        }
+        // Other reads must always be possible.
+        if read.question.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
+            return busy("too many reads wait for changes");
+        }
+        Ok(())
     }
 
     /// Returns the reads of this step, which the Raft core confirms together.
@@ -211,7 +229,7 @@ impl Queries {
                     continue;
                 }
                 (None, ReadResult::Postponed) => {
-                    self.ready.insert((Index(0), number), read);
+                    self.ready.insert((AT_ONCE, number), read);
                     continue;
                 }
             };
@@ -226,7 +244,7 @@ impl Queries {
             self.unread.insert(connection);
         } else if self.unread.remove(&connection) {
             let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
-            self.ready.extend(held.map(|((_, number), read)| ((Index(0), number), read)));
+            self.ready.extend(held.map(|((_, number), read)| ((AT_ONCE, number), read)));
         }
     }
 
@@ -276,39 +294,48 @@ impl Queries {
     }
 
     /// Moves client reads that have changes, or whose time is over, to the reads that are ready. Each
-    /// call checks at most `looks` waiting reads for changes.
-    pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, looks: usize) {
+    /// call checks at most `checks_max` waiting reads for changes.
+    pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, checks_max: usize) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, number), read) = first.remove_entry();
-            self.ready.insert((Index(0), number), read);
+            self.ready.insert((AT_ONCE, number), read);
         }
+        self.wake_changed_reads(now, machine, checks_max);
+    }
+
+    /// Continues the check of the waiting reads, or begins one if the state has changed.
+    fn wake_changed_reads(&mut self, now: Time, machine: &Machine, checks_max: usize) {
         let version = machine.version;
-        let (until, last) = match self.comparing.take() {
-            Some(comparing) => comparing,
+        let mut check = match self.check.take() {
+            Some(unfinished) => unfinished,
             None if version == self.version => return,
-            None => (version, None),
+            None => ChangeCheck { version, last: None },
         };
-        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let looked = self.waiting.range((from, Bound::Unbounded)).take(looks);
+
+        let from = check.last.map_or(Bound::Unbounded, Bound::Excluded);
         let mut count = 0;
-        let mut last = last;
         let mut woken = Vec::new();
-        for (key, read) in looked {
+        for (key, read) in self.waiting.range((from, Bound::Unbounded)).take(checks_max) {
             count += 1;
-            last = Some(*key);
+            check.last = Some(*key);
             if !read.must_wait(now, machine, self.version) {
                 woken.push(*key);
             }
         }
-        for key in woken {
-            let read = self.waiting.remove(&key);
-            self.ready.extend(read.map(|read| ((Index(0), key.1), read)));
+        for (until, number) in woken {
+            if let Some(read) = self.waiting.remove(&(until, number)) {
+                self.ready.insert((AT_ONCE, number), read);
+            }
         }
-        if count == looks {
-            self.comparing = Some((until, last));
-        } else {
-            self.version = until;
-            self.comparing = (version != until).then_some((version, None));
+
+        if count == checks_max {
+            self.check = Some(check);
+            return;
+        }
+        self.version = check.version;
+        // The reads that were checked first have not seen the changes since the check began.
+        if version != check.version {
+            self.check = Some(ChangeCheck { version, last: None });
         }
     }
 
@@ -338,9 +365,10 @@ impl Queries {
     pub(super) fn put_back(&mut self, reads: Vec<(u64, PendingRead, ReadResult)>) {
         let closed = std::mem::take(&mut self.closed);
         for (number, read, _) in reads {
-            match closed.contains(&read.origin.connection) {
-                true => self.subtract_read_bytes(&read),
-                false => drop(self.ready.insert((Index(0), number), read)),
+            if closed.contains(&read.origin.connection) {
+                self.subtract_read_bytes(&read);
+            } else {
+                self.ready.insert((AT_ONCE, number), read);
             }
         }
     }
@@ -368,15 +396,16 @@ impl Queries {
         if is_machine_busy {
             self.closed.insert(connection);
         }
-        let ready = &mut self.ready;
-        let waiting = &mut self.waiting;
+
         let left = |read: &mut PendingRead| read.origin.connection == connection;
-        let ready = ready.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
-        let waiting = waiting.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
+        let ready = self.ready.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
+        let waiting = self.waiting.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
         let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
         let gone: Vec<PendingRead> =
             ready.chain(waiting).chain(held.map(|(_, read)| read)).collect();
-        gone.iter().for_each(|read| self.subtract_read_bytes(read));
+        for read in &gone {
+            self.subtract_read_bytes(read);
+        }
     }
 
     /// Refuses all client reads, because this member no longer serves any.

@@ -195,7 +195,9 @@ impl Ready {
 
     /// Adds the same answer to several requests.
     pub(super) fn reply_all(&mut self, origins: Vec<Origin>, answer: &Answer) {
-        origins.into_iter().for_each(|origin| self.reply(origin, answer.clone()));
+        for origin in origins {
+            self.reply(origin, answer.clone());
+        }
     }
 
     /// Refuses a request.

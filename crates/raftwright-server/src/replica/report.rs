@@ -155,29 +155,7 @@ impl Replica {
         let last = self.raft.last_log_id().index.0;
         let first = (last + 1).saturating_sub(u64::from(tail.min(TAIL_MAX)));
         let entries = (first..=last).filter_map(|index| self.log.buffer.get(Index(index)));
-        let tail = entries.map(|entry| {
-            let (kind, text) = match entry.kind {
-                Kind::NOOP => (TailKind::Noop, Bytes::new()),
-                Kind::MEMBERSHIP => (TailKind::Membership, membership_text(&entry).into()),
-                Kind::COMMAND => (TailKind::Command, command_text(&entry, COMMAND_HEADER_BYTES)),
-                Kind::USER_COMMAND => {
-                    (TailKind::Command, command_text(&entry, USER_COMMAND_HEADER_BYTES))
-                }
-                Kind::ADMIN => (TailKind::Admin, admin_text(&entry).into()),
-                Kind::TIME => (TailKind::Time, Bytes::new()),
-                Kind::FORMAT => (TailKind::Format, Bytes::new()),
-                Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
-                _ => (TailKind::Session, session_text(&entry).into()),
-            };
-            fill!(TailEntry {
-                index: entry.index,
-                term: entry.term,
-                kind,
-                text: text[..text.len().min(TAIL_TEXT_BYTES)].to_vec(),
-                size: entry.payload.len() as u64,
-            })
-        });
-        tail.collect()
+        entries.map(|entry| tail_entry(&entry)).collect()
     }
 
     /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
@@ -225,6 +203,28 @@ pub(crate) fn known_members(membership: &Membership) -> Vec<KnownMember> {
         })
     };
     membership.members.iter().map(known).collect()
+}
+
+/// Describes a log entry for display.
+fn tail_entry(entry: &Entry) -> TailEntry {
+    let (kind, text) = match entry.kind {
+        Kind::NOOP => (TailKind::Noop, Bytes::new()),
+        Kind::MEMBERSHIP => (TailKind::Membership, membership_text(entry).into()),
+        Kind::COMMAND => (TailKind::Command, command_text(entry, COMMAND_HEADER_BYTES)),
+        Kind::USER_COMMAND => (TailKind::Command, command_text(entry, USER_COMMAND_HEADER_BYTES)),
+        Kind::ADMIN => (TailKind::Admin, admin_text(entry).into()),
+        Kind::TIME => (TailKind::Time, Bytes::new()),
+        Kind::FORMAT => (TailKind::Format, Bytes::new()),
+        Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
+        _ => (TailKind::Session, session_text(entry).into()),
+    };
+    fill!(TailEntry {
+        index: entry.index,
+        term: entry.term,
+        kind,
+        text: text[..text.len().min(TAIL_TEXT_BYTES)].to_vec(),
+        size: entry.payload.len() as u64,
+    })
 }
 
 /// Describes a session entry, after the word "session".

@@ -216,17 +216,24 @@ impl Replica {
         if self.commits.is_some() {
             return self.commit_due_at().is_some_and(|due| due <= now);
         }
-        let ReplicaSnapshots { newest, size, writing, wanted, asked, not_before, .. } =
-            &self.snapshots;
+        let ReplicaSnapshots { writing, wanted, asked, not_before, .. } = &self.snapshots;
+        let is_needed = self.has_log_outgrown_snapshot() || *wanted;
+        // A client's request does not wait for the pause after a failure.
+        writing.is_none() && (!asked.is_empty() || is_needed && now >= *not_before)
+    }
+
+    /// Returns `true` if the log has enough new bytes or entries for the next snapshot.
+    fn has_log_outgrown_snapshot(&self) -> bool {
+        let snapshots = &self.snapshots;
+        let applied = self.machine.applied();
+        let entries = applied.0 - snapshots.newest.index.0;
+        if entries == 0 || applied < snapshots.replay_end {
+            return false;
+        }
         let limits = &self.limits.snapshots;
-        let entries = self.machine.applied().0 - newest.index.0;
-        let bytes = self.snapshots.log_bytes.saturating_sub(self.snapshots.log_bytes_then);
-        let is_due = entries > 0
-            && self.machine.applied() >= self.snapshots.replay_end
-            && (bytes >= limits.bytes_after(*size, self.space.own_free)
-                || entries >= limits.entries)
-            || *wanted;
-        writing.is_none() && (!asked.is_empty() || is_due && now >= *not_before)
+        let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_then);
+        bytes >= limits.bytes_after(snapshots.size, self.space.own_free)
+            || entries >= limits.entries
     }
 
     /// Returns the index up to which entries may be applied now. A snapshot contains only entries
@@ -273,6 +280,9 @@ impl Replica {
 
     /// Orders the disk to write a snapshot that the state machine has taken.
     pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
+        // The end of the earlier write would compact the log up to this snapshot, before it is durable.
+        assert!(self.snapshots.writing.is_none(), "two snapshots are written at the same time");
+
         let at = frozen.at();
         self.snapshots.writing = Some(at);
         self.snapshots.waiting.append(&mut self.snapshots.asked);
@@ -307,12 +317,14 @@ impl Replica {
             }
             Err(_) => {
                 // The log of a database needs no file. A peer that needs one has no older one to use, and asks again.
-                let (pause, wanted) = match self.commits {
-                    Some(_) => (RETRY_INTERVALS * self.limits.commit_interval, false),
-                    None => (RETRY, true),
+                let has_database = self.commits.is_some();
+                let pause = if has_database {
+                    RETRY_INTERVALS * self.limits.commit_interval
+                } else {
+                    RETRY
                 };
                 self.snapshots.not_before = now + pause;
-                self.snapshots.wanted = wanted;
+                self.snapshots.wanted = !has_database;
                 self.refuse_refills();
                 self.ready.reply_all(waiting, &Refusal::not_applied(Reason::DiskFull).into());
             }
@@ -327,6 +339,15 @@ impl Replica {
         if through.index <= self.raft.log_start().index {
             return;
         }
+        let unneeded = self.last_unneeded_entry(through.index);
+        let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
+        let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
+        let compaction = Compaction { through, unneeded, keep_bytes, log_bytes_max };
+        self.ready.compaction = Some(compaction);
+    }
+
+    /// Returns the last entry up to `through` that no peer and no snapshot file needs from the log.
+    fn last_unneeded_entry(&self, through: Index) -> LogId {
         // A connected peer needs the log from its next entry on. A peer that is sent a snapshot
         // needs the log after that snapshot.
         let peers = self.raft.status().peers;
@@ -339,14 +360,12 @@ impl Replica {
         let file =
             self.commits.as_ref().and_then(|commits| commits.file.or(self.snapshots.writing));
         let needed = needed.chain(file.map(|file| file.index)).min();
-        let unneeded = needed.unwrap_or(through.index).min(through.index);
-        let term = self.raft.term_at(unneeded);
-        let unneeded =
-            term.map_or_else(|_| self.raft.log_start(), |term| LogId { term, index: unneeded });
-        let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
-        let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
-        let compaction = Compaction { through, unneeded, keep_bytes, log_bytes_max };
-        self.ready.compaction = Some(compaction);
+
+        let index = needed.unwrap_or(through).min(through);
+        match self.raft.term_at(index) {
+            Ok(term) => LogId { term, index },
+            Err(_) => self.raft.log_start(),
+        }
     }
 
     /// Handles a finished compaction: the log on disk now begins after `start`.
@@ -365,7 +384,9 @@ impl Replica {
         self.snapshots.sent.remove(&peer);
         self.end_refill(peer, None);
         let until = self.keep_file_until(now);
-        self.commits.iter_mut().for_each(|commits| commits.peer_until = until);
+        if let Some(commits) = &mut self.commits {
+            commits.peer_until = until;
+        }
         self.step_core(now, Input::SnapshotFailed { peer });
     }
 
@@ -416,7 +437,8 @@ impl Replica {
         if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
             // The operator must decide which history is right.
             let answer = SnapshotAnswer::Useless("its log has another history".into());
-            return self.ready.snapshot_answer = Some(answer);
+            self.ready.snapshot_answer = Some(answer);
+            return;
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
         self.snapshots.arrived = Some(machine);
@@ -435,18 +457,22 @@ impl Replica {
         self.diverged_at = None;
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
+        // A database still has the old state. `fill_database` makes it current.
         if self.machine.unloaded.is_none() {
             self.machine.make_current();
         }
         self.clock.observe(self.machine.time);
+
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
         self.snapshots.newest = at;
         self.snapshots.size = self.machine.base_bytes;
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
+
         if kept {
             self.report_installed(at);
         } else {
+            // The answer waits for the write that resets the log. `note_log_reset` fills in its id.
             self.snapshots.installing = Some((at, WriteId(u64::MAX)));
         }
     }

@@ -106,19 +106,21 @@ impl Replica {
         if let Some(origin) = self.verifier.capturing.take() {
             self.refuse_hash(now, origin, "a snapshot has replaced its state");
         }
-        let applied = self.machine.applied();
-        let is_due = self.can_capture();
-        let (index, origin) = self.verifier.wanted.take_if(|_| is_due)?;
-        let why = match self.applied_position() {
-            _ if self.verifier.hashing.len() >= HASHING_MAX => "it still hashes earlier states",
-            Some(position) if index == applied => {
-                self.verifier.capturing = Some(origin);
-                return Some(position);
-            }
-            _ => "it has gone past that index",
-        };
-        self.refuse_hash(now, origin, why);
-        None
+        if !self.can_capture() {
+            return None;
+        }
+
+        let (index, origin) = self.verifier.wanted.take()?;
+        if self.verifier.hashing.len() >= HASHING_MAX {
+            self.refuse_hash(now, origin, "it still hashes earlier states");
+            return None;
+        }
+        let position = self.applied_position().filter(|position| position.at.index == index);
+        match position {
+            Some(_) => self.verifier.capturing = Some(origin),
+            None => self.refuse_hash(now, origin, "it has gone past that index"),
+        }
+        position
     }
 
     /// Passes a captured state to the snapshot thread, to be hashed or written.
@@ -205,20 +207,27 @@ impl Replica {
             let is_asked = to == self.raft.id() || self.peers.is_linked(to);
             answers.insert(to, (!is_asked).then(|| Err("not connected".into())));
             if self.peers.is_linked(to) {
-                let client = URGENT;
-                let owner = ClientId::default();
-                let user = UserId::ROOT;
-                let request = Request::Hash { at: index };
-                self.ready.forwards.push(Forward { to, number, client, owner, user, request });
+                self.ready.forwards.push(Forward {
+                    to,
+                    number,
+                    client: URGENT,
+                    owner: ClientId::default(),
+                    user: UserId::ROOT,
+                    request: Request::Hash { at: index },
+                });
             }
         }
-        let clients = std::mem::take(&mut self.verifier.asked);
-        let began = now;
-        let deadline = None;
-        let is_proposed = false;
+
         self.verifier.last = now;
-        self.verifier.round =
-            Some(Round { index, number, began, deadline, is_proposed, answers, clients });
+        self.verifier.round = Some(Round {
+            index,
+            number,
+            began: now,
+            deadline: None,
+            is_proposed: false,
+            answers,
+            clients: std::mem::take(&mut self.verifier.asked),
+        });
         self.want_hash(now, Origin { request: number, ..Origin::NOBODY }, index);
     }
 
@@ -240,27 +249,33 @@ impl Replica {
 
     /// Proposes the result of the comparison, once all members have answered or are late, and the log takes entries.
     fn end_round(&mut self, is_late: bool) {
-        if let Some(round) = self.verifier.round.as_mut().filter(|_| is_late) {
+        if is_late && let Some(round) = &mut self.verifier.round {
             round.deadline = None;
             for answer in round.answers.values_mut() {
                 answer.get_or_insert_with(|| Err("no answer in time".into()));
             }
         }
-        let is_ready = |round: &&Round| {
-            !round.is_proposed
-                && round.answers.values().all(Option::is_some)
-                && self.accepts_entries()
-        };
-        let Some(round) = self.verifier.round.as_ref().filter(is_ready) else { return };
+
+        let Some(round) = &self.verifier.round else { return };
+        let has_all_answers = round.answers.values().all(Option::is_some);
+        if round.is_proposed || !has_all_answers || !self.accepts_entries() {
+            return;
+        }
+
+        // A member that was removed meanwhile has no address, and is left out.
         let answer = |(id, answer): (&NodeId, &Option<HashAnswer>)| {
             Some((*id, self.address_of(*id)?.to_owned(), answer.clone()?))
         };
         let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
         let is_quorum = |ids: &[NodeId]| self.membership().is_quorum(|id| ids.contains(&id));
         let command = Verification::of(round.index, &answers, is_quorum).encode().into();
-        let kind = Kind::VERIFICATION;
         let header = EntryHeader::new(None, &[]);
-        self.proposals.queue(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+        self.proposals.queue(QueuedRequest {
+            origin: Origin::NOBODY,
+            kind: Kind::VERIFICATION,
+            header,
+            command,
+        });
         if let Some(round) = &mut self.verifier.round {
             round.is_proposed = true;
             round.deadline = None;
@@ -307,11 +322,13 @@ impl Replica {
             }
             Some(_) if !self.accepts_entries() => takes_no_entries(),
             Some(id) => {
+                // The audit record is also the entry that the stopped member lacks.
                 self.audit(origin, format!("refill {address}"));
                 self.propose_queued_requests(now);
                 let after = self.raft.last_log_id().index;
                 let new = Refill { after, is_sent: false, clients: Vec::new() };
-                return self.verifier.refills.entry(id).or_insert(new).clients.push(origin);
+                self.verifier.refills.entry(id).or_insert(new).clients.push(origin);
+                return;
             }
         };
         self.ready.refuse(origin, Outcome::NotApplied, reason);

@@ -18,13 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::Index;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::notice::{Notice, Remedy};
 use crate::server::binding::ConnectionId;
 
-/// Domain of this hash: separates it from other hashes, and from other versions of itself.
-const CLUSTER_ID_DOMAIN: &[u8] = b"raft cluster id, version 1\0";
+pub use crate::cluster_id::cluster_id;
 
 /// An action that the caller of [`Bootstrap`] must carry out, such as to send a report to another
 /// initial member. Actions must be executed in order.
@@ -121,27 +119,6 @@ struct BootstrapConnection {
     agrees: bool,
 }
 
-/// Computes the id of a cluster: a hash of the initial members' sorted addresses and their sorted
-/// incarnations.
-#[must_use]
-pub fn cluster_id(initial_members: &[InitialMember]) -> u128 {
-    let mut addresses: Vec<&str> = initial_members.iter().map(|f| f.address.as_str()).collect();
-    let mut incarnations: Vec<u128> = initial_members.iter().map(|f| f.incarnation).collect();
-    addresses.sort_unstable();
-    incarnations.sort_unstable();
-    let mut hash = Xxh3::new();
-    hash.update(CLUSTER_ID_DOMAIN);
-    hash.update(&(initial_members.len() as u64).to_le_bytes());
-    for address in addresses {
-        hash.update(&(address.len() as u64).to_le_bytes());
-        hash.update(address.as_bytes());
-    }
-    for incarnation in incarnations {
-        hash.update(&incarnation.to_be_bytes());
-    }
-    hash.digest128()
-}
-
 impl Bootstrap {
     /// Starts a bootstrap at a new server with the addresses of the initial members. A cluster of
     /// one server is formed at once.
@@ -226,7 +203,9 @@ impl Bootstrap {
         self.links.insert(connection, link);
         if is_new {
             self.revision += 1;
-            self.links.values_mut().for_each(|link| link.agrees = false);
+            for link in self.links.values_mut() {
+                link.agrees = false;
+            }
             self.send_report_to_all(out);
         } else {
             self.send_report(connection, out);

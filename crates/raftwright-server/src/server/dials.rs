@@ -26,7 +26,7 @@ const PAUSE_MAX: u64 = 1000;
 const DIAL_MAX: u64 = 30_000;
 
 /// Milliseconds of failed dials after which the operator is told why. Shorter gaps are part of each restart.
-const TELL_AFTER: u64 = 3000;
+const LOG_AFTER: u64 = 3000;
 /// Number of reasons that are told, at most. The other end can invent them.
 const TOLD_MAX: usize = 8;
 
@@ -454,7 +454,7 @@ impl Dials {
         match (purpose, why) {
             (DialPurpose::Keep(number), why) => {
                 self.pause_before_dial(now, number);
-                self.tell_failure(now, number, &why, out);
+                self.log_failure(now, number, &why, out);
                 Some(DialOutcome::Failed { number, why })
             }
             (DialPurpose::Meet { request, address }, why) => {
@@ -468,9 +468,9 @@ impl Dials {
     }
 
     /// Tells the operator why a peer cannot be dialled, once for each reason until it can.
-    fn tell_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
+    fn log_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
         let Some(kept) = self.kept.get_mut(&number) else { return };
-        if now - kept.missed_since >= TELL_AFTER
+        if now - kept.missed_since >= LOG_AFTER
             && kept.told.len() < TOLD_MAX
             && kept.told.insert(why.to_string())
         {

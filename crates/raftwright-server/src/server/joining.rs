@@ -22,10 +22,11 @@ use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
+use crate::cluster_id::cluster_id;
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
 use crate::server::binding::ConnectionId;
-use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
+use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::storage::repair::Damage;
 
 /// Milliseconds before this server reports that it waits for others.

@@ -99,7 +99,9 @@ impl<T> LocalClients<T> {
             requests: Vec::new(),
             done: Vec::new(),
         };
-        (0..FIRST_WRITE_LANE).for_each(|_| clients.add_lane());
+        for _ in 0..FIRST_WRITE_LANE {
+            clients.add_lane();
+        }
         clients
     }
 

@@ -13,18 +13,18 @@ pub(super) struct StoredAnswers(VecDeque<(u64, LogId, Bytes)>);
 
 impl StoredAnswers {
     pub(super) fn get(&self, sequence: u64) -> Option<(LogId, Bytes)> {
-        let (_, at, response) = self.0.get(self.find_place(sequence).ok()?)?;
+        let (_, at, response) = self.0.get(self.find_position(sequence).ok()?)?;
         Some((*at, response.clone()))
     }
 
     /// Stores the answer to a client's request. It replaces an earlier one with the same sequence
     /// number.
     pub(super) fn insert(&mut self, sequence: u64, at: LogId, response: Bytes) {
-        let place = self.find_place(sequence);
+        let position = self.find_position(sequence);
         let answer = (sequence, at, response);
-        match place {
-            Ok(place) => self.0[place] = answer,
-            Err(place) => self.0.insert(place, answer),
+        match position {
+            Ok(position) => self.0[position] = answer,
+            Err(position) => self.0.insert(position, answer),
         }
     }
 
@@ -44,7 +44,7 @@ impl StoredAnswers {
 
     /// Returns the position of a request's stored answer, or the position to insert it, like a
     /// binary search.
-    fn find_place(&self, sequence: u64) -> Result<usize, usize> {
+    fn find_position(&self, sequence: u64) -> Result<usize, usize> {
         if self.0.back().is_none_or(|(last, ..)| *last < sequence) {
             return Err(self.0.len());
         }

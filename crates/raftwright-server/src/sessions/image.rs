@@ -1,14 +1,13 @@
 //! Encoding of the session table in a snapshot.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 
 use super::{
-    ANSWER_OVERHEAD_BYTES, ClientId, ClientSession, Limits, SessionClass, Sessions, StoredAnswers,
-    WINDOW_MAX, counted_answer_bytes,
+    ANSWER_OVERHEAD_BYTES, ClientId, ClientSession, Limits, SessionClass, Sessions,
+    counted_answer_bytes,
 };
 
 /// Encoded table of client sessions, as it is stored in snapshots. Equal tables have equal bytes.
@@ -112,53 +111,60 @@ impl SessionClass {
     fn from_image(limits: Limits, image: Vec<SessionBody>) -> Result<Self, &'static str> {
         let mut class = Self::new(limits);
         for body in image {
-            let SessionBody { id, last_use, lowest_unacknowledged, answers, withdrawn, owner } =
-                body;
-            let last_use = Index(last_use);
-            let mut kept = StoredAnswers::default();
-            let mut gone = BTreeMap::new();
-            let mut answer_bytes = 0;
-            let keeps = |sequence: u64| {
-                let above = sequence.checked_sub(lowest_unacknowledged);
-                above.is_some_and(|above| above < WINDOW_MAX)
-            };
-            for SessionAnswerBody { sequence, index, term, response } in answers {
-                if !keeps(sequence) {
-                    return Err("an answer that its session does not keep");
-                }
-                answer_bytes += counted_answer_bytes(&response);
-                kept.insert(sequence, LogId::new(index, term), response);
-            }
-            for WithdrawnBody { sequence, index, term } in withdrawn {
-                if sequence < lowest_unacknowledged || kept.get(sequence).is_some() {
-                    return Err("a withdrawn request that its session does not keep");
-                }
-                answer_bytes += ANSWER_OVERHEAD_BYTES;
-                gone.insert(sequence, LogId::new(index, term));
-            }
-            class.answer_bytes += answer_bytes;
-            let session = ClientSession {
-                owner: ClientId::from_bytes(&owner).ok_or("an owner of unknown form")?,
-                last_use,
-                listed_at: last_use,
-                lowest_unacknowledged,
-                answers: Arc::new(kept),
-                withdrawn: gone,
-                answer_bytes,
-            };
-            let twice = class.by_use.insert(last_use, id).is_some();
-            if class.sessions.insert(id, session).is_some() || twice || last_use < Index(id) {
+            let id = body.id;
+            let session = ClientSession::from_image(body)?;
+            // Each entry uses one session at most, and a session begins at the index that is its id.
+            let is_repeated =
+                class.sessions.contains_key(&id) || class.by_use.contains_key(&session.last_use);
+            if is_repeated || session.last_use < Index(id) {
                 return Err("sessions that cannot be");
             }
+            class.answer_bytes += session.answer_bytes;
+            class.by_use.insert(session.last_use, id);
+            class.sessions.insert(id, session);
         }
+
         let fits = class.sessions.len() <= limits.sessions_max
             && class.answer_bytes <= limits.answer_bytes_max;
         if fits { Ok(class) } else { Err("more sessions than there may be") }
     }
 }
 
+impl ClientSession {
+    fn from_image(body: SessionBody) -> Result<Self, &'static str> {
+        let mut session = Self {
+            last_use: Index(body.last_use),
+            listed_at: Index(body.last_use),
+            lowest_unacknowledged: body.lowest_unacknowledged,
+            ..Self::default()
+        };
+
+        for SessionAnswerBody { sequence, index, term, response } in body.answers {
+            if !session.is_in_window(sequence) {
+                return Err("an answer that its session does not keep");
+            }
+            session.answer_bytes += counted_answer_bytes(&response);
+            Arc::make_mut(&mut session.answers).insert(sequence, LogId::new(index, term), response);
+        }
+
+        // Unlike an answer, a withdrawal may be beyond the window: see `Sessions::withdraw`.
+        for WithdrawnBody { sequence, index, term } in body.withdrawn {
+            if sequence < session.lowest_unacknowledged || session.answers.get(sequence).is_some() {
+                return Err("a withdrawn request that its session does not keep");
+            }
+            session.answer_bytes += ANSWER_OVERHEAD_BYTES;
+            session.withdrawn.insert(sequence, LogId::new(index, term));
+        }
+
+        session.owner = ClientId::from_bytes(&body.owner).ok_or("an owner of unknown form")?;
+        Ok(session)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use raftwright_protocol::WINDOW_MAX;
+
     use super::*;
 
     fn table() -> Sessions {

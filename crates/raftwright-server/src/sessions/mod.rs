@@ -175,9 +175,14 @@ impl Sessions {
 
     /// Stores the state machine's answer to a client's write, so that the write can be answered
     /// again if it is repeated.
+    ///
+    /// # Panics
+    /// The write is outside the window of its session, so [`Self::begin_write`] has not admitted it.
     pub fn record_answer(&mut self, session: u64, sequence: u64, at: LogId, response: Bytes) {
         for class in [&mut self.clients, &mut self.one_shots] {
             if let Some(session) = class.sessions.get_mut(&session) {
+                // No member could restore a snapshot that contains such an answer.
+                assert!(session.is_in_window(sequence), "an answer outside its session's window");
                 let bytes = counted_answer_bytes(&response);
                 Arc::make_mut(&mut session.answers).insert(sequence, at, response);
                 session.answer_bytes += bytes;
@@ -237,12 +242,15 @@ impl SessionClass {
         if sequence == 0 || lowest > sequence {
             return Admission::Invalid("a sequence number below the lowest unacknowledged one");
         }
+        // A late copy of a write must not move the window back: the answers below it are gone.
         let lowest = lowest.max(session.lowest_unacknowledged);
         if sequence.saturating_sub(lowest) >= WINDOW_MAX {
             return Admission::Invalid("more requests unacknowledged than a session may have");
         }
+
         session.last_use = at;
         self.answer_bytes -= session.drop_acknowledged_answers(lowest);
+
         if sequence < lowest {
             return Admission::Forgotten;
         }
@@ -273,6 +281,7 @@ impl SessionClass {
             if session.last_use == at {
                 return self.remove(id);
             }
+            // The session was used after it was listed, so another one may be older.
             session.listed_at = session.last_use;
             self.by_use.insert(session.last_use, id);
         }
@@ -290,6 +299,11 @@ impl SessionClass {
 }
 
 impl ClientSession {
+    /// Returns `true` if this session may keep the answer to the request with this sequence number.
+    fn is_in_window(&self, sequence: u64) -> bool {
+        sequence.checked_sub(self.lowest_unacknowledged).is_some_and(|above| above < WINDOW_MAX)
+    }
+
     /// Removes the stored answers and the withdrawals below the sequence number `lowest`, which the
     /// client no longer needs, and returns the bytes that they counted.
     fn drop_acknowledged_answers(&mut self, lowest: u64) -> u64 {
@@ -302,7 +316,7 @@ impl ClientSession {
                 bytes += counted_answer_bytes(&response);
             }
         }
-        while self.withdrawn.first_entry().filter(|kept| *kept.key() < lowest).is_some() {
+        while self.withdrawn.first_key_value().is_some_and(|(sequence, _)| *sequence < lowest) {
             self.withdrawn.pop_first();
             bytes += ANSWER_OVERHEAD_BYTES;
         }

@@ -33,6 +33,7 @@ impl Sessions {
         if sequence == 0 {
             return Err("requests are counted from 1 on");
         }
+
         if sequence < session.lowest_unacknowledged {
             return Ok(WriteResult::Forgotten);
         }
@@ -42,6 +43,7 @@ impl Sessions {
         if let Some(at) = session.withdrawn.get(&sequence) {
             return Ok(WriteResult::Withdrawn { at: *at });
         }
+
         // It may be beyond the window: the write that would have moved the window may be the lost one.
         session.withdrawn.insert(sequence, at);
         session.answer_bytes += ANSWER_OVERHEAD_BYTES;

@@ -114,15 +114,11 @@ pub(super) fn load(
         return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
     }
     let cluster = snapshots.cluster();
-    let mut checkpoint = machine.read_checkpoint()?;
-    if let Some(theirs) = checkpoint.take_if(|checkpoint| checkpoint.cluster != cluster)
-        && !is_superseded(&theirs, log, snapshots)?
-    {
-        return Err(Mismatch::OtherCluster(theirs.cluster, cluster).into());
-    }
+    let checkpoint = own_checkpoint(log, snapshots, machine)?;
     if !recovers && checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_recovered) {
         return Err(LoadError::Recovered);
     }
+
     // A member that was removed and added again continues with its open transaction.
     if machine.database.is_none() {
         let at = checkpoint.as_ref().map_or_else(LogId::default, |checkpoint| checkpoint.at);
@@ -131,11 +127,13 @@ pub(super) fn load(
         }
         machine.database = Some(Database { cluster, at, checkpoint_bytes: 0 });
     }
+
     let mut faults = Vec::new();
     if let Some((mut newer, file)) = newer_snapshot(log, snapshots, machine, &mut faults) {
         newer.fill_database(&file).map_err(io::Error::other)?;
         *machine = newer;
     }
+
     let at = machine.database.map_or_else(LogId::default, |database| database.at);
     if let Err(mismatch) = check_fit(at, log) {
         // The file that the log depends on is the cause, and may be readable at the next start.
@@ -143,6 +141,23 @@ pub(super) fn load(
     }
     machine.refresh();
     Ok(notices_of_unusable_snapshots(&faults))
+}
+
+/// Returns the checkpoint of the database; `None` if it has none, or if this cluster's first snapshot replaces it.
+fn own_checkpoint(
+    log: &RecoveredLog,
+    snapshots: &Snapshots,
+    machine: &Machine,
+) -> Result<Option<Checkpoint>, LoadError> {
+    let Some(checkpoint) = machine.read_checkpoint()? else { return Ok(None) };
+    let cluster = snapshots.cluster();
+    if checkpoint.cluster == cluster {
+        return Ok(Some(checkpoint));
+    }
+    if is_superseded(&checkpoint, log, snapshots)? {
+        return Ok(None);
+    }
+    Err(Mismatch::OtherCluster(checkpoint.cluster, cluster).into())
 }
 
 /// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this checkpoint.
@@ -172,8 +187,13 @@ fn newer_snapshot(
         Ok((newer, file))
     };
     let ids = log.snapshot.iter().chain(&log.older_snapshots);
-    let mut newer = ids.filter(|id| id.index > machine.applied());
-    newer.find_map(|id| open(id).map_err(|fault| faults.push(fault)).ok())
+    for id in ids.filter(|id| id.index > machine.applied()) {
+        match open(id) {
+            Ok(newer) => return Some(newer),
+            Err(fault) => faults.push(fault),
+        }
+    }
+    None
 }
 
 /// Checks that the log continues a database that ends with the entry `at`.

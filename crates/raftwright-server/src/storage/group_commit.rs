@@ -105,6 +105,8 @@ impl GroupCommit {
         if let Some(at) = self.retry_at.filter(|at| now < *at && !self.is_stopping) {
             return Task::Wait(Some(at));
         }
+
+        // A batch that found no room is tried again as it is, with its own write id.
         if batch.is_empty() && !self.queued.is_empty() {
             std::mem::swap(batch, &mut self.queued);
             self.writing = self.queued_write_id;
@@ -112,7 +114,9 @@ impl GroupCommit {
         if !batch.is_empty() {
             return Task::Write;
         }
-        if self.attest_at.take_if(|at| *at <= now || self.is_stopping).is_some() {
+
+        if self.attest_at.is_some_and(|at| at <= now || self.is_stopping) {
+            self.attest_at = None;
             return Task::Attest;
         }
         if self.is_stopping { Task::End } else { Task::Wait(self.attest_at) }
@@ -120,7 +124,11 @@ impl GroupCommit {
 
     /// Records that the current batch of log writes is durable. Writes that were queued meanwhile
     /// are not.
+    ///
+    /// # Panics
+    /// The log has failed before. A later sync may succeed without having written the data.
     pub fn written(&mut self, now: Time) {
+        assert!(!self.has_failed, "no write is durable after the log has failed");
         self.report.durable = Some(self.writing);
         self.retry_at = None;
         self.attest_at = Some(now + attest_after(self.layout));
@@ -138,9 +146,10 @@ impl GroupCommit {
     /// final, and so is every error while the queue stops.
     pub fn failed(&mut self, now: Time, error: &WriteError) {
         if matches!(error, WriteError::NoSpace { .. }) && !self.is_stopping {
-            if self.retry_at.replace(now + NO_SPACE_RETRY).is_none() {
+            if self.retry_at.is_none() {
                 self.report.no_space = Some(error.to_string());
             }
+            self.retry_at = Some(now + NO_SPACE_RETRY);
             return;
         }
         self.has_failed = true;

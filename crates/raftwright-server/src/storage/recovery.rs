@@ -25,9 +25,9 @@ use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::cluster_id::cluster_id;
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, initial_membership, outvoted_at};
-use crate::server::bootstrap::cluster_id;
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
@@ -40,7 +40,10 @@ const TERM_MAX: Term = Term(1 << 31);
 
 /// Initial members of a new cluster, with the identity of this member among them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMembers(MemberIdentity, Revisions);
+pub struct InitialMembers {
+    me: MemberIdentity,
+    revisions: Revisions,
+}
 
 /// Identifies the state with which a new cluster begins. Members that differ in it would diverge, so they get
 /// different cluster ids, and refuse each other.
@@ -113,32 +116,32 @@ impl InitialMembers {
     pub fn of(own: &str, addresses: &[String], word: &str, origin: &Origin) -> Option<Self> {
         let mut addresses = addresses.to_vec();
         addresses.sort_unstable();
-        let place = addresses.iter().position(|address| address == own)?;
+        let position = addresses.iter().position(|address| address == own)?;
         let initial_member = |address: &String| InitialMember {
             address: address.clone(),
             incarnation: origin.derive_incarnation(word, &addresses, address),
         };
         let initial_members: Vec<InitialMember> = addresses.iter().map(initial_member).collect();
         let me = MemberIdentity {
-            incarnation: initial_members.get(place)?.incarnation,
+            incarnation: initial_members.get(position)?.incarnation,
             cluster: cluster_id(&initial_members),
-            id: NodeId(place as u64 + 1),
+            id: NodeId(position as u64 + 1),
             address: own.to_owned(),
             initial_members,
         };
-        Some(Self(me, origin.revisions))
+        Some(Self { me, revisions: origin.revisions })
     }
 
     /// Returns the identity of this member, which includes its cluster.
     #[must_use]
     pub const fn me(&self) -> &MemberIdentity {
-        &self.0
+        &self.me
     }
 
     /// Returns the revisions with which these members continue.
     #[must_use]
     pub const fn revisions(&self) -> Revisions {
-        self.1
+        self.revisions
     }
 }
 
@@ -180,17 +183,20 @@ impl Origin {
 pub fn create_member_directory(
     disk: Arc<dyn Disk>,
     holder: LockHolder,
-    InitialMembers(me, revisions): &InitialMembers,
+    InitialMembers { me, revisions }: &InitialMembers,
     machine: &Machine,
     at: LogId,
     term: Term,
     state: FirstState<'_>,
 ) -> Result<(), RecoveryError> {
     let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
+
     // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
+    // A term that no elections can have reached would leave none for the new cluster.
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
+
     let new = NewIdentity {
         incarnation: me.incarnation,
         private_key: None,
@@ -199,6 +205,7 @@ pub fn create_member_directory(
     let mut dir = DataDir::open_with(disk, holder, new)?;
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
+
     let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
     let mut frozen = frozen.map_err(RecoveryError::StateMachine)?;
     frozen.supersedes = supersedes;
@@ -210,6 +217,8 @@ pub fn create_member_directory(
             writer.finish()?
         }
     };
+
+    // The log may begin after `at` only now that the snapshot is durable.
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {
         hard_state: Some(hard_state),
@@ -238,6 +247,7 @@ pub fn apply_whole_log(
         LoadError::Snapshot(error) => RecoveryError::Snapshot(error),
         error => RecoveryError::Database(error),
     })?;
+
     if let Some(at) = outvoted_at(inspection.identity.id, &inspection.log, machine.applied()) {
         notices.push(Notice::Warning(format!(
             "its state may be wrong: a majority had another one at index {at}. If you can, recover \
@@ -248,6 +258,16 @@ pub fn apply_whole_log(
         let what = "its last write is damaged, and may have had acknowledged entries";
         notices.push(Notice::Warning(what.into()));
     }
+
+    apply_remaining_entries(inspection, &mut machine)?;
+    Ok((machine, notices))
+}
+
+/// Applies the entries from the end of the machine's state to the end of the log.
+fn apply_remaining_entries(
+    inspection: &Inspection,
+    machine: &mut Machine,
+) -> Result<(), RecoveryError> {
     for segment in &inspection.segments {
         let Some(mut contents) = inspection.contents(segment) else { continue };
         for block in &segment.blocks {
@@ -267,5 +287,5 @@ pub fn apply_whole_log(
     if machine.applied() < inspection.last().index {
         return Err(RecoveryError::Missing { index: machine.applied().next() });
     }
-    Ok((machine, notices))
+    Ok(())
 }

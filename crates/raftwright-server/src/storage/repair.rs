@@ -68,10 +68,12 @@ impl Damage {
         if repairs >= REPAIRS_MAX {
             return Err(NoRepair::TooOften(repairs));
         }
+
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
         if let Some(at) = outvoted_at(me.id, &log, Index(0)).filter(|_| dir.has_database()) {
             return Err(NoRepair::Outvoted(at));
         }
+
         let newest = log.memberships.last().and_then(|(_, entry)| decode_membership(entry).ok());
         let membership = newest.unwrap_or_else(|| initial_membership(&me));
         let has_peers = !log.peers.is_empty() || membership.members.keys().any(|id| *id != me.id);
@@ -95,6 +97,8 @@ pub fn continue_after_state(
         return Ok(());
     }
     let Some(at) = make_state_durable(log, machine)? else { return Ok(()) };
+
+    // A member refuses to start from a log whose last entry has a later term than the recorded one.
     let hard_state = HardState { term: at.term, voted_for: None };
     if log.recovered.hard_state.term < hard_state.term {
         log.recovered.hard_state = hard_state;
@@ -107,6 +111,8 @@ pub fn continue_after_state(
         ..Write::default()
     };
     log.writer.write(&[write]).map_err(|error| failed(io::Error::other(error)))?;
+
+    // The member starts from this description, which must match the log on disk.
     log.recovered.start = at;
     log.recovered.last_index = at.index;
     log.recovered.commit_hint = at.index;

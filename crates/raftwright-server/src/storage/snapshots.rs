@@ -115,8 +115,7 @@ impl SnapshotWorker {
     /// Creates the worker for a member's snapshot files, without any transfer.
     #[must_use]
     pub const fn new(snapshots: Snapshots) -> Self {
-        let chunk_bytes = CHUNK_BYTES;
-        Self { snapshots, chunk_bytes, sent: BTreeMap::new(), received: None }
+        Self { snapshots, chunk_bytes: CHUNK_BYTES, sent: BTreeMap::new(), received: None }
     }
 
     /// Reduces the maximum size of the chunks in which a snapshot is sent.
@@ -145,10 +144,14 @@ impl SnapshotWorker {
             SnapshotJob::Begin { transfer, info } => {
                 self.received = None;
                 let begun = answer_snapshot_error(self.snapshots.receive(info))?;
-                let wanted = begun.map(|receiver| {
-                    let (_, receiver) = self.received.insert((transfer, receiver));
-                    receiver.next_wanted_offset()
-                });
+                let wanted = match begun {
+                    Ok(receiver) => {
+                        let offset = receiver.next_wanted_offset();
+                        self.received = Some((transfer, receiver));
+                        Ok(offset)
+                    }
+                    Err(answer) => Err(answer),
+                };
                 SnapshotDone::Wanted(transfer, wanted)
             }
             SnapshotJob::Add { offset, bytes } => {
@@ -198,7 +201,9 @@ impl SnapshotWorker {
     fn open_for_peer(&mut self, peer: NodeId) -> Option<SnapshotInfo> {
         let ids = self.snapshots.list().unwrap_or_default();
         let reader = ids.into_iter().find_map(|id| self.snapshots.open(id).ok())?;
-        Some(self.sent.entry(peer).insert_entry(reader).get().info())
+        let info = reader.info();
+        self.sent.insert(peer, reader);
+        Some(info)
     }
 
     /// Reads the chunk at this offset of the snapshot that is being sent to a peer. Returns no
@@ -222,6 +227,7 @@ impl SnapshotWorker {
             if !machine.is_on_disk() {
                 return restore_from_reader(&file, &mut machine);
             }
+            // The database must not be ahead of the log, so a job fills it after the log is reset.
             restore_without_state(&file, &mut machine)?;
             machine.unloaded = Some(file);
             Ok(())
@@ -275,6 +281,7 @@ pub(super) fn restore_first_usable_snapshot(
     let begins_whole = recovered.start.index == Index(0);
     let mut faults = Vec::new();
     for id in recovered.snapshot.iter().chain(&recovered.older_snapshots) {
+        // A failed restore leaves its machine unusable, so each attempt gets a new one.
         let mut next = machine.fresh();
         match snapshots.open(*id).and_then(|file| restore_from_reader(&file, &mut next)) {
             Ok(()) => {

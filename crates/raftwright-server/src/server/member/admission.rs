@@ -10,6 +10,7 @@ use raftwright_protocol::{MembershipState, Reason, hello};
 use super::moves::{OWN, is_same_address};
 use super::{Action, Member};
 use crate::server::action::{DialId, DialResult, NoConnection};
+use crate::server::binding::ConnectionId;
 use crate::server::dials::{DialOutcome, DialPurpose};
 
 impl Member {
@@ -56,20 +57,28 @@ impl Member {
                 self.handle_identity_at_address(now, address, answer)
             }
             DialOutcome::Met { request, address, answer } => {
-                let result = answer.and_then(|(connection, welcome)| {
-                    // A removed server may have missed its removal, and may know no remaining
-                    // member. Then only this message tells it.
-                    if let Some(removal) = self.with_handshake_context(|known| {
-                        hello::create_removal_notice(known, &welcome)
-                    }) {
-                        self.actions.push(Action::push(connection, &Frame::Refused(removal)));
+                let result = match answer {
+                    Ok((connection, welcome)) => {
+                        self.end_meeting(connection, &welcome);
+                        self.check_addable(&address, &welcome)
                     }
-                    self.actions.push(Action::Close(connection));
-                    self.check_addable(&address, &welcome)
-                });
+                    Err(reason) => Err(reason),
+                };
                 self.replica.continue_change(now, request, result);
             }
         }
+    }
+
+    /// Closes the connection on which a server was asked for its identity.
+    fn end_meeting(&mut self, connection: ConnectionId, welcome: &Welcome) {
+        // A removed server may have missed its removal, and may know no remaining member. Then only
+        // this message tells it.
+        let removal =
+            self.with_handshake_context(|known| hello::create_removal_notice(known, welcome));
+        if let Some(removal) = removal {
+            self.actions.push(Action::push(connection, &Frame::Refused(removal)));
+        }
+        self.actions.push(Action::Close(connection));
     }
 
     /// Records the cluster of the member that answers at the address of a peer.

@@ -167,8 +167,10 @@ impl Member {
             self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
         {
             // Another server answers at the peer's address, so there is no hurry.
-            let told = (!refused.is_normal_handshake_step()).then_some(Action::LogRefusal(refused));
-            self.actions.extend(told.into_iter().chain([Action::Close(id)]));
+            if !refused.is_normal_handshake_step() {
+                self.actions.push(Action::LogRefusal(refused));
+            }
+            self.actions.push(Action::Close(id));
             return self.dials.handle_lost_connection(now, peer.0, false, &mut self.actions);
         }
         self.replica.set_peer_format(peer, welcome.protocol);
@@ -293,7 +295,9 @@ impl Member {
         let boot =
             |(id, Boot { incarnation, epoch, nonce })| PeerBoot { id, incarnation, epoch, nonce };
         let table = self.binding.last_starts();
-        table.iter().for_each(|(id, boot)| self.dials.note_peer_start(id.0, boot.start()));
+        for (id, boot) in &table {
+            self.dials.note_peer_start(id.0, boot.start());
+        }
         let mut peers: Vec<PeerBoot> = table.into_iter().map(boot).collect();
         let members = &self.members().members;
         peers.sort_by_key(|peer| !members.contains_key(&peer.id));

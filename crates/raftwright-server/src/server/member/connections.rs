@@ -103,19 +103,32 @@ struct Connection {
 
 impl Connections {
     pub(super) fn new(limits: ClientLimits) -> Self {
-        let (all, inbound, outbound, guests) = Default::default();
-        let turns = FairQueue::new(limits);
-        let unread_max = limits.unread_bytes_max;
-        let mut connections = Self { all, inbound, outbound, guests, turns, unread: 0, unread_max };
+        let mut connections = Self {
+            all: BTreeMap::new(),
+            inbound: BTreeMap::new(),
+            outbound: BTreeMap::new(),
+            guests: VecDeque::new(),
+            turns: FairQueue::new(limits),
+            unread: 0,
+            unread_max: limits.unread_bytes_max,
+        };
         connections.add(ConnectionId(LOCAL), ConnectionKind::Client);
         connections
     }
 
     /// Starts to manage a connection whose other end has this role.
     pub(super) fn add(&mut self, id: ConnectionId, kind: ConnectionKind) {
-        let (other_end, own, passed_on, kept, waiting, held, paused, blocked) = Default::default();
-        let new =
-            Connection { kind, other_end, own, passed_on, kept, waiting, held, paused, blocked };
+        let new = Connection {
+            kind,
+            other_end: OtherEnd::default(),
+            own: ClientAccount::default(),
+            passed_on: BTreeMap::new(),
+            kept: 0,
+            waiting: 0,
+            held: false,
+            paused: false,
+            blocked: false,
+        };
         self.all.insert(id, new);
     }
 
@@ -404,7 +417,9 @@ impl Connection {
     /// Drops all requests that came on this connection.
     fn drop_requests(&mut self, turns: &mut FairQueue) {
         turns.drop_account(&mut self.own);
-        self.passed_on.values_mut().for_each(|account| turns.drop_account(account));
+        for account in self.passed_on.values_mut() {
+            turns.drop_account(account);
+        }
         self.passed_on.clear();
     }
 

@@ -129,6 +129,7 @@ impl Member {
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
         let outvoted = outvoted_at(me.id, log, machine.applied()).map(Divergence::State);
         machine.divergence = log.diverged_at.map(Divergence::Log).or(outvoted);
+
         let boot_of = |peer: &raftwright_log::PeerBoot| {
             let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
             (peer.id, boot)
@@ -146,6 +147,7 @@ impl Member {
             data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
+
         let mut random = Random::new(seed);
         let formats = Protocols { min: machine.format(), max: settings.newest_format };
         let connections = Connections::new(limits.clients);
@@ -178,10 +180,11 @@ impl Member {
             stop_by: None,
             end: None,
         };
+
         let membership = Arc::clone(member.replica.raft().membership());
-        member
-            .actions
-            .extend(member.replica.lost_entries().map(Notice::LostEntries).map(Action::Log));
+        if let Some(lost) = member.replica.lost_entries() {
+            member.actions.push(Action::Log(Notice::LostEntries(lost)));
+        }
         member.warn_of_other_address(&membership);
         member.dial_members(now, &membership);
         member.space.request_segment(&mut member.actions);
@@ -258,6 +261,7 @@ impl Member {
                 self.handle_dial_outcome(now, outcome);
             }
         }
+
         for (origin, request) in self.requests.drain(..) {
             watch.request(&self.replica, &origin, &request);
             self.replica.handle_request(now, origin, request);
@@ -268,6 +272,7 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_step(now, &mut ready);
         self.end_step(now, ready, watch);
+
         while let Some(idle) = self.connections.next_idle(now) {
             self.drop_connection(now, idle);
         }
@@ -415,7 +420,7 @@ impl Member {
             && !self.is_stopping()
             && self.replica.is_machine_busy();
         let stays = catches_up || awaits_machine || !self.actions.is_empty();
-        self.end.take_if(|_| !stays)
+        if stays { None } else { self.end.take() }
     }
 
     /// Returns the address of a member, or its id if it is not in the configuration.

@@ -8,7 +8,8 @@ use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
-    Divergence, Forward, InstalledSnapshot, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+    Divergence, Forward, Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, RoleChange,
+    URGENT,
 };
 use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
@@ -45,19 +46,26 @@ impl Member {
             divergence,
             halt,
         } = ready;
-        role_changes.drain(..).for_each(|change| self.note_role_change(change));
+
+        for change in role_changes.drain(..) {
+            self.note_role_change(change);
+        }
         for membership in memberships.drain(..) {
             self.membership_changed(now, &membership);
         }
         if let Some(installed) = installed.take() {
             self.report_installed_snapshot(installed);
         }
-        messages.drain(..).for_each(|message| self.send_message(&message));
+
+        for message in messages.drain(..) {
+            self.send_message(&message);
+        }
         self.actions.extend(compaction.take().map(Action::Compact));
         if let Some((write_id, write)) = write.take() {
             self.actions.push(Action::Write { write_id: Some(write_id), write });
         }
         self.actions.extend(log_reads.drain(..).map(Action::ReadLog));
+
         let jobs = [
             frozen.take().map(SnapshotJob::Write),
             pruned.take().map(|at| SnapshotJob::Prune(at, replaced.take())),
@@ -68,21 +76,41 @@ impl Member {
         if let Some(answer) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
-        snapshot_receivers.drain(..).for_each(|(peer, term)| self.send_snapshot(now, peer, term));
-        replies.drain(..).for_each(|(origin, reply)| self.send_reply(origin, reply));
-        forwards.drain(..).for_each(|forward| self.forward_request(now, forward));
+        for (peer, term) in snapshot_receivers.drain(..) {
+            self.send_snapshot(now, peer, term);
+        }
+
+        for (origin, reply) in replies.drain(..) {
+            self.send_reply(origin, reply);
+        }
+        for forward in forwards.drain(..) {
+            self.forward_request(now, forward);
+        }
         for (request, address) in identity_requests.drain(..) {
             self.dials.dial(now, DialPurpose::Meet { request, address }, &mut self.actions);
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
-        alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));
-        if let Some(at) = removed.take() {
+
+        for (peer, what) in alarms.drain(..) {
+            self.cut_off_peer(now, peer, what);
+        }
+        self.handle_stops(removed.take(), divergence.take(), halt.take());
+    }
+
+    /// Handles the results that may end this member, or stop it from serving.
+    fn handle_stops(
+        &mut self,
+        removed: Option<Index>,
+        divergence: Option<Divergence>,
+        halt: Option<Halt>,
+    ) {
+        if let Some(at) = removed {
             self.end_with(End::Removed(at));
         }
-        if let Some(divergence) = divergence.take() {
+        if let Some(divergence) = divergence {
             self.report_divergence(divergence);
         }
-        if let Some(why) = halt.take() {
+        if let Some(why) = halt {
             self.end_with(End::Halted(why));
         }
     }
@@ -101,7 +129,9 @@ impl Member {
             self.address_or_id(peer)
         )));
         let both = [self.connections.inbound(peer), self.connections.outbound(peer)];
-        both.into_iter().flatten().for_each(|id| self.drop_connection(now, id));
+        for id in both.into_iter().flatten() {
+            self.drop_connection(now, id);
+        }
     }
 
     /// Handles a new configuration: connects to its members.
@@ -154,6 +184,7 @@ impl Member {
             Answer::Refused(_) => self.counts.refused += 1,
             _ => {}
         }
+
         let action = if let Answer::Report(report) = &mut reply.answer {
             let status = &mut report.status;
             status.cluster = Some(self.me.cluster);

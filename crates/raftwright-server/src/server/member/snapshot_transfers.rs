@@ -97,7 +97,7 @@ struct IncomingSnapshot {
 struct SnapshotWork {
     since: Time,
     /// Time at which to tell the sender that the work continues.
-    tell_at: Time,
+    ping_at: Time,
 }
 
 impl OutgoingSnapshot {
@@ -112,7 +112,7 @@ impl SnapshotTransfers {
     /// Returns the time at which [`Member::check_snapshot_transfers`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let silent = self.to.values().filter_map(OutgoingSnapshot::silent_at);
-        let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.tell_at);
+        let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.ping_at);
         self.next_at.into_iter().chain(silent).chain(work).min()
     }
 }
@@ -427,7 +427,10 @@ impl Member {
             } else {
                 Some(connection)
             };
-            return before.into_iter().for_each(|id| self.drop_connection(now, id));
+            if let Some(id) = before {
+                self.drop_connection(now, id);
+            }
+            return;
         }
         self.transfers.last += 1;
         let transfer = self.transfers.last;
@@ -538,11 +541,11 @@ impl Member {
         let Some(IncomingSnapshot { connection, work, .. }) = &mut self.transfers.from else {
             return;
         };
-        let Some(SnapshotWork { since, tell_at }) = work.filter(|work| work.tell_at <= now) else {
+        let Some(SnapshotWork { since, ping_at }) = work.filter(|work| work.ping_at <= now) else {
             return;
         };
         let is_hung = since + WORK_MAX <= now;
-        *work = (!is_hung).then_some(SnapshotWork { since, tell_at: tell_at.max(now) + pause });
+        *work = (!is_hung).then_some(SnapshotWork { since, ping_at: ping_at.max(now) + pause });
         if let Some(connection) = connection.filter(|_| !is_hung) {
             self.push(connection, &Frame::Ping { nonce: 0 });
         }
@@ -550,6 +553,6 @@ impl Member {
 
     /// Returns the times for work on a received snapshot that begins at `now`.
     fn snapshot_work_since(&self, now: Time) -> Option<SnapshotWork> {
-        Some(SnapshotWork { since: now, tell_at: now + self.settings.election_timeout / 2 })
+        Some(SnapshotWork { since: now, ping_at: now + self.settings.election_timeout / 2 })
     }
 }

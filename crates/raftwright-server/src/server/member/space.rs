@@ -10,7 +10,7 @@ use crate::replica::Replica;
 
 /// Milliseconds between checks of a disk that is nearly full. A timer is needed, because a member
 /// that refuses all writes is not woken by any.
-const LOOK_AGAIN_MS: u64 = 1000;
+const POLL_INTERVAL_MS: u64 = 1000;
 
 /// Disk space that is available to the log: its prepared segments, and the need for another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct DiskMonitor {
     /// A segment is being made.
     making: bool,
     /// A check of the disk is under way.
-    looking: bool,
+    is_polling: bool,
     /// The last attempt to create a segment failed. It is repeated from time to time.
     failing: bool,
     /// That attempt failed because the disk is full. The free space that the disk reports is then
@@ -105,7 +105,7 @@ impl DiskMonitor {
     }
 
     pub(super) const fn disk_seen(&mut self, free: u64) {
-        self.looking = false;
+        self.is_polling = false;
         self.disk_free = free;
     }
 
@@ -121,7 +121,8 @@ impl DiskMonitor {
 
     /// Requests a check of the free disk space, unless one is under way.
     pub(super) fn request_check(&mut self, out: &mut Vec<Action>) {
-        if !std::mem::replace(&mut self.looking, true) {
+        if !self.is_polling {
+            self.is_polling = true;
             out.push(Action::PollDisk);
         }
     }
@@ -130,14 +131,14 @@ impl DiskMonitor {
     pub(super) fn report(&mut self, now: Time, replica: &mut Replica) {
         replica.set_log_space(now, self.free_log_bytes(), self.room.log_bytes);
         let is_low = self.failing || self.free_log_bytes() < DISK_FREE_LOW;
-        self.again = is_low.then(|| self.again.unwrap_or(now + LOOK_AGAIN_MS));
+        self.again = is_low.then(|| self.again.unwrap_or(now + POLL_INTERVAL_MS));
     }
 
     /// Checks the free disk space again if that is due, and requests a new log segment if the log
     /// needs one.
     pub(super) fn handle_timer(&mut self, now: Time, out: &mut Vec<Action>) {
         if self.again.is_some_and(|again| again <= now) {
-            self.again = Some(now + LOOK_AGAIN_MS);
+            self.again = Some(now + POLL_INTERVAL_MS);
             self.request_segment(out);
             self.request_check(out);
         }
