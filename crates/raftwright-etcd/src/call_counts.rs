@@ -135,7 +135,9 @@ impl CountedWrite<'_> {
 
 impl Drop for CountedWrite<'_> {
     fn drop(&mut self) {
-        self.0.inspect(|failed| add(failed, 1));
+        if let Some(failed) = self.0 {
+            add(failed, 1);
+        }
     }
 }
 

@@ -18,6 +18,9 @@ const TURN_BYTES: usize = 256 * 1024;
 /// Work of a call below which the call itself is enough of a turn.
 const METERED_BYTES_MIN: usize = 32 * 1024;
 
+/// Work and memory for a key or a lease in a list.
+pub(crate) const LISTED_BYTES: usize = 128;
+
 /// Maximum number of requests of one connection for renewals of leases that are in progress.
 pub(crate) const RENEWALS_MAX: usize = 64;
 
@@ -89,6 +92,12 @@ impl Etcd {
     /// Charges memory to this connection.
     pub(crate) fn charge(&self, bytes: usize) -> Result<Charge, Status> {
         Ok(self.caller.account.charge(bytes)?)
+    }
+
+    /// Waits for the turns to build a list of keys or leases, and charges its memory.
+    pub(crate) async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
+        self.spend(items * LISTED_BYTES).await;
+        self.charge(items * LISTED_BYTES)
     }
 
     /// Charges the memory for a response. A small one to a write is never refused; the connection's next calls are.

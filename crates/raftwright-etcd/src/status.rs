@@ -87,6 +87,10 @@ impl Status {
         Self::new(Code::InvalidArgument, "key is not provided")
     }
 
+    pub(crate) fn unknown_method() -> Self {
+        Self::new(Code::Unimplemented, "unknown method")
+    }
+
     pub(crate) fn too_large(what: impl Display) -> Self {
         Self::new(Code::InvalidArgument, "request is too large")
             .because(format_args!("{what}; send smaller requests"))

@@ -188,7 +188,9 @@ impl TreePages<'_> {
             element.write_head(distance, &mut content);
             distance = distance + element.data_bytes() - ELEMENT_BYTES;
         }
-        elements.iter().for_each(|element| element.write_data(&mut content));
+        for element in elements.iter() {
+            element.write_data(&mut content);
+        }
         let page = self.next;
         self.next += write_page(self.to, page, kind, elements.len(), &content)?;
         Ok((elements.first().map(|first| first.key.clone()).unwrap_or_default(), page))

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::mem;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
@@ -37,7 +36,18 @@ pub(super) struct BoltReader<'a, R> {
     progress: Progress<'a>,
 }
 
-/// Returns the little-endian number with this many bytes at a place.
+/// The numbers on a meta page. The newer of two pages is the greater one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Meta {
+    transaction: u64,
+    /// Page at which the tree of the buckets begins.
+    root: u64,
+    /// Number of all pages.
+    pages: u64,
+    page_bytes: u64,
+}
+
+/// Returns the little-endian number with this many bytes at an offset.
 fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
     let bytes = bytes.get(at..at + length).ok_or_else(|| damaged("a page is too short"))?;
     Ok(bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte)))
@@ -57,10 +67,11 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
     if kind != LEAF && (kind != BRANCH || count == 0) {
         return Err(damaged("a page is of the wrong kind"));
     }
+
     let mut pairs = Vec::new();
     let mut end = HEAD_BYTES + count * ELEMENT_BYTES;
-    for at in (0..count).map(|place| HEAD_BYTES + place * ELEMENT_BYTES) {
-        let field = |place: usize| number(page, at + 4 * place, 4).map(|field| field as usize);
+    for at in (0..count).map(|index| HEAD_BYTES + index * ELEMENT_BYTES) {
+        let field = |index: usize| number(page, at + 4 * index, 4).map(|field| field as usize);
         let fields = [field(0)?, field(1)?, field(2)?, field(3)?];
         let [is_bucket, distance, key_bytes, value_bytes] =
             if kind == LEAF { fields } else { [has_buckets.into(), fields[0], fields[1], 0] };
@@ -81,13 +92,21 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
     /// Opens a file, and checks its size and its hash, if it ends with one. Also returns the hash of its pages.
     pub(super) fn open(mut file: R, progress: Progress<'a>) -> io::Result<(Self, FileHash)> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
-        let (is_read, buckets) = Default::default();
-        let mut reader =
-            Self { file, file_bytes, page_bytes: 0, is_read, buckets, read_bytes: 0, progress };
+        let mut reader = Self {
+            file,
+            file_bytes,
+            page_bytes: 0,
+            is_read: Vec::new(),
+            buckets: BTreeMap::new(),
+            read_bytes: 0,
+            progress,
+        };
+
         let first = reader.read_meta(0)?;
-        reader.page_bytes = first[3];
+        reader.page_bytes = first.page_bytes;
         // bbolt would fall back to the other page, and lose a transaction that only etcd's log has.
-        let [_, root, pages, _] = first.max(reader.read_meta(reader.page_bytes)?);
+        let Meta { root, pages, .. } = first.max(reader.read_meta(reader.page_bytes)?);
+
         let rest = file_bytes % reader.page_bytes;
         if pages > file_bytes / reader.page_bytes || (rest != 0 && rest != HASH_BYTES) {
             let needed = pages.saturating_mul(reader.page_bytes);
@@ -98,6 +117,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         if hash.is_checked && reader.read(file_bytes - rest, rest)? != hash.hash {
             return Err(damaged("the hash at its end is not that of its content"));
         }
+
         reader.is_read = vec![false; pages as usize];
         let root = reader.read_page(root)?;
         let mut buckets = BTreeMap::new();
@@ -142,9 +162,10 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
                 waiting.extend(pairs.drain(..).rev().map(|(_, page)| number(&page, 0, 8)));
             }
             for (key, value) in pairs {
-                if mem::replace(&mut last_key, key.clone()) >= key {
+                if last_key >= key {
                     return Err(damaged("its keys are not in order"));
                 }
+                last_key = key.clone();
                 visit(key, value)?;
             }
             let Some(page) = waiting.pop() else { return Ok(()) };
@@ -155,8 +176,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         }
     }
 
-    /// Returns the transaction of a meta page, its root page, the number of all pages, and their size.
-    fn read_meta(&mut self, at: u64) -> io::Result<[u64; 4]> {
+    fn read_meta(&mut self, at: u64) -> io::Result<Meta> {
         let meta = self.read(at + HEAD_BYTES as u64, META_BYTES as u64 + 8)?;
         let version = number(&meta, 4, 4)?;
         let page_bytes = number(&meta, 8, 4)?;
@@ -164,7 +184,12 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         if !is_intact || version != u64::from(FORMAT[1]) || page_bytes < 512 {
             return Err(damaged("one of its first two pages has a wrong checksum or format"));
         }
-        Ok([number(&meta, 48, 8)?, number(&meta, 16, 8)?, number(&meta, 40, 8)?, page_bytes])
+        Ok(Meta {
+            transaction: number(&meta, 48, 8)?,
+            root: number(&meta, 16, 8)?,
+            pages: number(&meta, 40, 8)?,
+            page_bytes,
+        })
     }
 
     /// Reads a page, with the additional ones that its content takes.

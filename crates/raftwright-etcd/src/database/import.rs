@@ -57,12 +57,14 @@ pub fn read_database(
     let mut database = Database::open(file, progress)?;
     let mut map = MapImport::new(database.compacted, keeps_history, quota)?;
     let users = database.users()?;
+
     let reader = &mut database.reader;
     let mut has_corrupt_alarm = false;
     reader.visit("alarm", |alarm, _| {
         has_corrupt_alarm |= AlarmMember::decode(alarm)?.alarm() == AlarmType::Corrupt;
         Ok(())
     })?;
+
     reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
     database.visit_changes(|key, value, numbers| map.add_change(key, value, numbers))?;
     Ok(Imported { store: map.finish()?, users, file: database.file, has_corrupt_alarm })
@@ -105,7 +107,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
             match mark {
                 // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
                 [] if key.is_empty() && is_known => Ok(()),
-                [] if numbers[1] == revision && version > 0 => visit(&key, &value, numbers),
+                [] if mod_revision.cast_unsigned() == revision && version > 0 => {
+                    visit(&key, &value, numbers)
+                }
                 DELETION => visit(&key, b"", [0, revision, 0, 0]),
                 _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
             }
@@ -158,6 +162,7 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
         }
         Ok(())
     })?;
+
     reader.visit("authRoles", |_, role| {
         let StoredRole { name, permissions } = StoredRole::decode(role)?;
         // etcd has stored such permissions, but they allow nothing there.
@@ -167,6 +172,7 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
         roles.insert(name, Permissions(permissions));
         Ok(())
     })?;
+
     reader.visit("authUsers", |_, user| {
         let StoredUser { name, password_hash, roles: names, options } = StoredUser::decode(user)?;
         let exists = |role: &String| role == ROOT_ROLE || roles.contains_key(role);

@@ -3,6 +3,7 @@
 //! It adds no rights. Each call gets its user like any other, and the server checks that user as it does at its own
 //! port. The client keeps its sessions and repeats its requests itself, so a write still takes effect once.
 
+use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reason, Refusal, Reply, Request, Sections, UserId};
@@ -10,14 +11,27 @@ use raftwright_store::Command;
 
 use crate::message::{Kind, Message};
 use crate::messages::{ConnectResponse, MemberStatusRequest, SendRequest, SendResponse};
-use crate::services::{Etcd, encode};
+use crate::method::Method;
+use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-pub(super) struct AdminService<'a>(pub(super) &'a Etcd);
+/// Passes the requests of one caller on to the server.
+pub(crate) struct AdminService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
 
 impl AdminService<'_> {
-    pub(super) async fn connect(&self) -> Result<ConnectResponse, Status> {
-        let status = self.0.own.status().await?;
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        Ok(match method {
+            Method::Connect => encode(&self.connect().await?),
+            Method::Send => self.send(decode(request)?).await?,
+            Method::MemberStatus => self.member_status(decode(request)?).await?,
+            _ => return Err(Status::unknown_method()),
+        })
+    }
+
+    async fn connect(&self) -> Result<ConnectResponse, Status> {
+        let status = self.etcd.own.status().await?;
         let cluster = status.cluster.ok_or_else(Status::starting)?;
         Ok(ConnectResponse {
             address: status.address,
@@ -25,7 +39,7 @@ impl AdminService<'_> {
         })
     }
 
-    pub(super) async fn send(&self, sent: SendRequest) -> Result<Message, Status> {
+    async fn send(&self, sent: SendRequest) -> Result<Message, Status> {
         let secret = sent.secret[..].try_into().map_err(Status::malformed)?;
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(&sent.frame) else {
             return Err(Status::malformed("the frame is no request"));
@@ -34,12 +48,15 @@ impl AdminService<'_> {
             return Ok(response_with(Refusal::not_applied(Reason::NoLeader).into()));
         }
         if needs_administrator(&request) {
-            self.0.check_administrator(self.0.node.user())?;
+            self.etcd.check_administrator(self.etcd.node.user())?;
         }
         let kind = if request.rules().needs_sessions { Kind::Write } else { Kind::Read };
         // A new leader refuses all but root until it has committed an entry, which may be just what the operator looks into.
-        let node =
-            if is_diagnosis(&request) { &self.0.node.as_user(UserId::ROOT) } else { &self.0.node };
+        let node = if is_diagnosis(&request) {
+            &self.etcd.node.as_user(UserId::ROOT)
+        } else {
+            &self.etcd.node
+        };
         let frame = node.relay(u128::from_be_bytes(secret), &sent.frame)?.await?;
         let mut response = encode(&SendResponse { frame });
         response.kind = kind;
@@ -48,7 +65,7 @@ impl AdminService<'_> {
 
     /// Returns `true` if the users that this member has are new enough to decide on a request.
     async fn knows_users_for(&self, request: &Request) -> bool {
-        let etcd = self.0;
+        let etcd = self.etcd;
         match request {
             // An operator needs these while there is no leader. They show no keys.
             Request::AcceptLoss => true,
@@ -65,17 +82,15 @@ impl AdminService<'_> {
     }
 
     /// Returns the status of a server that cannot tell who may see it, such as a new or a damaged one.
-    pub(super) async fn member_status(
-        &self,
-        request: MemberStatusRequest,
-    ) -> Result<Message, Status> {
+    async fn member_status(&self, request: MemberStatusRequest) -> Result<Message, Status> {
         // This server asks with its own rights, so it must still learn of changes of the users.
-        if self.0.own.status().await?.is_out_of_service() {
+        if self.etcd.own.status().await?.is_out_of_service() {
             return Err(Status::starting());
         }
         let address = request.address.parse().map_err(Status::malformed)?;
         let unavailable = |why| Status::with_text(Code::Unavailable, why);
-        let client = (self.0.connect)(address).map_err(|error| unavailable(error.to_string()))?;
+        let client =
+            (self.etcd.connect)(address).map_err(|error| unavailable(error.to_string()))?;
         let report =
             client.report(Sections::STATUS).await.map_err(|error| unavailable(error.what))?;
         Ok(response_with(Answer::Report(Box::new(report))))

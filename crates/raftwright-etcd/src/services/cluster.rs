@@ -1,8 +1,8 @@
 //! The service Cluster: the list of members, and its changes.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::{
@@ -10,12 +10,14 @@ use raftwright_protocol::{
 };
 use tokio::time::timeout;
 
+use crate::message::Message;
 use crate::messages::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
-use crate::services::{Etcd, REQUEST_TIMEOUT};
+use crate::method::Method;
+use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, precondition};
 
 /// Time that a new member has to get its vote before the call returns. With much data it takes longer,
@@ -33,6 +35,201 @@ pub const MEMBER_NAME: &str = "name";
 
 /// Name of the member data with the URLs at which clients reach a server, separated by commas.
 pub const MEMBER_CLIENT_URLS: &str = "client_url";
+
+/// Lists and changes the members for one caller.
+pub(crate) struct ClusterService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
+
+impl ClusterService<'_> {
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        Ok(match method {
+            Method::MemberAdd => encode(&self.add_member(decode(request)?).await?),
+            Method::MemberRemove => encode(&self.remove_member(decode(request)?).await?),
+            Method::MemberUpdate => encode(&self.update_member(decode(request)?).await?),
+            Method::MemberPromote => encode(&self.promote_member(decode(request)?).await?),
+            Method::MemberList => encode(&self.list_members(decode(request)?).await?),
+            _ => return Err(Status::unknown_method()),
+        })
+    }
+
+    async fn list_members(&self, request: MemberListRequest) -> Result<MemberListResponse, Status> {
+        if request.linearizable {
+            self.etcd.node.ready().await?;
+        }
+        Ok(MemberListResponse {
+            header: self.etcd.header(0).await?,
+            members: self.members().await?,
+        })
+    }
+
+    /// Adds a server that runs. Any other one is invited, and so is a learner.
+    async fn add_member(&self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
+        let server = self.peer_address(&request.peer_ur_ls).await?;
+        let address = server.to_string();
+        self.check_free(&address).await?;
+
+        let urls = [self.peer_url(&address)];
+        let is_learner = request.is_learner;
+        if is_learner || !self.is_running(&server).await {
+            self.change_members(MemberChange::Invite { address, is_learner }).await?;
+        } else {
+            self.give_vote(&address).await?;
+        }
+
+        let members = self.changed_members().await?;
+        let member = members.iter().find(|member| member.peer_ur_ls == urls);
+        let member = Some(member.ok_or_else(Status::timed_out)?.clone());
+        Ok(MemberAddResponse { header: self.etcd.header(0).await?, member, members })
+    }
+
+    async fn remove_member(
+        &self,
+        request: MemberRemoveRequest,
+    ) -> Result<MemberRemoveResponse, Status> {
+        let member = self.find_member(request.id).await?;
+        // Afterwards, this member may be the removed one.
+        let mut members = self.members().await?;
+        members.retain(|member| member.id != request.id);
+        self.change_members(MemberChange::Remove(name_of(&member))).await?;
+        if !member.invited && matches!(self.etcd.node.peers(), PeerTrust::Secret) {
+            // The response has no place for advice.
+            tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
+        }
+        Ok(MemberRemoveResponse { header: self.etcd.header(0).await?, members })
+    }
+
+    async fn update_member(
+        &self,
+        request: MemberUpdateRequest,
+    ) -> Result<MemberUpdateResponse, Status> {
+        let member = self.find_member(request.id).await?;
+        let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
+        if address != member.address {
+            self.check_free(&address).await?;
+            self.change_members(MemberChange::Update { member: name_of(&member), address }).await?;
+        }
+        let members = self.changed_members().await?;
+        Ok(MemberUpdateResponse { header: self.etcd.header(0).await?, members })
+    }
+
+    async fn promote_member(
+        &self,
+        request: MemberPromoteRequest,
+    ) -> Result<MemberPromoteResponse, Status> {
+        let member = self.find_member(request.id).await?;
+        if !member.stays_learner {
+            return Err(precondition("can only promote a learner member"));
+        }
+
+        let view = self.etcd.node.members().await?;
+        let is_in_sync = |row: &MemberRow| {
+            let enough = view.index.0 / 10 * IN_SYNC_TENTHS;
+            row.id.0 == request.id && row.match_index.is_some_and(|at| at.0 > enough)
+        };
+        if !view.members.iter().any(is_in_sync) {
+            let text = "can only promote a learner member which is in sync with leader";
+            return Err(precondition(text));
+        }
+
+        if !self.give_vote(&member.address).await? {
+            return Err(Status::timed_out());
+        }
+        let members = self.changed_members().await?;
+        Ok(MemberPromoteResponse { header: self.etcd.header(0).await?, members })
+    }
+
+    /// Returns the URL for the address of a member. A URL needs a host.
+    fn peer_url(&self, address: &str) -> String {
+        let is_https = matches!(self.etcd.node.peers(), PeerTrust::Certificates(_));
+        let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
+        format!("{}://{host}{address}", if is_https { "https" } else { "http" })
+    }
+
+    /// Returns `true` if a server runs at an address.
+    async fn is_running(&self, address: &Address) -> bool {
+        let Ok(client) = (self.etcd.connect)(address.clone()) else { return false };
+        matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
+    }
+
+    fn describe(&self, member: &KnownMember) -> Member {
+        // As in etcd, a member has no name before it starts. So one that has started needs a name.
+        let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty());
+        let name = name.or((!member.invited).then_some(&member.address));
+        let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
+        Member {
+            id: member.id.map_or(0, |id| id.0),
+            name: name.cloned().unwrap_or_default(),
+            peer_ur_ls: vec![self.peer_url(&member.address)],
+            client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
+            is_learner: member.stays_learner,
+        }
+    }
+
+    /// Returns the members that this one knows.
+    async fn members(&self) -> Result<Vec<Member>, Status> {
+        let status = self.etcd.node.status().await?;
+        if status.damage.is_some() {
+            // Its files may have only an old list, and no users.
+            return Err(Status::starting());
+        }
+        Ok(status.members.iter().map(|member| self.describe(member)).collect())
+    }
+
+    /// Returns the members after a change. An error must not say that the change was not applied.
+    async fn changed_members(&self) -> Result<Vec<Member>, Status> {
+        self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
+        self.members().await.map_err(|_| Status::timed_out())
+    }
+
+    async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
+        self.etcd.node.ready().await?;
+        let mut members = self.etcd.node.status().await?.members.into_iter();
+        members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
+    }
+
+    /// Refuses the address of a member.
+    async fn check_free(&self, address: &str) -> Result<(), Status> {
+        self.etcd.node.ready().await?;
+        match self.etcd.node.status().await?.members.iter().any(|member| member.address == address)
+        {
+            true => Err(precondition("Peer URLs already exists")),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the address in a peer URL, written like the addresses of the members.
+    async fn peer_address(&self, urls: &[String]) -> Result<Address, Status> {
+        let [url] = urls else { return Err(invalid_urls()) };
+        let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+        let address: Option<Address> = address.and_then(|address| address.parse().ok());
+        let address = address.filter(|address| !address.is_hostless()).ok_or_else(invalid_urls)?;
+        let is_hostless = self.etcd.node.status().await?.address.starts_with(':');
+        match (is_hostless, address.is_loopback()) {
+            (true, true) => Ok(Address::local(address.port())),
+            (true, false) => Err(invalid_urls()),
+            (false, _) => Ok(address),
+        }
+    }
+
+    /// Changes the members, within the time limit of a request.
+    async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
+        let changed = timeout(REQUEST_TIMEOUT, self.etcd.node.change_members(change)).await;
+        changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
+        Ok(())
+    }
+
+    /// Gives a server a vote, as soon as it has the log. Returns `false` if that takes longer than this
+    /// call, but continues.
+    async fn give_vote(&self, address: &str) -> Result<bool, Status> {
+        let change = self.etcd.node.change_members(MemberChange::Add(address.to_owned()));
+        match timeout(VOTE_TIMEOUT, change).await {
+            Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
+            Ok(changed) => changed.map(|_| true).map_err(change_error),
+            Err(_) => Ok(false),
+        }
+    }
+}
 
 fn invalid_urls() -> Status {
     Status::new(Code::InvalidArgument, "given member URLs are invalid").because(
@@ -73,216 +270,7 @@ fn name_of(member: &KnownMember) -> MemberName {
     member.id.map_or_else(|| MemberName::Address(member.address.clone()), MemberName::Id)
 }
 
-/// Time for which the calls at a member without a vote rely on one status.
-const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
-
 /// Returns `true` if this server is a learner, and not just on its way to a vote.
 pub(crate) fn is_learner(status: &NodeStatus) -> bool {
     status.members.iter().any(|member| member.id == status.id && member.stays_learner)
-}
-
-impl Etcd {
-    /// Refuses a call if this member is a learner. etcd's Go client then tries another endpoint.
-    pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
-        if self.has_vote.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        match Box::pin(self.is_learner_now()).await? {
-            true => Err(precondition("rpc not supported for learner")),
-            false => Ok(()),
-        }
-    }
-
-    /// A status is costly and takes no turn, so the calls of a short time share one.
-    async fn is_learner_now(&self) -> Result<bool, Status> {
-        let mut last = self.was_learner.lock().await;
-        if let Some((_, was)) = last.filter(|(at, _)| at.elapsed() < LEARNER_INTERVAL) {
-            return Ok(was);
-        }
-        let status = self.own.status().await?;
-        self.note_membership(&status);
-        Ok(last.insert((Instant::now(), is_learner(&status))).1)
-    }
-
-    /// Remembers this member's id and if it has a vote, so that calls need not ask for its status.
-    pub(super) fn note_membership(&self, status: &NodeStatus) {
-        let has_vote = status.members.iter().any(|member| member.id == status.id && member.voter);
-        self.has_vote.store(has_vote, Ordering::Relaxed);
-        self.member_id.fetch_max(status.id.map_or(0, |id| id.0), Ordering::Relaxed);
-    }
-
-    /// Returns the URL for the address of a member. A URL needs a host.
-    fn peer_url(&self, address: &str) -> String {
-        let is_https = matches!(self.node.peers(), PeerTrust::Certificates(_));
-        let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
-        format!("{}://{host}{address}", if is_https { "https" } else { "http" })
-    }
-
-    /// Returns `true` if a server runs at an address.
-    async fn is_running(&self, address: &Address) -> bool {
-        let Ok(client) = (self.connect)(address.clone()) else { return false };
-        matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
-    }
-
-    fn describe(&self, member: &KnownMember) -> Member {
-        // As in etcd, a member has no name before it starts. So one that has started needs a name.
-        let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty());
-        let name = name.or((!member.invited).then_some(&member.address));
-        let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
-        Member {
-            id: member.id.map_or(0, |id| id.0),
-            name: name.cloned().unwrap_or_default(),
-            peer_ur_ls: vec![self.peer_url(&member.address)],
-            client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
-            is_learner: member.stays_learner,
-        }
-    }
-
-    pub(crate) async fn list_members(
-        &self,
-        request: MemberListRequest,
-    ) -> Result<MemberListResponse, Status> {
-        if request.linearizable {
-            self.node.ready().await?;
-        }
-        Ok(MemberListResponse { header: self.header(0).await?, members: self.members().await? })
-    }
-
-    /// Returns the members that this one knows.
-    async fn members(&self) -> Result<Vec<Member>, Status> {
-        let status = self.node.status().await?;
-        if status.damage.is_some() {
-            // Its files may have only an old list, and no users.
-            return Err(Status::starting());
-        }
-        Ok(status.members.iter().map(|member| self.describe(member)).collect())
-    }
-
-    /// Returns the members after a change. An error must not say that the change was not applied.
-    async fn changed_members(&self) -> Result<Vec<Member>, Status> {
-        self.node.ready().await.map_err(|_| Status::timed_out())?;
-        self.members().await.map_err(|_| Status::timed_out())
-    }
-
-    async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
-        self.node.ready().await?;
-        let mut members = self.node.status().await?.members.into_iter();
-        members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
-    }
-
-    /// Refuses the address of a member.
-    async fn check_free(&self, address: &str) -> Result<(), Status> {
-        self.node.ready().await?;
-        match self.node.status().await?.members.iter().any(|member| member.address == address) {
-            true => Err(precondition("Peer URLs already exists")),
-            false => Ok(()),
-        }
-    }
-
-    /// Returns the address in a peer URL, written like the addresses of the members.
-    async fn peer_address(&self, urls: &[String]) -> Result<Address, Status> {
-        let [url] = urls else { return Err(invalid_urls()) };
-        let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-        let address: Option<Address> = address.and_then(|address| address.parse().ok());
-        let address = address.filter(|address| !address.is_hostless()).ok_or_else(invalid_urls)?;
-        let is_hostless = self.node.status().await?.address.starts_with(':');
-        match (is_hostless, address.is_loopback()) {
-            (true, true) => Ok(Address::local(address.port())),
-            (true, false) => Err(invalid_urls()),
-            (false, _) => Ok(address),
-        }
-    }
-
-    /// Changes the members, within the time limit of a request.
-    async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
-        let changed = timeout(REQUEST_TIMEOUT, self.node.change_members(change)).await;
-        changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
-        Ok(())
-    }
-
-    /// Gives a server a vote, as soon as it has the log. Returns `false` if that takes longer than this
-    /// call, but continues.
-    async fn give_vote(&self, address: &str) -> Result<bool, Status> {
-        let change = self.node.change_members(MemberChange::Add(address.to_owned()));
-        match timeout(VOTE_TIMEOUT, change).await {
-            Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
-            Ok(changed) => changed.map(|_| true).map_err(change_error),
-            Err(_) => Ok(false),
-        }
-    }
-
-    /// Adds a server that runs. Any other one is invited, and so is a learner.
-    pub(crate) async fn add_member(
-        &self,
-        request: MemberAddRequest,
-    ) -> Result<MemberAddResponse, Status> {
-        let server = self.peer_address(&request.peer_ur_ls).await?;
-        let address = server.to_string();
-        self.check_free(&address).await?;
-        let urls = [self.peer_url(&address)];
-        let is_learner = request.is_learner;
-        if is_learner || !self.is_running(&server).await {
-            self.change_members(MemberChange::Invite { address, is_learner }).await?;
-        } else {
-            self.give_vote(&address).await?;
-        }
-        let members = self.changed_members().await?;
-        let member = members.iter().find(|member| member.peer_ur_ls == urls);
-        let member = Some(member.ok_or_else(Status::timed_out)?.clone());
-        Ok(MemberAddResponse { header: self.header(0).await?, member, members })
-    }
-
-    pub(crate) async fn remove_member(
-        &self,
-        request: MemberRemoveRequest,
-    ) -> Result<MemberRemoveResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        // Afterwards, this member may be the removed one.
-        let mut members = self.members().await?;
-        members.retain(|member| member.id != request.id);
-        self.change_members(MemberChange::Remove(name_of(&member))).await?;
-        if !member.invited && matches!(self.node.peers(), PeerTrust::Secret) {
-            // The response has no place for advice.
-            tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
-        }
-        Ok(MemberRemoveResponse { header: self.header(0).await?, members })
-    }
-
-    pub(crate) async fn update_member(
-        &self,
-        request: MemberUpdateRequest,
-    ) -> Result<MemberUpdateResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
-        if address != member.address {
-            self.check_free(&address).await?;
-            self.change_members(MemberChange::Update { member: name_of(&member), address }).await?;
-        }
-        let members = self.changed_members().await?;
-        Ok(MemberUpdateResponse { header: self.header(0).await?, members })
-    }
-
-    pub(crate) async fn promote_member(
-        &self,
-        request: MemberPromoteRequest,
-    ) -> Result<MemberPromoteResponse, Status> {
-        let member = self.find_member(request.id).await?;
-        if !member.stays_learner {
-            return Err(precondition("can only promote a learner member"));
-        }
-        let view = self.node.members().await?;
-        let is_in_sync = |row: &MemberRow| {
-            let enough = view.index.0 / 10 * IN_SYNC_TENTHS;
-            row.id.0 == request.id && row.match_index.is_some_and(|at| at.0 > enough)
-        };
-        if !view.members.iter().any(is_in_sync) {
-            let text = "can only promote a learner member which is in sync with leader";
-            return Err(precondition(text));
-        }
-        if !self.give_vote(&member.address).await? {
-            return Err(Status::timed_out());
-        }
-        let members = self.changed_members().await?;
-        Ok(MemberPromoteResponse { header: self.header(0).await?, members })
-    }
 }

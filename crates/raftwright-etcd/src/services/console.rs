@@ -12,12 +12,14 @@ use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{Command, Keys, Lease, Record, Store};
 
+use crate::caller::LISTED_BYTES;
+use crate::message::Message;
 use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
-use crate::services::Etcd;
-use crate::services::lease::LISTED_BYTES;
+use crate::method::Method;
 use crate::services::view::View;
+use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
 /// Maximum number of rows in a response.
@@ -36,6 +38,103 @@ const LEASE_KEY_BYTES_MAX: usize = 1024;
 
 /// The keys from the first (included) to the second (excluded), or to the end.
 type Span = (Bytes, Option<Bytes>);
+
+/// Lists the keys and leases that one caller may read.
+pub(crate) struct ConsoleService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
+
+impl ConsoleService<'_> {
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        Ok(match method {
+            Method::KeyList => encode(&self.list_keys(decode(request)?).await?),
+            Method::LeaseList => encode(&self.list_lease_rows(decode(request)?).await?),
+            _ => return Err(Status::unknown_method()),
+        })
+    }
+
+    /// Returns the keys that the user may read, and `true` for an administrator. Like [`Etcd::check_access`], this
+    /// must be called after the read.
+    fn readable(&self) -> Result<(Vec<Span>, bool), Status> {
+        let mut readable = (vec![(Bytes::new(), None)], true);
+        let checked = self.etcd.node.users().check(self.etcd.node.user(), |permissions| {
+            readable = (readable_spans(permissions), false);
+            true
+        });
+        checked.map(|()| readable).map_err(Status::permission_denied)
+    }
+
+    /// Lists the keys and folders below a prefix. Each row takes one search in the tree, however many keys it has.
+    async fn list_keys(&self, request: KeyListRequest) -> Result<KeyListResponse, Status> {
+        // A standby refuses linearizable reads, because its source may be ahead.
+        let consistency = match self.etcd.read_own(Store::is_standby).await? {
+            true => Consistency::Local,
+            false => Consistency::Linearizable,
+        };
+        // The read of each span is checked against all permissions.
+        let spans = self.readable()?.0.len();
+        self.etcd.spend(request.prefix.len() + spans * spans * KEY_WORK).await;
+
+        let mut view = self.etcd.view(consistency, u64::MAX).await?;
+        let (spans, _) = self.readable()?;
+        let header = self.etcd.header(view.revision()).await?;
+        let within = span_of(&request.prefix);
+        let count = count_keys(&view, &spans, &within)?;
+        let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
+
+        let mut from = request.from.clone();
+        let mut work = 0;
+        let mut memory = self.etcd.charge(0)?;
+        'spans: for span in &spans {
+            while let Some(keys) = part_of(span, &within, &from) {
+                let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
+                let Some(record) = found else { break };
+                memory.grow(record.key().len())?;
+                if response.rows.len() == ROWS_MAX || work > WORK_MAX {
+                    response.next = Bytes::copy_from_slice(record.key());
+                    break 'spans;
+                }
+                let (row, after) = key_row(&view, &spans, &request, &record)?;
+                response.rows.push(row);
+                from = after;
+                work += ROW_WORK;
+            }
+        }
+        self.etcd.spend(work).await;
+        Ok(response)
+    }
+
+    /// Lists leases. Only an administrator gets those without a key that the user may read.
+    async fn list_lease_rows(
+        &self,
+        request: LeaseListRequest,
+    ) -> Result<LeaseListResponse, Status> {
+        let count = self.etcd.read_own(Store::lease_count).await?;
+        let _list = self.etcd.begin_list(count).await?;
+        if count > 0 {
+            // This changes nothing, but tells the store the present cluster time.
+            self.etcd.write(Command::RenewLeases(Vec::new())).await?;
+        }
+
+        let read = |store: &Store| {
+            let (spans, is_administrator) = self.readable()?;
+            let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
+            let rows = ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, &spans)));
+            let rows = rows.filter(|row| is_administrator || row.count > 0);
+            Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
+        };
+        let mut rows =
+            self.etcd.node.read_inline(Consistency::Linearizable, read, |_, _| true).await??;
+        self.etcd
+            .spend(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum())
+            .await;
+
+        // The row after the last one was read only to find the start of the next page.
+        let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
+        rows.truncate(ROWS_MAX);
+        Ok(LeaseListResponse { rows, next })
+    }
+}
 
 /// Returns the keys that these permissions allow to read, in order and without overlaps.
 fn readable_spans(permissions: &Permissions) -> Vec<Span> {
@@ -71,6 +170,26 @@ fn part_of(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
 fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
     let parts = spans.iter().filter_map(|span| part_of(span, within, &within.0));
     parts.map(|keys| view.count(&keys).map(|count| count as u64)).sum()
+}
+
+/// Returns the first record whose key contains `search`, or the one at which `work` passes its limit.
+async fn find_match(
+    view: &mut View<'_>,
+    keys: &Keys,
+    search: &str,
+    work: &mut usize,
+) -> Result<Option<Record>, Status> {
+    let mut found = None;
+    let visit = |record: &Record| {
+        *work += KEY_WORK + record.key().len();
+        if String::from_utf8_lossy(record.key()).contains(search) || *work > WORK_MAX {
+            found = Some(record.clone());
+            return None;
+        }
+        Some(0)
+    };
+    view.scan(keys, 0, visit).await?;
+    Ok(found)
 }
 
 /// Returns the row that a record belongs to, and the lowest key after that row.
@@ -117,91 +236,4 @@ fn lease_row(store: &Store, id: u64, lease: &Lease, spans: &[Span]) -> LeaseRow 
         _ => keys.count(),
     } as u64;
     LeaseRow { id, ttl_ms: lease.ttl_ms, remaining_ms, count, keys: first.cloned().collect() }
-}
-
-impl Etcd {
-    /// Returns the keys that the user may read, and `true` for an administrator. Like [`Self::check_access`], this
-    /// must be called after the read.
-    fn readable(&self) -> Result<(Vec<Span>, bool), Status> {
-        let mut readable = (vec![(Bytes::new(), None)], true);
-        let checked = self.node.users().check(self.node.user(), |permissions| {
-            readable = (readable_spans(permissions), false);
-            true
-        });
-        checked.map(|()| readable).map_err(Status::permission_denied)
-    }
-
-    /// Lists the keys and folders below a prefix. Each row takes one search in the tree, however many keys it has.
-    pub(crate) async fn list_keys(
-        &self,
-        request: KeyListRequest,
-    ) -> Result<KeyListResponse, Status> {
-        // A standby refuses linearizable reads, because its source may be ahead.
-        let consistency = match self.read_own(Store::is_standby).await? {
-            true => Consistency::Local,
-            false => Consistency::Linearizable,
-        };
-        // The read of each span is checked against all permissions.
-        let spans = self.readable()?.0.len();
-        self.spend(request.prefix.len() + spans * spans * KEY_WORK).await;
-        let mut view = self.view(consistency, u64::MAX).await?;
-        let (spans, _) = self.readable()?;
-        let header = self.header(view.revision()).await?;
-        let within = span_of(&request.prefix);
-        let count = count_keys(&view, &spans, &within)?;
-        let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
-        let mut from = request.from.clone();
-        let mut work = 0;
-        let mut memory = self.charge(0)?;
-        'spans: for span in &spans {
-            while let Some(keys) = part_of(span, &within, &from) {
-                let mut found = None;
-                let visit = |record: &Record| {
-                    work += KEY_WORK + record.key().len();
-                    let has_text = String::from_utf8_lossy(record.key()).contains(&request.search);
-                    found = (has_text || work > WORK_MAX).then(|| record.clone());
-                    found.is_none().then_some(0)
-                };
-                view.scan(&keys, 0, visit).await?;
-                let Some(record) = found else { break };
-                memory.grow(record.key().len())?;
-                if response.rows.len() == ROWS_MAX || work > WORK_MAX {
-                    response.next = Bytes::copy_from_slice(record.key());
-                    break 'spans;
-                }
-                let (row, after) = key_row(&view, &spans, &request, &record)?;
-                response.rows.push(row);
-                from = after;
-                work += ROW_WORK;
-            }
-        }
-        self.spend(work).await;
-        Ok(response)
-    }
-
-    /// Lists leases. Only an administrator gets those without a key that the user may read.
-    pub(crate) async fn list_lease_rows(
-        &self,
-        request: LeaseListRequest,
-    ) -> Result<LeaseListResponse, Status> {
-        let count = self.read_own(Store::lease_count).await?;
-        let _list = self.begin_list(count).await?;
-        if count > 0 {
-            // This changes nothing, but tells the store the present cluster time.
-            self.write(Command::RenewLeases(Vec::new())).await?;
-        }
-        let read = |store: &Store| {
-            let (spans, is_administrator) = self.readable()?;
-            let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
-            let rows = ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, &spans)));
-            let rows = rows.filter(|row| is_administrator || row.count > 0);
-            Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
-        };
-        let mut rows =
-            self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await??;
-        self.spend(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum()).await;
-        let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
-        rows.truncate(ROWS_MAX);
-        Ok(LeaseListResponse { rows, next })
-    }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftwright::Leadership;
 use raftwright::frontend::Frontend;
@@ -14,7 +14,8 @@ use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::services::Etcd;
 use crate::services::cluster::is_learner;
-use crate::status::{Code, Status};
+use crate::services::maintenance::MaintenanceService;
+use crate::status::{Code, Status, precondition};
 
 /// Names that etcd gives the checks of `/readyz`. `/livez` has the first one.
 pub const READY_CHECKS: [&str; 4] =
@@ -25,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which the status is read, besides after each change of the leader.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which the calls at a member without a vote rely on one status.
+const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Whether this server wants the connections of etcd clients. One that merely cannot serve keeps them, so that
 /// repairs are possible.
@@ -38,6 +42,25 @@ pub enum Phase {
     Stopping,
 }
 
+/// Tells a load balancer if this member can serve.
+pub(crate) struct HealthService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
+
+impl HealthService<'_> {
+    pub(super) async fn check(
+        &self,
+        request: &HealthCheckRequest,
+    ) -> Result<HealthCheckResponse, Status> {
+        if !request.service.is_empty() {
+            return Err(Status::with_text(Code::NotFound, "unknown service".into()));
+        }
+        let ready = async { self.etcd.readiness(&self.etcd.own_status().await?).await };
+        let status = ready.await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+        Ok(HealthCheckResponse { status: status.into() })
+    }
+}
+
 impl Etcd {
     /// Keeps the term, the phase and `is_serving` up to date.
     pub(super) async fn follow_health(self: Arc<Self>) {
@@ -45,32 +68,64 @@ impl Etcd {
         let mut has_leader = false;
         let mut has_obstacle = false;
         loop {
-            let look = async {
+            let poll = async {
                 // A server without a leader may just have been removed.
                 sleep(STATUS_INTERVAL / if has_leader { 1 } else { 4 }).await;
                 self.own_status().await
             };
             tokio::select! {
-                            change = changes.next() => {
-                                let Some(leadership) = change else { return };
-                                if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
-                                    self.term.store(term, Ordering::Relaxed);
-                                    self.set_removed(false);
-                                }
-                                // The next look finds an obstacle again. That of a new server is gone.
-            has_leader = leadership != Leadership::Unknown;
-            has_obstacle = false;
-                            }
-                            status = look => if let Ok(status) = status {
-                                has_obstacle = status.obstacle().is_some();
-                                self.note_membership(&status);
-                                self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
-                            }
-                        }
+                change = changes.next() => {
+                    let Some(leadership) = change else { return };
+                    if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
+                        self.term.store(term, Ordering::Relaxed);
+                        self.set_removed(false);
+                    }
+                    has_leader = leadership != Leadership::Unknown;
+                    // The next poll finds an obstacle again. That of a new server is gone.
+                    has_obstacle = false;
+                }
+                status = poll => if let Ok(status) = status {
+                    has_obstacle = status.obstacle().is_some();
+                    self.note_membership(&status);
+                    self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
+                }
+            }
+
             let is_serving = has_leader && !has_obstacle;
             self.is_serving
                 .send_if_modified(|old| std::mem::replace(old, is_serving) != is_serving);
         }
+    }
+
+    /// Refuses a call if this member is a learner. etcd's Go client then tries another endpoint.
+    pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
+        if self.has_vote.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if Box::pin(self.is_learner_now()).await? {
+            return Err(precondition("rpc not supported for learner"));
+        }
+        Ok(())
+    }
+
+    /// A status is costly and takes no turn, so the calls of a short time share one.
+    async fn is_learner_now(&self) -> Result<bool, Status> {
+        let mut last = self.was_learner.lock().await;
+        if let Some((_, was)) = last.filter(|(at, _)| at.elapsed() < LEARNER_INTERVAL) {
+            return Ok(was);
+        }
+        let status = self.own.status().await?;
+        self.note_membership(&status);
+        let is_learner = is_learner(&status);
+        *last = Some((Instant::now(), is_learner));
+        Ok(is_learner)
+    }
+
+    /// Remembers this member's id and if it has a vote, so that calls need not ask for its status.
+    pub(super) fn note_membership(&self, status: &NodeStatus) {
+        let has_vote = status.members.iter().any(|member| member.id == status.id && member.voter);
+        self.has_vote.store(has_vote, Ordering::Relaxed);
+        self.member_id.fetch_max(status.id.map_or(0, |id| id.0), Ordering::Relaxed);
     }
 
     fn set_removed(&self, is_removed: bool) {
@@ -169,19 +224,6 @@ impl Etcd {
             .map_err(|_| "this cluster is a standby of another one".into())
     }
 
-    /// Tells a load balancer if this member can serve.
-    pub(crate) async fn check_health(
-        &self,
-        request: &HealthCheckRequest,
-    ) -> Result<HealthCheckResponse, Status> {
-        if !request.service.is_empty() {
-            return Err(Status::with_text(Code::NotFound, "unknown service".into()));
-        }
-        let ready = async { self.readiness(&self.own_status().await?).await };
-        let status = ready.await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
-        Ok(HealthCheckResponse { status: status.into() })
-    }
-
     /// Answers etcd's `/health` with this query. As in etcd, an alarm counts, too, unless the query has
     /// `exclude=NOSPACE` or `exclude=CORRUPT`. With `serializable=true`, this member needs no leader.
     ///
@@ -191,12 +233,16 @@ impl Etcd {
         let has = |wanted: &str| query.split('&').any(|parameter| parameter == wanted);
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
         let status = self.own_status().await.map_err(|why| unreadable(&why))?;
+
         let asks_leader = !has("exclude=NOSPACE");
-        let alarms = self.known_alarms(asks_leader).await.map_err(|it| unreadable(&it.text))?;
+        let maintenance = MaintenanceService { etcd: self };
+        let alarms =
+            maintenance.known_alarms(asks_leader).await.map_err(|it| unreadable(&it.text))?;
         let mut kinds = alarms.iter().map(|(kind, _)| kind.as_str_name());
         if let Some(kind) = kinds.find(|kind| !has(&format!("exclude={kind}"))) {
             return Err(format!("ALARM {kind}"));
         }
+
         match status.leader {
             // A restored member answers no read before the first leader, and must not be restarted for that.
             _ if has("serializable=true") => Ok(()),

@@ -47,8 +47,11 @@ impl LongResponses {
 impl Unsent {
     fn has_expired(&mut self, oldest: u64) -> bool {
         let is_compacted = self.message.shared_at.take_if(|revision| *revision < oldest).is_some();
-        self.last_read.elapsed() > STALL_MAX
-            || is_compacted && self.charge.grow(self.message.len()).is_err()
+        if self.last_read.elapsed() > STALL_MAX {
+            return true;
+        }
+        // From now on, only the response may keep its records alive.
+        is_compacted && self.charge.grow(self.message.len()).is_err()
     }
 }
 
@@ -58,6 +61,7 @@ fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
     let Some(unsent) = &mut *response else { return (None, true) };
     unsent.last_read = Instant::now();
     let mut chunk = unsent.message.next_chunk();
+    // The last chunk takes the charge along, so that it lasts until that chunk is sent.
     chunk.charge = response.take_if(|unsent| unsent.message.len() == 0).map(|unsent| unsent.charge);
     (Some(chunk), response.is_none())
 }
@@ -69,9 +73,11 @@ pub(crate) fn chunks(
 ) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {
     let under_way = CHUNKS_UNDER_WAY * message.chunk_bytes_max();
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
+    // Records that the store still has cost only the chunks into which they are copied.
     let held = if message.shared_at.is_some() { under_way } else { usize::MAX };
     let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
     let charge = etcd.charge_response(&message, bytes)?;
+
     let is_long = message.len() > under_way;
     let is_read = message.kind == Kind::Read;
     let response =
@@ -79,6 +85,7 @@ pub(crate) fn chunks(
     if is_long {
         locked(&etcd.long_responses.0).push(Arc::downgrade(&response));
     }
+
     Ok(stream::unfold(Some((etcd, response)), move |state| async move {
         let (etcd, response) = state?;
         if is_read || is_long {

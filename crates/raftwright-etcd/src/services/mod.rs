@@ -1,10 +1,11 @@
 //! The gRPC services, one in each module. [`Etcd`] has the state that all handlers share, and chooses
-//! the handler for a call.
+//! the service for a call. A service, such as [`KvService`], only borrows it, and chooses the handler.
 
 mod admin;
 pub(crate) mod auth;
 pub(crate) mod cluster;
 mod console;
+pub(crate) mod election;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
@@ -37,14 +38,22 @@ use crate::caller::Caller;
 use crate::date_ms;
 use crate::locked;
 use crate::message::{Kind, Message};
-use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
+use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::services::admin::AdminService;
+use crate::services::auth::AuthService;
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
-use crate::services::health::Phase;
+use crate::services::cluster::ClusterService;
+use crate::services::console::ConsoleService;
+use crate::services::election::ElectionService;
+use crate::services::health::{HealthService, Phase};
+use crate::services::kv::KvService;
+use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::Renewals;
+use crate::services::lock::{LockService, without_code};
 use crate::services::long_responses::LongResponses;
+use crate::services::maintenance::MaintenanceService;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
 use crate::services::watch::feed::Feed;
@@ -118,7 +127,7 @@ pub struct Shared {
     pub(crate) is_current: AtomicBool,
     /// It is also no standby that waits for the users of its source.
     pub(crate) knows_users: AtomicBool,
-    /// This member had a vote at the last look, so calls need not ask if it is a learner.
+    /// This member had a vote at the last poll, so calls need not ask if it is a learner.
     has_vote: AtomicBool,
     /// Time at which a call last asked that, and the answer.
     was_learner: tokio::sync::Mutex<Option<(Instant, bool)>>,
@@ -185,11 +194,13 @@ impl Etcd {
             collector,
         });
         shared.collector.etcd.get_or_init(|| Arc::downgrade(&shared));
+
         let client = Arc::default();
         let recorder = shared.collector.add_recorder();
         let counters = shared.call_counts.add_thread();
         let caller = Arc::new(Caller::new(node.budget().account()));
         let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
+
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
         tokio::spawn(Arc::clone(&service).do_chores());
@@ -228,6 +239,7 @@ impl Etcd {
         self.is_current.store(true, Ordering::Relaxed);
         // The state may be busy at the first call.
         self.wait_for_users().await;
+
         let mut version = 0;
         loop {
             match self.read_changes(version).await {
@@ -254,21 +266,28 @@ impl Etcd {
                 (changes, store.revision(), store.oldest_revision(), store.replaced_revisions())
             };
             let (changes, revision, oldest, copy) = self.read_own(read).await?;
+
             let is_replaced = copy != self.feed().copy();
             let (through, marked) = match changes {
                 _ if is_replaced => {
+                    // A standby has replaced its copy, so the old revisions mean nothing.
                     self.written.store(0, Ordering::Relaxed);
                     self.feed().replace(copy, revision);
                     (revision, 0)
                 }
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
-                missed => {
-                    let through = if missed.is_some() { oldest } else { revision };
-                    self.feed().restart(through);
-                    (through, 0)
+                // The history no longer has these changes.
+                Some(Err(_)) => {
+                    self.feed().restart(oldest);
+                    (oldest, 0)
+                }
+                None => {
+                    self.feed().restart(revision);
+                    (revision, 0)
                 }
             };
             self.through.send_replace(through);
+
             if marked >= MANY_WATCHERS {
                 sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
             }
@@ -441,75 +460,52 @@ impl Etcd {
         let operation_bytes = check_request(method, &request)? * OPERATION_BYTES;
         let _decoded = self.charge(operation_bytes)?;
         self.spend(operation_bytes).await;
+
         if method == Method::Check {
-            return Ok(Message::of(&Box::pin(self.check_health(&decode(request)?)).await?));
+            let health = HealthService { etcd: self };
+            return Ok(encode(&Box::pin(health.check(&decode(request)?)).await?));
         }
         // A write that was applied must not fail for the lack of a header.
         self.cluster_id().await?;
-        match method {
-            Method::Range => {
-                let request: RangeRequest = decode(request)?;
-                if !request.serializable {
-                    self.check_not_learner().await?;
-                }
-                self.range(request).await
-            }
-            Method::Put => self.put(decode(request)?).await,
-            Method::Txn => self.txn(decode(request)?).await,
+        match method.row().service {
+            Service::Kv => KvService { etcd: self }.call(method, request).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
-            Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
-            Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
-            _ => {
-                let mut message = Box::pin(self.call_rare(method, request)).await?;
-                if method.is_long_read() {
-                    message.kind = Kind::Read;
-                }
-                Ok(message)
-            }
+            _ => Box::pin(self.dispatch_rare(method, request)).await,
         }
     }
 
-    async fn call_rare(
+    async fn dispatch_rare(
         self: &Arc<Self>,
         method: Method,
         request: Bytes,
     ) -> Result<Message, Status> {
-        // The user may have been removed while the request was on its way.
-        self.authorize(self.node.user(), method)?;
-        Ok(match method {
-            Method::Compact => encode(&self.compact(decode(request)?).await?),
-            Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
-            Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
-            Method::LeaseKeepAlive => {
-                let responses = self.renew_leases(&[decode(request)?]).await?;
-                responses.first().map(encode).unwrap_or_default()
+        self.authorize_again(method)?;
+        let etcd = self;
+        let mut message = match method.row().service {
+            Service::Lease => LeaseService { etcd }.call(method, request).await?,
+            Service::Cluster => ClusterService { etcd }.call(method, request).await?,
+            Service::Maintenance => MaintenanceService { etcd }.call(method, request).await?,
+            Service::Auth => AuthService { etcd }.call(method, request).await?,
+            Service::Console => ConsoleService { etcd }.call(method, request).await?,
+            Service::Admin => AdminService { etcd }.call(method, request).await?,
+            Service::Lock => {
+                LockService { etcd }.call(method, request).await.map_err(without_code)?
             }
-            Method::LeaseTimeToLive => encode(&self.lease_time(decode(request)?).await?),
-            Method::LeaseLeases => encode(&self.list_leases(decode(request)?).await?),
-            Method::MemberAdd => encode(&self.add_member(decode(request)?).await?),
-            Method::MemberRemove => encode(&self.remove_member(decode(request)?).await?),
-            Method::MemberUpdate => encode(&self.update_member(decode(request)?).await?),
-            Method::MemberPromote => encode(&self.promote_member(decode(request)?).await?),
-            Method::MemberList => encode(&self.list_members(decode(request)?).await?),
-            Method::KeyList => encode(&self.list_keys(decode(request)?).await?),
-            Method::LeaseList => encode(&self.list_lease_rows(decode(request)?).await?),
-            Method::Alarm => encode(&self.alarm(decode(request)?).await?),
-            Method::Status => encode(&self.status(decode(request)?).await?),
-            // Memory is never fragmented in a way that needs this. In etcd, too, the response is empty.
-            Method::Defragment => {
-                let DefragmentRequest {} = decode(request)?;
-                encode(&DefragmentResponse { header: None })
+            Service::Election => {
+                ElectionService { etcd }.call(method, request).await.map_err(without_code)?
             }
-            Method::Hash => encode(&self.hash_newest(decode(request)?).await?),
-            Method::HashKV => encode(&self.hash(decode(request)?).await?),
-            Method::MoveLeader => encode(&self.move_leader(decode(request)?).await?),
-            Method::Connect => encode(&AdminService(self).connect().await?),
-            Method::Send => AdminService(self).send(decode(request)?).await?,
-            Method::MemberStatus => AdminService(self).member_status(decode(request)?).await?,
-            _ if lock::serves(method) => self.call_queue(method, request).await?,
-            _ if method.row().service == Service::Auth => self.call_auth(method, request).await?,
-            _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
-        })
+            // `dispatch` answers the first two, and Watch has only a stream.
+            Service::Kv | Service::Health | Service::Watch => return Err(Status::unknown_method()),
+        };
+        if method.is_long_read() {
+            message.kind = Kind::Read;
+        }
+        Ok(message)
+    }
+
+    /// Repeats the check of the user, who may have been removed while the request was on its way.
+    fn authorize_again(&self, method: Method) -> Result<(), Status> {
+        self.authorize(self.node.user(), method)
     }
 }
 

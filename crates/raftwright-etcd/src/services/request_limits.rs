@@ -34,10 +34,10 @@ pub(crate) fn check_request(call: Method, request: &[u8]) -> Result<usize, Statu
     if call == Method::Txn {
         count_operations(request, 0, &mut count)?;
     }
-    match request.len() > bytes_max {
-        true => Err(Status::too_large(format_args!("{call} takes at most {bytes_max} bytes"))),
-        false => Ok(count),
+    if request.len() > bytes_max {
+        return Err(Status::too_large(format_args!("{call} takes at most {bytes_max} bytes")));
     }
+    Ok(count)
 }
 
 /// Checks the body of a JSON request. Each value but the first follows one of the counted bytes, which base64 does
@@ -113,10 +113,8 @@ fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, S
         if kind == WireType::LengthDelimited {
             let length = decode_varint(message).map_err(Status::malformed)?;
             let field = usize::try_from(length).ok().and_then(|length| message.split_off(..length));
-            return Ok(Some((
-                number,
-                field.ok_or_else(|| Status::malformed("a field is cut short"))?,
-            )));
+            let field = field.ok_or_else(|| Status::malformed("a field is cut short"))?;
+            return Ok(Some((number, field)));
         }
         skip_field(kind, number, message, DecodeContext::default()).map_err(Status::malformed)?;
     }

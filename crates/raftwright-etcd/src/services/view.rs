@@ -45,6 +45,15 @@ struct ViewMemory {
     paused: Option<Instant>,
 }
 
+/// The revisions that bound the history of the store.
+pub(crate) struct HistoryBounds {
+    pub(crate) newest: u64,
+    /// Revision after which the history begins.
+    pub(crate) oldest: u64,
+    /// Revision that clients know as the compacted one.
+    pub(crate) compacted: u64,
+}
+
 impl Etcd {
     /// Returns a view for the newest revision, and for older ones from `oldest_wanted` on.
     pub(crate) async fn view(
@@ -62,6 +71,7 @@ impl Etcd {
             // The source may have acknowledged newer writes.
             return Err(Refusal::Standby.into());
         }
+
         let charge = self.caller.account.empty_charge();
         let memory = ViewMemory { charge, visited: 0, paused: None };
         Ok(View { etcd: self, map, users: self.node.users(), memory })
@@ -72,10 +82,16 @@ impl Etcd {
         if self.read_own(Store::is_standby).await? { Err(Refusal::Standby.into()) } else { Ok(()) }
     }
 
-    /// Returns the newest revision, the one after which the history begins, and the compacted one.
-    pub(crate) async fn revisions(&self, consistency: Consistency) -> Result<[u64; 3], Status> {
-        let read =
-            |store: &Store| [store.revision(), store.oldest_revision(), compacted_revision(store)];
+    /// Returns the bounds of the history. They need no permission for any key.
+    pub(crate) async fn history_bounds(
+        &self,
+        consistency: Consistency,
+    ) -> Result<HistoryBounds, Status> {
+        let read = |store: &Store| HistoryBounds {
+            newest: store.revision(),
+            oldest: store.oldest_revision(),
+            compacted: compacted_revision(store),
+        };
         Ok(self.node.read_inline(consistency, read, |_, _| true).await?)
     }
 }
@@ -117,13 +133,17 @@ impl View<'_> {
         if let Keys::One(key) = keys
             && is_newest
         {
-            self.map.get(key).map(visit);
+            if let Some(record) = self.map.get(key) {
+                visit(record);
+            }
             return Ok(());
         }
+
         let records = self.map.scan(keys, revision)?;
         if !is_newest {
             self.etcd.spend((self.revision() - revision) as usize * REVISION_WORK).await;
         }
+
         let mut bytes = 0;
         for record in records {
             self.memory.visited += 1;
@@ -141,8 +161,10 @@ impl ViewMemory {
     /// Charges more bytes, and lets other calls run.
     async fn pause(&mut self, etcd: &Etcd, bytes: usize) -> Result<(), Status> {
         self.visited = 0;
-        self.charge.grow(bytes + if self.paused.is_none() { VIEW_BYTES } else { 0 })?;
-        if self.paused.get_or_insert_with(Instant::now).elapsed() > VIEW_TIMEOUT {
+        let view_bytes = if self.paused.is_none() { VIEW_BYTES } else { 0 };
+        self.charge.grow(bytes + view_bytes)?;
+        let first_pause = self.paused.get_or_insert_with(Instant::now);
+        if first_pause.elapsed() > VIEW_TIMEOUT {
             return Err(Status::too_many_requests("the read has waited 30 s for its turns"));
         }
         etcd.spend(SLICE_KEYS * KEY_WORK).await;

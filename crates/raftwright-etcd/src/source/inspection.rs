@@ -124,6 +124,7 @@ impl Member {
         // The users may just have been copied.
         self.node.ready().await?;
         let olds = self.visit_source().await?;
+
         let mut found = Vec::new();
         for listener in &self.listeners {
             found.extend(self.compare_listener(listener, &olds).await?);
@@ -148,17 +149,7 @@ impl Member {
         let config = &self.connector.config;
         let members = self.connector.open().await?.members().await?;
         let listed = Vec::from_iter(members.into_iter().flat_map(|[_, clients]| clients));
-        let mut guessed = Vec::new();
-        for ClientListener { url, .. } in self.listeners.iter().filter(|it| it.waits) {
-            let at = |host| format!("https://{host}:{}", url.address.port()).parse::<ClientUrl>();
-            // A server of this project also speaks HTTP/2 at an address for https, only to refuse each call.
-            guessed.push(if is_wildcard(url) {
-                at(ANY_HOST)?
-            } else {
-                ClientUrl { is_tls: true, ..url.clone() }
-            });
-            guessed.push(at("127.0.0.1")?);
-        }
+        let mut guessed = self.guess_source_urls()?;
         guessed.retain(|url| !listed.iter().any(|known| is_same_place(known, url)));
         let mut urls = listed;
         for url in config.urls.iter().chain(&guessed) {
@@ -166,6 +157,7 @@ impl Member {
                 urls.push(url.clone());
             }
         }
+
         let visit = async |url| {
             let url = find_scheme(url).await?;
             let stream = within(&url, TIMEOUT, dial(&url)).await.ok()?;
@@ -178,6 +170,22 @@ impl Member {
         Ok(join_all(urls.iter().map(visit)).await.into_iter().flatten().collect())
     }
 
+    /// Returns the URLs at which the source may serve the ports for which this server waits.
+    fn guess_source_urls(&self) -> Result<Vec<ClientUrl>, Failure> {
+        let mut guessed = Vec::new();
+        for ClientListener { url, .. } in self.listeners.iter().filter(|it| it.waits) {
+            let at = |host| format!("https://{host}:{}", url.address.port()).parse::<ClientUrl>();
+            // A server of this project also speaks HTTP/2 at an address for https, only to refuse each call.
+            guessed.push(if is_wildcard(url) {
+                at(ANY_HOST)?
+            } else {
+                ClientUrl { is_tls: true, ..url.clone() }
+            });
+            guessed.push(at("127.0.0.1")?);
+        }
+        Ok(guessed)
+    }
+
     /// A listener must equal each URL whose place it takes. One at a new place must equal some URL of the source if it
     /// is advertised, and must otherwise be no more open than one.
     async fn compare_listener(
@@ -188,16 +196,17 @@ impl Member {
         let mut compared = Vec::new();
         for old in olds {
             if listener.gets(&old.url).await {
-                compared
-                    .push((old, self.visit(listener, &old.url).await?.differences(&old.reception)));
+                let new = self.visit(listener, &old.url).await?;
+                compared.push((old, new.differences(&old.reception)));
             }
         }
         // A listener for all addresses takes the place of one for loopback, among others.
         if compared.iter().any(|(_, found)| !found.contains(&Difference::Exposed)) {
-            compared
-                .iter_mut()
-                .for_each(|(_, found)| found.retain(|it| *it != Difference::Exposed));
+            for (_, found) in &mut compared {
+                found.retain(|it| *it != Difference::Exposed);
+            }
         }
+
         if compared.is_empty() {
             let advertised = self.advertised_for(listener).await;
             let new = self.visit(listener, advertised.unwrap_or(&listener.url)).await?;
@@ -209,6 +218,7 @@ impl Member {
             let closest = each.min_by_key(|(_, found)| found.len());
             compared.push(closest.ok_or("no URL of the source answers")?);
         }
+
         compared.dedup_by(|one, other| one.1 == other.1);
         let describe = |old: &OldUrl, difference: &Difference| {
             let verb = if difference.opens() { "is more open than" } else { "differs from" };

@@ -65,17 +65,21 @@ pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
     node.ready().await.map_err(cluster_error)?;
     tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
     let before = node.users();
+
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
     let mut responses = source.stream(Method::Snapshot, &(), LONG_TIMEOUT).await?;
     while let Some(response) = responses.next::<SnapshotResponse>(LONG_TIMEOUT).await? {
         file.write_all(&response.blob).map_err(unfit)?;
     }
+
     let (opened, head) = oneshot::channel();
     let (batches, mut records) = mpsc::channel(4);
     spawn_blocking(move || {
-        batches.blocking_send(read(file, opened, &batches).map(|()| None).map_err(unfit))
+        let end = read(file, opened, &batches).map(|()| None).map_err(unfit);
+        batches.blocking_send(end)
     });
     let Ok((compacted, users)) = head.await else {
+        // The reader has failed before the first record, so its only message is the error.
         return Err(records.recv().await.and_then(Result::err).unwrap_or(Error::NoStandby));
     };
     Ok(Download { node, before, users, compacted, records })
@@ -94,6 +98,7 @@ fn read(
     }
     // If nobody waits any more, the first batch ends this.
     let _received = opened.send((database.compacted, database.users()?));
+
     let send = |batch| {
         batches.blocking_send(Ok(Some(batch))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     };
@@ -121,6 +126,7 @@ fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
     commands.extend(roles.map(|name| AdminCommand::RemoveRole { name }));
     // A user can have the role root without an entry for it, but loses it with the entry.
     let has_removed = !commands.is_empty();
+
     for (name, role) in
         wanted.roles.iter().filter(|(name, role)| own.roles.get(*name) != Some(role))
     {
@@ -137,6 +143,7 @@ fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
             commands.push(AdminCommand::SetPassword { name, hash });
         }
     }
+
     if own.token_key.is_some() != wanted.token_key.is_some() {
         let token_key = wanted.token_key.is_some().then(new_token_key);
         commands.push(AdminCommand::RequireLogins { token_key });

@@ -80,6 +80,7 @@ impl<'a> Changes<'a> {
             Slice::read(source, after, last, SLICES_BYTES / slices)
         };
         let all = try_join_all(starts.clone().map(read)).await?;
+
         let largest = all.iter().map(|slice| slice.bytes).max().unwrap_or(0);
         self.slices = (SLICES_BYTES / 2 / largest.max(1)).clamp(1, SLICES_MAX);
         // Those after a slice that was cut short are read again.
@@ -99,16 +100,19 @@ impl Records for Changes<'_> {
         loop {
             if let Some(records) = self.batches.pop_front() {
                 return Ok(Some(records));
-            } else if self.filled < self.newest {
+            }
+            if self.filled < self.newest {
                 if !self.fill().await? {
                     return Ok(None);
                 }
                 continue;
             }
+
             let Some(mut records) = self.live.next().await? else { return Ok(None) };
             records.retain(|record| record.mod_revision() > self.newest);
             let reached = records.last().map_or(self.newest, Record::mod_revision);
             if self.live.source_revision > reached + SLICE_REVISIONS {
+                // The watch has fallen behind and may never catch up, so a new gap begins here.
                 *self = Self { slices: self.slices, ..Self::after(self.source, reached).await? };
             }
             if !records.is_empty() {
@@ -184,23 +188,22 @@ impl Watch {
         let mut whole = Vec::new();
         let mut bytes = 0;
         while self.compacted.is_none() && (whole.is_empty() || bytes < BATCH_BYTES) {
-            // The looks at the source find out if the connection is dead.
+            // The polls of the source find out if the connection is dead.
             let next = self.receive(Duration::MAX);
             let response = if whole.is_empty() { Some(next.await) } else { next.now_or_never() };
             let Some(response) = response.transpose()? else { break };
+
             self.source_revision = response.header.map_or(0, |it| it.revision.cast_unsigned());
             for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
                 let record = record_of(kv)?;
-                if self
-                    .unfinished
-                    .last()
-                    .is_some_and(|last| last.mod_revision() != record.mod_revision())
-                {
+                let previous = self.unfinished.last().map(Record::mod_revision);
+                if previous.is_some_and(|revision| revision != record.mod_revision()) {
                     whole.append(&mut self.unfinished);
                 }
                 bytes += record.as_bytes().len();
                 self.unfinished.push(record);
             }
+            // Only a fragment can end within a revision.
             if !response.fragment && !response.events.is_empty() {
                 whole.extend(mem::take(&mut self.unfinished));
             }

@@ -102,7 +102,9 @@ impl Collector {
             let period_ms = began.elapsed().as_millis() as u64;
             let mut report = Report { period_ms, sizes: sizes.cloned(), ..Report::default() };
             let recorders = locked(&self.recorders).clone();
-            recorders.iter().for_each(|recorder| recorder.add_to(&mut report.calls, first));
+            for recorder in recorders.iter() {
+                recorder.add_to(&mut report.calls, first);
+            }
             report.calls.shrink();
             // Only the copy of this list holds up the feed.
             let etcd = self.etcd.get().and_then(Weak::upgrade);

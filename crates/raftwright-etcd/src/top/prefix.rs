@@ -52,7 +52,9 @@ pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
     }
     let mut text = String::new();
     let escape = |text: &mut String, bytes: &[u8]| {
-        bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
+        for byte in bytes {
+            _ = write!(text, "\\x{byte:02x}");
+        }
     };
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {

@@ -71,14 +71,18 @@ impl<G: Group, A: Amount> Ranking<G, A> {
 
     /// Adds all rows of another table.
     pub fn merge(&mut self, other: &Self) {
-        other.by_group().into_iter().for_each(|(group, amount)| self.add(group, amount));
+        for (group, amount) in other.by_group() {
+            self.add(group, amount);
+        }
     }
 
     /// Returns the table in which each row has gone to the group that `wider` returns.
     #[must_use]
     pub fn regroup(&self, wider: impl Fn(&G) -> G) -> Self {
         let mut table = Self::default();
-        self.by_group().into_iter().for_each(|(group, amount)| table.add(&wider(group), amount));
+        for (group, amount) in self.by_group() {
+            table.add(&wider(group), amount);
+        }
         table
     }
 
@@ -101,7 +105,9 @@ impl<G: Group, A: Amount> Ranking<G, A> {
     #[must_use]
     pub fn total(&self) -> A {
         let mut total = A::default();
-        self.0.values().for_each(|amount| total.add(amount));
+        for amount in self.0.values() {
+            total.add(amount);
+        }
         total
     }
 

@@ -132,7 +132,9 @@ impl Recorder {
         let past = seconds.past.clone();
         drop(seconds);
         sum.merge(&current);
-        past.iter().filter(|(number, _)| *number >= first).for_each(|(_, calls)| sum.merge(calls));
+        for (_, calls) in past.iter().filter(|(number, _)| *number >= first) {
+            sum.merge(calls);
+        }
     }
 }
 

@@ -159,7 +159,9 @@ impl Report {
     /// Shortens all prefixes; see [`Ranking::at_depth`].
     pub fn set_depth(&mut self, depth: Option<usize>) {
         self.calls.prefixes = self.calls.prefixes.at_depth(depth);
-        self.sizes.iter_mut().for_each(|sizes| sizes.prefixes = sizes.prefixes.at_depth(depth));
+        if let Some(sizes) = &mut self.sizes {
+            sizes.prefixes = sizes.prefixes.at_depth(depth);
+        }
         self.watchers = self.watchers.regroup(|Watched { client, prefix }| Watched {
             client: client.clone(),
             prefix: prefix.cut(depth.unwrap_or(2)),
@@ -172,7 +174,9 @@ impl Calls {
         self.clients.merge(&other.clients);
         self.calls.merge(&other.calls);
         self.prefixes.merge(&other.prefixes);
-        other.slowest.iter().for_each(|slow| self.add_if_slow(slow.time_us, || slow.clone()));
+        for slow in &other.slowest {
+            self.add_if_slow(slow.time_us, || slow.clone());
+        }
         self.delayed = self.delayed.saturating_add(other.delayed);
     }
 
@@ -208,7 +212,9 @@ impl Group for ClientName {
     fn parent(&self) -> Self {
         let mut parent = self.clone();
         let fields = [&mut parent.agent, &mut parent.address, &mut parent.user];
-        fields.into_iter().filter(|field| !field.is_empty()).take(1).for_each(String::clear);
+        if let Some(field) = fields.into_iter().find(|field| !field.is_empty()) {
+            field.clear();
+        }
         parent
     }
 

@@ -16,9 +16,11 @@ use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
+use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::long_responses::chunks;
-use crate::services::{Etcd, decode, encode, watch};
+use crate::services::watch::WatchService;
+use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
 use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
@@ -59,7 +61,9 @@ fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
     let note_code = move |frame: Frame<Chunk>| {
         let code =
             frame.trailers_ref().and_then(|all| all.get(STATUS)?.to_str().ok()?.parse().ok());
-        code.inspect(|code| counted.set_code(*code));
+        if let Some(code) = code {
+            counted.set_code(code);
+        }
         frame
     };
     response.map(|body| body.map_frame(note_code).boxed_unsync())
@@ -78,6 +82,7 @@ async fn answer_within_limits(
         Box::pin(discard(body)).await;
         return Err(status);
     }
+
     let mut reader = BodyReader::new(etcd, body);
     if call.is_stream() {
         return Box::pin(answer_stream(Arc::clone(etcd), call, needs_leader, reader)).await;
@@ -88,12 +93,14 @@ async fn answer_within_limits(
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
+
     let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
         let text =
             "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
         return Err(Status::refusal(Code::OutOfRange, text));
     }
+
     etcd.counters.count_sent(message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
@@ -113,26 +120,28 @@ async fn answer_stream(
     needs_leader: bool,
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
-    let service = Arc::clone(&etcd);
     let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match call {
-        Method::Watch => watch::serve(service, requests(&etcd, reader)).boxed(),
-        Method::LeaseKeepAlive => keep_leases_alive(service, reader).boxed(),
+        Method::Watch => WatchService { etcd: &etcd }.watch(requests(&etcd, reader)).boxed(),
+        Method::LeaseKeepAlive => keep_leases_alive(Arc::clone(&etcd), reader).boxed(),
         _ => {
             let request = reader.only_message(&etcd).await?;
             charge.grow(request.len())?;
             match call {
-                Method::Observe => observe(service, request)?.boxed(),
-                _ => snapshot(service, request)?.boxed(),
+                Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
+                _ => snapshot(Arc::clone(&etcd), request)?.boxed(),
             }
         }
     };
+
     let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
     // After the trailers of an error, nothing more is sent.
     let frames = responses.flat_map(move |responses| {
         let _held = &charge;
         frames_of(&etcd, responses).unwrap_or_else(|status| {
-            status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
+            if let Some(reason) = status.reason() {
+                log_refusal("the rest of a stream", reason);
+            }
             stream::iter([Ok(Frame::trailers(status_headers(Some(&status))))]).boxed()
         })
     });
@@ -173,7 +182,7 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
             let _charge =
                 etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let responses = etcd.renew_leases(&requests).await?;
+            let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
             let bytes = [encoded_bytes(&requests), encoded_bytes(&responses)];
             etcd.record_messages("LeaseKeepAlive", b"", requests.len(), bytes);
             Ok(responses.iter().map(encode).collect())

@@ -25,7 +25,8 @@ use crate::messages::WatchRequest;
 use crate::method::Method;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::check_json;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode, watch};
+use crate::services::watch::WatchService;
+use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
 use crate::status::{Code, Status};
 use crate::top::Recording;
 use crate::transport::call_limits::limit_stream;
@@ -99,7 +100,7 @@ fn types_of(method: Method) -> Result<(MessageDescriptor, MessageDescriptor), St
         .as_ref()
         .and_then(|pool| pool.get_service_by_name(&format!("etcdserverpb.{service}")));
     let method = service.and_then(|service| service.methods().find(|method| method.name() == name));
-    let method = method.ok_or_else(|| Status::new(Code::Unimplemented, "unknown method"))?;
+    let method = method.ok_or_else(Status::unknown_method)?;
     Ok((method.input(), method.output()))
 }
 
@@ -139,6 +140,7 @@ async fn convert(
     let bytes = BYTE_BYTES * message.len() + ITEM_BYTES * message.items();
     let mut charge = etcd.charge_response(&message, bytes)?;
     etcd.spend(BYTE_WORK * message.len()).await;
+
     let is_large = message.len() > CHUNK_BYTES;
     let work = move || {
         let json = to_json(message.into_bytes(), kind, around)?;
@@ -169,6 +171,7 @@ async fn read_body(headers: &HeaderMap, reader: &mut BodyReader) -> Result<Bytes
         let text = "a page of another site asked; call the API from a program, not from a browser";
         return Err(Status::refusal(Code::PermissionDenied, text));
     }
+
     let json = timeout(REQUEST_TIMEOUT, reader.take(REQUEST_BYTES_MAX + 1)).await;
     let json = json.map_err(|_| Status::incomplete())??;
     if json.len() > REQUEST_BYTES_MAX {
@@ -195,22 +198,24 @@ pub(super) async fn answer(
         }
         Some(method) => method,
     };
+
     let (request, response) = types_of(method)?;
     let mut reader = BodyReader::new(&etcd, body);
     let json = read_body(&head.headers, &mut reader).await?;
     etcd.spend(BYTE_WORK * json.len()).await;
-    let service = Arc::clone(&etcd);
+
     let bytes = json.len();
     let responses = match method {
-        Method::Watch => watch::serve(service, watch_requests(json, request)?).boxed(),
-        Method::Snapshot => snapshot(service, from_json(&json, request)?)?.boxed(),
-        Method::Observe => observe(service, from_json(&json, request)?)?.boxed(),
+        Method::Watch => WatchService { etcd: &etcd }.watch(watch_requests(json, request)?).boxed(),
+        Method::Snapshot => snapshot(Arc::clone(&etcd), from_json(&json, request)?)?.boxed(),
+        Method::Observe => observe(Arc::clone(&etcd), from_json(&json, request)?)?.boxed(),
         _ => {
             let message = etcd.call(method, from_json(&json, request)?, recording).await?;
             let around = if method.is_stream() { ["{\"result\":", "}"] } else { ["", ""] };
             return Ok(json_response(200, convert(&etcd, message, response, around).await?));
         }
     };
+
     let charge = etcd.charge(STREAM_BYTES + bytes)?;
     let responses = responses.inspect(move |_| {
         let _held = &charge;
@@ -264,7 +269,9 @@ fn stream_response(
         };
         let rest = line.is_ok().then_some((messages, etcd, kind));
         let line = line.unwrap_or_else(|status| {
-            status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
+            if let Some(reason) = status.reason() {
+                log_refusal("the rest of a stream", reason);
+            }
             Bytes::from(stream_error(&status) + "\n").into()
         });
         Some((io::Result::Ok(Frame::data(line)), rest))

@@ -186,6 +186,7 @@ impl Api {
             }
             Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
         };
+
         let (user, is_authenticated) = match method {
             // The version and the health need no user.
             None | Some(Method::Check) => (UserId::ANONYMOUS, false),
@@ -216,7 +217,9 @@ impl Api {
             }
             _ => json::call_of(path),
         };
-        method.inspect(|method| etcd.begin_recording(*method).set_error(status));
+        if let Some(method) = method {
+            etcd.begin_recording(method).set_error(status);
+        }
     }
 
     /// Answers a request, with the rights of its user.
@@ -235,6 +238,7 @@ impl Api {
             recording.set_error(&status);
             return Box::pin(refuse(head, body, status)).await;
         }
+
         let answered = match (call.protocol, call.method) {
             (Protocol::Grpc, Some(method)) => {
                 grpc::answer(&etcd, method, &head.headers, body, recording).await

@@ -85,6 +85,7 @@ impl BodyReader {
             self.charge.resize(COPIES * count)?;
             return Ok(self.rest.split_to(count));
         }
+
         let mut bytes = BytesMut::new();
         while bytes.len() < count && self.fill().await? {
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
@@ -126,10 +127,12 @@ impl BodyReader {
         let is_compressed = head.get_u8() != 0;
         let length = head.get_u32() as usize;
         check_message_size(length)?;
+
         let message = self.take(length).await?;
         if message.len() < length {
             return Err(Status::incomplete());
         }
+
         let plain_bytes = is_compressed.then(|| gzip_length(&message)).transpose()?;
         self.charge.grow(COPIES * plain_bytes.unwrap_or(0))?;
         Ok(Some((message, plain_bytes)))
@@ -149,6 +152,7 @@ fn gzip_length(message: &[u8]) -> Result<usize, Status> {
 fn decompress(message: Bytes, plain_bytes: Option<usize>) -> Result<Bytes, Status> {
     let Some(length) = plain_bytes else { return Ok(message) };
     let mut plain = Vec::with_capacity(length);
+    // The client names the length, and may lie. One more byte shows that, without inflating all.
     let read = GzDecoder::new(&*message).take(length as u64 + 1).read_to_end(&mut plain);
     match read.map_err(Status::malformed)? == length {
         true => Ok(plain.into()),

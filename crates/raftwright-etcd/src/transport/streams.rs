@@ -8,7 +8,9 @@ use tokio::sync::mpsc;
 
 use crate::message::Message;
 use crate::messages::SnapshotRequest;
-use crate::services::{Etcd, decode, encode, lock, maintenance};
+use crate::services::election::ElectionService;
+use crate::services::maintenance::MaintenanceService;
+use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
 /// Responses that a stream prepares before its client has read them.
@@ -26,7 +28,8 @@ pub(super) fn snapshot(
 ) -> Result<impl Stream<Item = Responses>, Status> {
     let SnapshotRequest {} = decode(request)?;
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(maintenance::snapshot::serve(Arc::clone(&etcd), sender));
+    let in_task = Arc::clone(&etcd);
+    tokio::spawn(async move { MaintenanceService { etcd: &in_task }.snapshot(sender).await });
     Ok(encoded(etcd, "Snapshot", receiver))
 }
 
@@ -35,7 +38,9 @@ pub(super) fn observe(
     request: Bytes,
 ) -> Result<impl Stream<Item = Responses>, Status> {
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(lock::observe(Arc::clone(&etcd), decode(request)?, sender));
+    let request = decode(request)?;
+    let in_task = Arc::clone(&etcd);
+    tokio::spawn(async move { ElectionService { etcd: &in_task }.observe(request, sender).await });
     Ok(encoded(etcd, "Observe", receiver))
 }
 

@@ -81,6 +81,7 @@ impl UsedTokens {
                 !tokens.is_empty()
             });
         }
+
         let tokens = self.last_uses.entry(user).or_default();
         let last_use = tokens.get(signature).copied();
         // The clock of the member that created the token may be ahead.
@@ -100,7 +101,9 @@ fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, St
     let user = users.users.get(name)?;
     // None of these has a space.
     let mut signed = format!("{end} {name} {} {}", user.number, user.password_hash);
-    user.roles.iter().for_each(|role| signed = format!("{signed} {role}"));
+    for role in &user.roles {
+        signed = format!("{signed} {role}");
+    }
     Some((key, signed))
 }
 
@@ -129,6 +132,7 @@ fn user_of_token(
     let (end, name) = rest.split_first_chunk::<END_BYTES>()?;
     let end = u64::from_be_bytes(*end);
     let name = str::from_utf8(name).ok()?;
+
     let (key, signed) = signed_text(users, name, end)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
     let user = users.users.get(name)?.id(name);
@@ -215,12 +219,17 @@ impl Etcd {
             _ => self.wait_for_users().await,
         };
         if !knows_users {
-            let is_known = !matches!(client, Client::Untrusted(_));
-            let refusal = if needs_leader(headers) { Status::no_leader } else { Status::starting };
-            return (call.is_report() && is_known)
-                .then_some((UserId::ANONYMOUS, false))
-                .ok_or_else(refusal);
+            // An operator needs the reports while there is no leader, and they show no data.
+            if call.is_report() && !matches!(client, Client::Untrusted(_)) {
+                return Ok((UserId::ANONYMOUS, false));
+            }
+            return Err(if needs_leader(headers) {
+                Status::no_leader()
+            } else {
+                Status::starting()
+            });
         }
+
         let user = match (self.requires_logins(), token_of(headers)) {
             (true, token) if call.row().callers == Callers::Everybody => {
                 let user = token.and_then(|token| self.user_of_token(token));

@@ -30,6 +30,127 @@ use crate::status::{Code, Status};
 /// Commands that carry out a call, or the reason why it is refused.
 type Plan = Result<Vec<AdminCommand>, Status>;
 
+/// Checks passwords, and reads and changes users and roles for one caller.
+pub(crate) struct AuthService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
+
+impl AuthService<'_> {
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        match method {
+            Method::Authenticate => self.authenticate(decode(request)?).await,
+            Method::AuthStatus
+            | Method::UserList
+            | Method::UserGet
+            | Method::RoleList
+            | Method::RoleGet => self.read_users(method, request).await,
+            _ => self.change_users(method, request).await,
+        }
+    }
+
+    /// Returns the newest users, and a header.
+    async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        let revision = self.etcd.history_bounds(Consistency::Linearizable).await?.newest;
+        Ok((self.etcd.node.users(), self.etcd.header(revision).await?))
+    }
+
+    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
+        let (users, header) = self.users_with_token_key().await?;
+        let users = users.whole_view();
+        let AuthPasswordRequest { name, password, .. } = request;
+        let hash = users.users.get(&name).map(|user| user.password_hash.clone());
+        let is_right = self.etcd.passwords.verify(password, hash.unwrap_or_default()).await?;
+        // If the user has changed in the meantime, the token is not valid.
+        match create_token(users, &name).filter(|_| is_right) {
+            Some(token) => Ok(encode(&AuthenticateResponse { header, token })),
+            // The name may be a password that was typed in the wrong place, so the log does not get it.
+            None => Err(invalid("authentication failed, invalid user ID or password")
+                .because("wrong name or password; to set a password: raft user password NAME")),
+        }
+    }
+
+    /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
+    /// after it creates another one, in a log entry that the removed member never gets.
+    async fn users_with_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        loop {
+            let (users, header) = self.newest_users().await?;
+            match &users.whole_view().token_key {
+                None => return Err(refused("authentication is not enabled")),
+                Some(key) if !key.is_empty() => return Ok((users, header)),
+                Some(_) => {}
+            }
+            let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
+            let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
+            // It is refused if another login was faster.
+            let _set = self.etcd.node.as_user(UserId::ROOT).administer(command).await?;
+        }
+    }
+
+    async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        let hash = match password_of(method, request.clone())? {
+            (password, _) if !password.is_empty() => self.etcd.passwords.hash(password).await?,
+            (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
+            // Nobody can log in with an empty password.
+            _ => String::new(),
+        };
+        loop {
+            let (users, header) = self.newest_users().await?;
+            self.etcd.check_not_standby().await?;
+            let commands = plan(method, request.clone(), hash.clone(), users.whole_view())?;
+            if !commands.is_empty() {
+                let since = users.last_change();
+                let command = AdminCommand::IfUnchanged { since, commands };
+                if let (Err(text), _) = self.etcd.node.administer(command).await? {
+                    if self.newest_users().await?.0.last_change() == since {
+                        return Err(Status::refusal(Code::InvalidArgument, text));
+                    }
+                    // Another administrator was faster.
+                    continue;
+                }
+            }
+            return Ok(encode(&AuthResponse { header }));
+        }
+    }
+
+    async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        let (users, header) = self.newest_users().await?;
+        let view = users.whole_view();
+        let caller = self.etcd.node.user();
+        // The read may have brought a change of the rights of the caller.
+        self.etcd.authorize(caller, method)?;
+        let check =
+            |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
+        Ok(match method {
+            Method::AuthStatus => encode(&AuthStatusResponse {
+                header,
+                enabled: view.token_key.is_some(),
+                auth_revision: users.last_change().0,
+            }),
+            Method::UserList => {
+                let users = view.users.keys().cloned().collect();
+                encode(&AuthUserListResponse { header, users })
+            }
+            Method::RoleList => {
+                let roles = view.roles.keys().cloned().collect();
+                encode(&AuthRolesResponse { header, roles })
+            }
+            Method::UserGet => {
+                let AuthNameRequest { name } = decode(request)?;
+                check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
+                let roles = find_user(view, &name)?.roles.iter().cloned().collect();
+                encode(&AuthRolesResponse { header, roles })
+            }
+            _ => {
+                let AuthRoleRequest { role } = decode(request)?;
+                let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
+                check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
+                let perm = listed_permissions(view, &role)?;
+                encode(&AuthRoleGetResponse { header, perm })
+            }
+        })
+    }
+}
+
 fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
@@ -90,6 +211,21 @@ pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
     Some(AuthPermission { perm_type: kind.into(), key, range_end })
 }
 
+/// Returns the permissions of a role in the order of their keys. The role `root` has one, for all keys.
+fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermission>, Status> {
+    let Permissions(permissions) = find_role(users, role)?;
+    if role == ROOT_ROLE {
+        return Ok(vec![AuthPermission {
+            perm_type: Type::Readwrite.into(),
+            key: Bytes::new(),
+            range_end: Bytes::from_static(&[0]),
+        }]);
+    }
+    let mut listed: Vec<_> = permissions.iter().filter_map(message_of).collect();
+    listed.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
+    Ok(listed)
+}
+
 /// Returns the new password in a request, and the field with its hash. Either may be empty.
 fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
     match method {
@@ -146,15 +282,16 @@ fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan
 
 fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
     match method {
-        Method::RoleAdd => match decode(request)? {
-            AuthNameRequest { name } if name.is_empty() => Err(invalid("role name is empty")),
-            AuthNameRequest { name } if users.roles.contains_key(&name) => {
-                Err(refused("role name already exists"))
+        Method::RoleAdd => {
+            let AuthNameRequest { name } = decode(request)?;
+            if name.is_empty() {
+                return Err(invalid("role name is empty"));
             }
-            AuthNameRequest { name } => {
-                Ok(vec![AdminCommand::SetRole { name, permissions: Vec::new() }])
+            if users.roles.contains_key(&name) {
+                return Err(refused("role name already exists"));
             }
-        },
+            Ok(vec![AdminCommand::SetRole { name, permissions: Vec::new() }])
+        }
         Method::RoleDelete => {
             let AuthRoleRequest { role: name } = decode(request)?;
             keep_root(users, &name)?;
@@ -185,7 +322,7 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
                 false => Ok(vec![AdminCommand::SetRole { name, permissions }]),
             }
         }
-        _ => Err(Status::new(Code::Unimplemented, "unknown method")),
+        _ => Err(Status::unknown_method()),
     }
 }
 
@@ -212,136 +349,10 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
     if users.users.contains_key(&name) {
         return Err(refused("user name already exists"));
     }
-    let set_user = AdminCommand::SetUser { name: name.clone(), roles: BTreeSet::new() };
-    let needs_password = !hash.is_empty() && !options.unwrap_or_default().no_password;
-    let set_password = needs_password.then_some(AdminCommand::SetPassword { name, hash });
-    Ok([set_user].into_iter().chain(set_password).collect())
-}
 
-impl Etcd {
-    /// Answers a call of the service Auth.
-    pub(crate) async fn call_auth(
-        &self,
-        method: Method,
-        request: Bytes,
-    ) -> Result<Message, Status> {
-        match method {
-            Method::Authenticate => self.authenticate(decode(request)?).await,
-            Method::AuthStatus
-            | Method::UserList
-            | Method::UserGet
-            | Method::RoleList
-            | Method::RoleGet => self.read_users(method, request).await,
-            _ => self.change_users(method, request).await,
-        }
+    let mut commands = vec![AdminCommand::SetUser { name: name.clone(), roles: BTreeSet::new() }];
+    if !hash.is_empty() && !options.unwrap_or_default().no_password {
+        commands.push(AdminCommand::SetPassword { name, hash });
     }
-
-    /// Returns the newest users, and a header.
-    async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-        let [revision, ..] = self.revisions(Consistency::Linearizable).await?;
-        Ok((self.node.users(), self.header(revision).await?))
-    }
-
-    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
-        let (users, header) = self.users_with_token_key().await?;
-        let users = users.whole_view();
-        let AuthPasswordRequest { name, password, .. } = request;
-        let hash = users.users.get(&name).map(|user| user.password_hash.clone());
-        let is_right = self.passwords.verify(password, hash.unwrap_or_default()).await?;
-        // If the user has changed in the meantime, the token is not valid.
-        match create_token(users, &name).filter(|_| is_right) {
-            Some(token) => Ok(encode(&AuthenticateResponse { header, token })),
-            // The name may be a password that was typed in the wrong place, so the log does not get it.
-            None => Err(invalid("authentication failed, invalid user ID or password")
-                .because("wrong name or password; to set a password: raft user password NAME")),
-        }
-    }
-
-    /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
-    /// after it creates another one, in a log entry that the removed member never gets.
-    async fn users_with_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-        loop {
-            let (users, header) = self.newest_users().await?;
-            match &users.whole_view().token_key {
-                None => return Err(refused("authentication is not enabled")),
-                Some(key) if !key.is_empty() => return Ok((users, header)),
-                Some(_) => {}
-            }
-            let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
-            let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
-            // It is refused if another login was faster.
-            let _set = self.node.as_user(UserId::ROOT).administer(command).await?;
-        }
-    }
-
-    async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        let hash = match password_of(method, request.clone())? {
-            (password, _) if !password.is_empty() => self.passwords.hash(password).await?,
-            (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
-            // Nobody can log in with an empty password.
-            _ => String::new(),
-        };
-        loop {
-            let (users, header) = self.newest_users().await?;
-            self.check_not_standby().await?;
-            let commands = plan(method, request.clone(), hash.clone(), users.whole_view())?;
-            if !commands.is_empty() {
-                let since = users.last_change();
-                let command = AdminCommand::IfUnchanged { since, commands };
-                if let (Err(text), _) = self.node.administer(command).await? {
-                    if self.newest_users().await?.0.last_change() == since {
-                        return Err(Status::refusal(Code::InvalidArgument, text));
-                    }
-                    // Another administrator was faster.
-                    continue;
-                }
-            }
-            return Ok(encode(&AuthResponse { header }));
-        }
-    }
-
-    async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
-        let (users, header) = self.newest_users().await?;
-        let view = users.whole_view();
-        let caller = self.node.user();
-        self.authorize(caller, method)?;
-        let check =
-            |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
-        Ok(match method {
-            Method::AuthStatus => encode(&AuthStatusResponse {
-                header,
-                enabled: view.token_key.is_some(),
-                auth_revision: users.last_change().0,
-            }),
-            Method::UserList => {
-                let users = view.users.keys().cloned().collect();
-                encode(&AuthUserListResponse { header, users })
-            }
-            Method::RoleList => {
-                let roles = view.roles.keys().cloned().collect();
-                encode(&AuthRolesResponse { header, roles })
-            }
-            Method::UserGet => {
-                let AuthNameRequest { name } = decode(request)?;
-                check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
-                let roles = find_user(view, &name)?.roles.iter().cloned().collect();
-                encode(&AuthRolesResponse { header, roles })
-            }
-            _ => {
-                let AuthRoleRequest { role } = decode(request)?;
-                let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
-                check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
-                let mut perm: Vec<AuthPermission> =
-                    find_role(view, &role)?.0.iter().filter_map(message_of).collect();
-                if role == ROOT_ROLE {
-                    let key = Bytes::new();
-                    let range_end = Bytes::from_static(&[0]);
-                    perm =
-                        vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
-                }
-                perm.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
-                encode(&AuthRoleGetResponse { header, perm })
-            }
-        })
-    }
+    Ok(commands)
 }

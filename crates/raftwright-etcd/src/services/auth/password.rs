@@ -81,7 +81,7 @@ impl PasswordHashes {
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let too_many = |_| Status::too_many_requests("many passwords wait to be checked");
-        let _place = self.waiting.try_acquire().map_err(too_many)?;
+        let _permit = self.waiting.try_acquire().map_err(too_many)?;
         let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(failed)?;
         // The work goes on if the client leaves. So the turn ends with it, not with this call.
         let work = spawn_blocking(move || {

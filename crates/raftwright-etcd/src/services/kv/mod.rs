@@ -15,9 +15,132 @@ use crate::messages::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, KeyValue, PutRequest, PutResponse,
     RangeRequest,
 };
-use crate::services::Etcd;
+use crate::method::Method;
 use crate::services::kv::txn::{PREV_KVS, Results, add_operation};
+use crate::services::view::HistoryBounds;
+use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
+
+/// Reads and writes keys for one caller.
+pub(crate) struct KvService<'a> {
+    pub(crate) etcd: &'a Etcd,
+}
+
+/// What a transaction has done.
+pub(crate) struct TxnOutcome {
+    /// Revision after the transaction.
+    pub(crate) revision: u64,
+    /// All conditions held.
+    pub(crate) succeeded: bool,
+    pub(crate) results: Results,
+}
+
+impl KvService<'_> {
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        match method {
+            Method::Range => {
+                let request: RangeRequest = decode(request)?;
+                if !request.serializable {
+                    self.etcd.check_not_learner().await?;
+                }
+                self.range(request).await
+            }
+            Method::Put => self.put(decode(request)?).await,
+            Method::Txn => self.txn(decode(request)?).await,
+            // The state of these calls is large, and would be copied for each of the frequent ones.
+            Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
+            Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
+            Method::Compact => {
+                self.etcd.authorize_again(method)?;
+                Ok(encode(&Box::pin(self.compact(decode(request)?)).await?))
+            }
+            _ => Err(Status::unknown_method()),
+        }
+    }
+
+    async fn put(&self, request: PutRequest) -> Result<Message, Status> {
+        let keeps = request.ignore_value || request.ignore_lease;
+        if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
+            // The store applies this command without decoding it.
+            let put = Txn::put(request.key, request.value);
+            let revision = self.run(Command::Txn(put)).await?.revision;
+            return Ok(Message::of(&PutResponse {
+                header: self.etcd.header(revision).await?,
+                prev_kv: None,
+            }));
+        }
+        let TxnOutcome { revision, mut results, .. } =
+            self.run_operation(&Request::RequestPut(request.clone())).await?;
+        Ok(results.put(&request, self.etcd.header(revision).await?))
+    }
+
+    async fn delete_range(&self, request: DeleteRangeRequest) -> Result<Message, Status> {
+        let operation = Request::RequestDeleteRange(request.clone());
+        let TxnOutcome { revision, mut results, .. } = self.run_operation(&operation).await?;
+        let header = self.etcd.header(revision).await?;
+        match results.0.as_mut_slice() {
+            // The answer to a command has only the first of many deleted values.
+            [Done::Got(old), ..] if old.more => old.records = Vec::new(),
+            _ => return Ok(results.delete_range(&request, |_| header)),
+        }
+
+        // So all of them are read from the history, at the revision before the deletion.
+        let mut message = results.delete_range(&request, |_| header);
+        let DeleteRangeRequest { key, range_end, .. } = request;
+        let revision = revision - 1;
+        let before =
+            RangeRequest { key, range_end, revision: revision.cast_signed(), ..Default::default() };
+        let text = "applied: the keys are deleted, but their previous values cannot be read; do not send the \
+                    request again";
+        let (_, all) =
+            self.find(&before).await.map_err(|_| Status::refusal(Code::Internal, text))?;
+        message.shared_at = Some(revision);
+        Ok(message.with_records(PREV_KVS, all.records))
+    }
+
+    async fn run_operation(&self, operation: &Request) -> Result<TxnOutcome, Status> {
+        let mut txn = Txn::default();
+        add_operation(operation, &mut txn.success)?;
+        self.run(Command::Txn(txn)).await
+    }
+
+    /// Runs a transaction through the log.
+    pub(crate) async fn run(&self, command: Command) -> Result<TxnOutcome, Status> {
+        match self.etcd.write(command).await? {
+            Answer::Txn { revision, succeeded, done } => {
+                Ok(TxnOutcome { revision, succeeded, results: Results(done.into_iter()) })
+            }
+            _ => Err(Refusal::Malformed.into()),
+        }
+    }
+
+    /// Removes the history before a revision. Its own changes can still be watched.
+    pub(crate) async fn compact(
+        &self,
+        request: CompactionRequest,
+    ) -> Result<CompactionResponse, Status> {
+        let wanted = request.revision.max(0).cast_unsigned();
+        let HistoryBounds { newest, compacted, .. } =
+            self.etcd.history_bounds(Consistency::Linearizable).await?;
+        if wanted > newest {
+            return Err(Refusal::Future { revision: newest }.into());
+        }
+        if wanted <= compacted {
+            return Err(Refusal::Compacted { oldest: compacted }.into());
+        }
+
+        let command = if wanted > 2 {
+            Command::Compact(wanted - 1)
+        } else {
+            // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
+            Command::MarkCompacted(wanted)
+        };
+        self.etcd.write(command).await?;
+        // The next watch at this member must find the history compacted.
+        self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
+        Ok(CompactionResponse { header: self.etcd.header(newest).await? })
+    }
+}
 
 /// Returns the keys that a request names by a key and the end of a range.
 pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
@@ -39,89 +162,5 @@ pub(crate) fn key_value(record: &Record) -> KeyValue {
         version: record.version().cast_signed(),
         value: Bytes::copy_from_slice(record.value()),
         lease: record.lease().cast_signed(),
-    }
-}
-
-impl Etcd {
-    pub(crate) async fn put(&self, request: PutRequest) -> Result<Message, Status> {
-        let keeps = request.ignore_value || request.ignore_lease;
-        if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
-            // The store applies this command without decoding it.
-            let put = Txn::put(request.key, request.value);
-            let revision = self.run(Command::Txn(put)).await?.0;
-            return Ok(Message::of(&PutResponse {
-                header: self.header(revision).await?,
-                prev_kv: None,
-            }));
-        }
-        let (revision, mut results) =
-            self.run_operation(&Request::RequestPut(request.clone())).await?;
-        Ok(results.put(&request, self.header(revision).await?))
-    }
-
-    pub(crate) async fn delete_range(
-        &self,
-        request: DeleteRangeRequest,
-    ) -> Result<Message, Status> {
-        let operation = Request::RequestDeleteRange(request.clone());
-        let (revision, mut results) = self.run_operation(&operation).await?;
-        let header = self.header(revision).await?;
-        match results.0.as_mut_slice() {
-            // The answer to a command has only the first of many deleted values.
-            [Done::Got(old), ..] if old.more => old.records = Vec::new(),
-            _ => return Ok(results.delete_range(&request, |_| header)),
-        }
-        let mut message = results.delete_range(&request, |_| header);
-        let DeleteRangeRequest { key, range_end, .. } = request;
-        let revision = revision - 1;
-        let before =
-            RangeRequest { key, range_end, revision: revision.cast_signed(), ..Default::default() };
-        let text = "applied: the keys are deleted, but their previous values cannot be read; do not send the \
-                    request again";
-        let (_, all) =
-            self.find(&before).await.map_err(|_| Status::refusal(Code::Internal, text))?;
-        message.shared_at = Some(revision);
-        Ok(message.with_records(PREV_KVS, all.records))
-    }
-
-    async fn run_operation(&self, operation: &Request) -> Result<(u64, Results), Status> {
-        let mut txn = Txn::default();
-        add_operation(operation, &mut txn.success)?;
-        let (revision, _, results) = self.run(Command::Txn(txn)).await?;
-        Ok((revision, results))
-    }
-
-    /// Runs a transaction. Returns the revision, `true` if all conditions held, and the results.
-    pub(crate) async fn run(&self, command: Command) -> Result<(u64, bool, Results), Status> {
-        match self.write(command).await? {
-            Answer::Txn { revision, succeeded, done } => {
-                Ok((revision, succeeded, Results(done.into_iter())))
-            }
-            _ => Err(Refusal::Malformed.into()),
-        }
-    }
-
-    /// Removes the history before a revision. Its own changes can still be watched.
-    pub(crate) async fn compact(
-        &self,
-        request: CompactionRequest,
-    ) -> Result<CompactionResponse, Status> {
-        let wanted = request.revision.max(0).cast_unsigned();
-        let [newest, _, compacted] = self.revisions(Consistency::Linearizable).await?;
-        if wanted > newest {
-            return Err(Refusal::Future { revision: newest }.into());
-        }
-        let command = if wanted <= compacted {
-            return Err(Refusal::Compacted { oldest: compacted }.into());
-        } else if wanted > 2 {
-            Command::Compact(wanted - 1)
-        } else {
-            // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
-            Command::MarkCompacted(wanted)
-        };
-        self.write(command).await?;
-        // The next watch at this member must find the history compacted.
-        self.node.ready().await.map_err(|_| Status::timed_out())?;
-        Ok(CompactionResponse { header: self.header(newest).await? })
     }
 }

@@ -9,8 +9,7 @@ use tokio::task::spawn_blocking;
 use crate::message::{Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::services::Etcd;
-use crate::services::kv::keys_of;
+use crate::services::kv::{KvService, keys_of};
 use crate::services::view::View;
 use crate::status::{Code, Status};
 
@@ -43,6 +42,19 @@ pub(super) fn has_filters(request: &RangeRequest) -> bool {
     filters != [0; 4]
 }
 
+/// Returns `true` if the revisions of a record are within the bounds of a request. 0 is no bound.
+fn passes_filters(request: &RangeRequest, record: &Record) -> bool {
+    let is_between = |revision: u64, min: i64, max: i64| {
+        let revision = revision.cast_signed();
+        (min == 0 || revision >= min) && (max == 0 || revision <= max)
+    };
+
+    let modified = record.mod_revision();
+    let created = record.create_revision();
+    is_between(modified, request.min_mod_revision, request.max_mod_revision)
+        && is_between(created, request.min_create_revision, request.max_create_revision)
+}
+
 /// Returns `true` if the records have to be sorted or filtered after they were read.
 fn needs_selection(request: &RangeRequest) -> bool {
     let is_sorted =
@@ -62,6 +74,7 @@ pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
         (_, true) if !needs_values => Only::Keys,
         _ => Only::All,
     };
+    // The limit applies after sorting and filtering, so these need all records.
     let limit = if needs_selection(request) { 0 } else { request.limit.max(0).cast_unsigned() };
     let revision = request.revision.max(0).cast_unsigned();
     Ok(Range { keys, revision, limit, only })
@@ -92,22 +105,15 @@ impl Selected {
             if more {
                 records.clear();
             }
-            let is_between = |revision: u64, min: i64, max: i64| {
-                let revision = revision.cast_signed();
-                (min == 0 || revision >= min) && (max == 0 || revision <= max)
-            };
-            records.retain(|record| {
-                let modified = record.mod_revision();
-                let created = record.create_revision();
-                is_between(modified, request.min_mod_revision, request.max_mod_revision)
-                    && is_between(created, request.min_create_revision, request.max_create_revision)
-            });
+            records.retain(|record| passes_filters(request, record));
+
             let target = request.sort_target();
             // In both directions, equal records stay in the order of their keys.
             match request.sort_order() {
                 SortOrder::Descend => records.sort_by(|left, right| compare(target, right, left)),
                 _ => records.sort_by(|left, right| compare(target, left, right)),
             }
+
             let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
             if let Some(limit) = limit.filter(|limit| *limit < records.len()) {
                 records.truncate(limit);
@@ -126,10 +132,10 @@ impl Selected {
     }
 }
 
-impl Etcd {
-    pub(crate) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
+impl KvService<'_> {
+    pub(super) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
         let (revision, selected) = self.find(&request).await?;
-        let mut message = selected.into_message(self.header(revision).await?);
+        let mut message = selected.into_message(self.etcd.header(revision).await?);
         message.shared_at = Some(revision);
         message.kind = Kind::Read;
         Ok(message)
@@ -140,12 +146,12 @@ impl Etcd {
         let consistency =
             if request.serializable { Consistency::Local } else { Consistency::Linearizable };
         let range = range_of(request)?;
-        let mut view = self.view(consistency, oldest_wanted(request)).await?;
+        let mut view = self.etcd.view(consistency, oldest_wanted(request)).await?;
         Ok((view.revision(), self.select(&mut view, request, &range).await?))
     }
 
     /// Answers a request from a view. `range` is what [`range_of`] returns for it.
-    pub(crate) async fn select(
+    pub(super) async fn select(
         &self,
         view: &mut View<'_>,
         request: &RangeRequest,
@@ -159,17 +165,20 @@ impl Etcd {
         // Only the tree of the newest revision counts its keys.
         let is_counted =
             [0, view.revision()].contains(&range.revision) && !matches!(range.keys, Keys::One(_));
+
         let mut records = Records::new(Vec::new(), !request.keys_only);
         let mut seen = 0;
         let visit = |record: &Record| {
             seen += 1;
             if seen > limit {
+                // Past the limit, the scan goes on only to count.
                 return (!is_counted).then_some(0);
             }
             records.push(record);
             Some(FOUND_BYTES)
         };
         view.scan(&range.keys, range.revision, visit).await?;
+
         let more = seen > limit && range.only != Only::Count;
         let count = if is_counted { view.count(&range.keys)? } else { seen } as u64;
         if !needs_selection(request) {
@@ -180,13 +189,13 @@ impl Etcd {
 
     async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {
         let count = found.records.len();
-        self.spend(count * SORT_WORK).await;
+        self.etcd.spend(count * SORT_WORK).await;
         if count <= SORTED_HERE_MAX {
             return Ok(Selected::of(request, found));
         }
         // The work goes on if the client leaves.
         let request = request.clone();
-        let charge = self.charge(count * FOUND_BYTES)?;
+        let charge = self.etcd.charge(count * FOUND_BYTES)?;
         let sorted = spawn_blocking(move || (Selected::of(&request, found), charge)).await;
         sorted.map(|(selected, _)| selected).map_err(|error| Status::refusal(Code::Internal, error))
     }

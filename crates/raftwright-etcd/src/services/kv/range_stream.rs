@@ -6,7 +6,7 @@
 use crate::message::{Kind, Message, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::services::Etcd;
+use crate::services::kv::KvService;
 use crate::services::kv::range::{FOUND_BYTES, Selected, has_filters, range_of};
 use crate::status::{Code, Status};
 
@@ -25,12 +25,16 @@ const RECORD_WORK: usize = 64;
 
 fn check_options(request: &RangeRequest) -> Result<(), Status> {
     range_of(request)?;
-    let what = match (request.sort_order(), request.sort_target()) {
-        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) if !has_filters(request) => {
-            return Ok(());
-        }
-        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => "revision filters",
-        _ => "custom sort orders",
+    let has_default_order = matches!(
+        (request.sort_order(), request.sort_target()),
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key)
+    );
+    let what = if !has_default_order {
+        "custom sort orders"
+    } else if has_filters(request) {
+        "revision filters"
+    } else {
+        return Ok(());
     };
     Err(Status::with_text(Code::Unimplemented, format!("RangeStream does not support {what}")))
 }
@@ -46,12 +50,13 @@ fn next_count(count: usize, bytes: usize) -> usize {
     }
 }
 
-impl Etcd {
+impl KvService<'_> {
     /// Returns all messages of the stream, with their gRPC frames.
-    pub(crate) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
+    pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
         let (revision, Selected { records, count, more }) = self.find(&request).await?;
-        let _moved = self.charge(records.list().len() * FOUND_BYTES)?;
+        let _moved = self.etcd.charge(records.list().len() * FOUND_BYTES)?;
+
         let mut rest = records.into_list().into_iter();
         let mut all = Message::default();
         let mut wanted = FIRST_RECORDS;
@@ -66,12 +71,13 @@ impl Etcd {
                 records.push(&record);
             }
             if rest.as_slice().is_empty() {
-                let last =
-                    Selected { records, count, more }.into_message(self.header(revision).await?);
+                let last = Selected { records, count, more }
+                    .into_message(self.etcd.header(revision).await?);
                 all.append(last.into_field(RANGE_RESPONSE).into_frame());
                 return Ok(all);
             }
-            self.spend(wanted * RECORD_WORK).await;
+
+            self.etcd.spend(wanted * RECORD_WORK).await;
             wanted = next_count(wanted, records.bytes());
             let message = Selected { records, count: 0, more: false }.into_message(None);
             all.append(message.into_field(RANGE_RESPONSE).into_frame());

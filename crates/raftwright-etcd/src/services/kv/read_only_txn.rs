@@ -6,7 +6,7 @@ use raftwright_store::{Compare, Record, Test, Txn, permits_txn};
 use crate::message::{Kind, Message};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
-use crate::services::Etcd;
+use crate::services::kv::KvService;
 use crate::services::kv::range::{oldest_wanted, range_of};
 use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
 use crate::services::view::View;
@@ -49,7 +49,7 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
     view.scan(&compare.keys(), 0, visit).await.map(|()| holds)
 }
 
-impl Etcd {
+impl KvService<'_> {
     /// Answers a request for which [`is_read_only`] holds. `txn` is the same as a transaction of the store.
     pub(super) async fn read_only_txn(
         &self,
@@ -59,15 +59,15 @@ impl Etcd {
         txn.check()?;
         let mut ranges = Vec::new();
         add_ranges(request, &mut ranges);
-        let consistency = match !ranges.is_empty() && ranges.iter().all(|range| range.serializable)
-        {
-            true => Consistency::Local,
-            false => Consistency::Linearizable,
-        };
+        let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
+        let consistency =
+            if is_serializable { Consistency::Local } else { Consistency::Linearizable };
         let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(u64::MAX);
-        let mut view = self.view(consistency, oldest).await?;
+        let mut view = self.etcd.view(consistency, oldest).await?;
+        // The user needs the permissions for both branches, whichever runs.
         view.check(|user| permits_txn(user, txn))?;
-        let header = self.header(view.revision()).await?;
+
+        let header = self.etcd.header(view.revision()).await?;
         let mut message = self.run_in_view(&mut view, request, header).await?;
         message.shared_at = Some(view.revision());
         message.kind = Kind::Read;
@@ -84,6 +84,7 @@ impl Etcd {
         for compare in &request.compare {
             succeeded = succeeded && holds(view, &compare_of(compare)?).await?;
         }
+
         let mut message = txn_response(header, succeeded);
         for operation in if succeeded { &request.success } else { &request.failure } {
             let operation = request_of(operation)?;

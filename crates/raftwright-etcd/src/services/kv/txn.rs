@@ -12,10 +12,9 @@ use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::services::Etcd;
-use crate::services::kv::keys_of;
 use crate::services::kv::range::{Selected, range_of};
 use crate::services::kv::read_only_txn::is_read_only;
+use crate::services::kv::{KvService, TxnOutcome, keys_of};
 use crate::status::{Code, Status};
 
 /// Numbers of the fields with the previous records in a `PutResponse` and in a `DeleteRangeResponse`.
@@ -126,7 +125,9 @@ fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     let compares = request.compare.iter().map(compare_of).collect::<Result<_, _>>()?;
     let mut txn = Txn { compares, ..Txn::default() };
     for (from, to) in [(&request.success, &mut txn.success), (&request.failure, &mut txn.failure)] {
-        from.iter().try_for_each(|operation| add_operation(request_of(operation)?, to))?;
+        for operation in from {
+            add_operation(request_of(operation)?, to)?;
+        }
     }
     Ok(txn)
 }
@@ -144,6 +145,7 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
         ) => *number,
         _ => 0,
     };
+
     // The store compares unsigned numbers. Each of them is greater than a negative one, and differs from its cast.
     let is_negative = number < 0 && compare.target() != CompareTarget::Value;
     let is = match compare.result() {
@@ -154,6 +156,7 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
         CompareResult::Less => Is::Less,
         CompareResult::NotEqual => Is::NotEqual,
     };
+
     let number = number.cast_unsigned();
     let test = match compare.target() {
         CompareTarget::Version => Test::Version(is, number),
@@ -241,15 +244,17 @@ impl Results {
     }
 }
 
-impl Etcd {
+impl KvService<'_> {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<Message, Status> {
         let txn = txn_of(&request)?;
         if is_read_only(&request) {
             return Box::pin(self.read_only_txn(&request, &txn)).await;
         }
-        let (revision, succeeded, mut results) = self.run(Command::Txn(txn)).await?;
+
+        let TxnOutcome { revision, succeeded, mut results } = self.run(Command::Txn(txn)).await?;
+        // A transaction that changes no key creates no revision.
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
-        results.txn(&request, self.header(revision).await?, succeeded, &mut revisions)
+        results.txn(&request, self.etcd.header(revision).await?, succeeded, &mut revisions)
     }
 }

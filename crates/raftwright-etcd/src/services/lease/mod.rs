@@ -2,19 +2,21 @@
 
 pub(crate) mod renewals;
 
-use raftwright::budget::Charge;
+use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, Refusal, Store};
 use tokio::time::Instant;
 
+use crate::message::Message;
 use crate::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::services::Etcd;
+use crate::method::Method;
+use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
 /// Shortest and longest time of a lease in seconds, as in etcd.
@@ -26,15 +28,27 @@ pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 const REQUEST_WORK: usize = 256;
 const LEASE_WORK: usize = 32;
 
-/// Work and memory for a key or a lease in a list.
-pub(super) const LISTED_BYTES: usize = 128;
-
-/// Converts milliseconds to whole seconds.
-const fn seconds(milliseconds: u64) -> i64 {
-    (milliseconds / 1000).cast_signed()
+/// Grants, renews, revokes and lists leases for one caller.
+pub(crate) struct LeaseService<'a> {
+    pub(crate) etcd: &'a Etcd,
 }
 
-impl Etcd {
+impl LeaseService<'_> {
+    pub(super) async fn call(&self, method: Method, request: Bytes) -> Result<Message, Status> {
+        Ok(match method {
+            Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
+            Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
+            // The JSON gateway renews one lease in each request. gRPC has a stream for this.
+            Method::LeaseKeepAlive => {
+                let responses = self.renew_leases(&[decode(request)?]).await?;
+                responses.first().map(encode).unwrap_or_default()
+            }
+            Method::LeaseTimeToLive => encode(&self.lease_time(decode(request)?).await?),
+            Method::LeaseLeases => encode(&self.list_leases(decode(request)?).await?),
+            _ => return Err(Status::unknown_method()),
+        })
+    }
+
     pub(crate) async fn grant_lease(
         &self,
         request: LeaseGrantRequest,
@@ -43,6 +57,7 @@ impl Etcd {
             return Err(Status::new(Code::OutOfRange, "too large lease TTL")
                 .because(format_args!("a lease lasts at most {TTL_MAX} s; ask for less")));
         }
+
         let ttl = request.ttl.max(TTL_MIN);
         let ttl_ms = ttl.cast_unsigned() * 1000;
         let sent = Instant::now();
@@ -51,10 +66,10 @@ impl Etcd {
                 0 => rand::random_range(1..i64::MAX),
                 id => id,
             };
-            match self.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
+            match self.etcd.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
                 Ok(Answer::Changed { revision }) => {
-                    self.renewals.note_grant(id.cast_unsigned(), sent, ttl_ms);
-                    let header = self.header(revision).await?;
+                    self.etcd.renewals.note_grant(id.cast_unsigned(), sent, ttl_ms);
+                    let header = self.etcd.header(revision).await?;
                     return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
                 }
                 Ok(_) => return Err(Refusal::Malformed.into()),
@@ -65,13 +80,13 @@ impl Etcd {
         }
     }
 
-    pub(crate) async fn revoke_lease(
+    async fn revoke_lease(
         &self,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Status> {
-        match self.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
+        match self.etcd.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
             Answer::Changed { revision } => {
-                Ok(LeaseRevokeResponse { header: self.header(revision).await? })
+                Ok(LeaseRevokeResponse { header: self.etcd.header(revision).await? })
             }
             _ => Err(Refusal::Malformed.into()),
         }
@@ -82,11 +97,12 @@ impl Etcd {
         &self,
         requests: &[LeaseKeepAliveRequest],
     ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
-        let _place = self.caller.renewals.acquire().await;
-        self.caller.renewal_work.spend(REQUEST_WORK + requests.len() * LEASE_WORK).await;
+        let _permit = self.etcd.caller.renewals.acquire().await;
+        self.etcd.caller.renewal_work.spend(REQUEST_WORK + requests.len() * LEASE_WORK).await;
+
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-        let (revision, ttls_ms) = self.renewals.renew(self.node.user(), ids).await?;
-        let header = self.header(revision).await?;
+        let (revision, ttls_ms) = self.etcd.renewals.renew(self.etcd.node.user(), ids).await?;
+        let header = self.etcd.header(revision).await?;
         let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
             header,
             id: request.id,
@@ -95,23 +111,19 @@ impl Etcd {
         Ok(requests.iter().zip(ttls_ms).map(response).collect())
     }
 
-    /// Waits for the turns to build a list of keys or leases, and charges its memory.
-    pub(super) async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
-        self.spend(items * LISTED_BYTES).await;
-        self.charge(items * LISTED_BYTES)
-    }
-
-    pub(crate) async fn lease_time(
+    async fn lease_time(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         // This changes nothing, but tells the store the present cluster time.
-        self.write(Command::RenewLeases(Vec::new())).await?;
+        self.etcd.write(Command::RenewLeases(Vec::new())).await?;
+
         let id = request.id;
         let count =
             |store: &Store| store.lease(id.cast_unsigned()).map_or(0, |lease| lease.keys.len());
-        let keys = if request.keys { self.read_own(count).await? } else { 0 };
-        let _list = self.begin_list(keys).await?;
+        let keys = if request.keys { self.etcd.read_own(count).await? } else { 0 };
+        let _list = self.etcd.begin_list(keys).await?;
+
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
@@ -119,7 +131,9 @@ impl Etcd {
                 let left = lease.ends_at.saturating_sub(store.time_ms());
                 response.ttl = seconds(if store.is_standby() { lease.ttl_ms } else { left });
                 response.granted_ttl = seconds(lease.ttl_ms);
-                response.keys = lease.keys.iter().take_while(|_| request.keys).cloned().collect();
+                if request.keys {
+                    response.keys = lease.keys.iter().cloned().collect();
+                }
             }
             (store.revision(), response)
         };
@@ -127,31 +141,36 @@ impl Etcd {
             response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
         };
         let (revision, mut response) =
-            self.node.read_inline(Consistency::Linearizable, read, permits).await?;
-        response.header = self.header(revision).await?;
+            self.etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
+        response.header = self.etcd.header(revision).await?;
         Ok(response)
     }
 
-    pub(crate) async fn list_leases(
-        &self,
-        _: LeaseLeasesRequest,
-    ) -> Result<LeaseLeasesResponse, Status> {
+    async fn list_leases(&self, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
         // As in etcd, the user must be allowed to read the keys of all leases.
-        let user = self.node.user();
-        let count = self.read_own(Store::lease_count).await?;
-        let _list = self.begin_list(count).await?;
+        let user = self.etcd.node.user();
+        let count = self.etcd.read_own(Store::lease_count).await?;
+        let _list = self.etcd.begin_list(count).await?;
+
         let read = |store: &Store| {
             let ids = store.lease_ids();
             let mut keys =
                 ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
-            let checked = self.node.users().check(user, |permissions| {
+            let checked = self.etcd.node.users().check(user, |permissions| {
                 keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
             });
             checked.map(|()| (store.revision(), ids))
         };
-        let listed = self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
+        let listed =
+            self.etcd.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
         let (revision, ids) = listed.map_err(Status::permission_denied)?;
+
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
-        Ok(LeaseLeasesResponse { header: self.header(revision).await?, leases })
+        Ok(LeaseLeasesResponse { header: self.etcd.header(revision).await?, leases })
     }
+}
+
+/// Converts milliseconds to whole seconds.
+const fn seconds(milliseconds: u64) -> i64 {
+    (milliseconds / 1000).cast_signed()
 }

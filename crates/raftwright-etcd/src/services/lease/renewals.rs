@@ -82,7 +82,9 @@ impl Renewals {
         let renewed = timeout(REQUEST_TIMEOUT, self.send_in_time(user, &ids, sent)).await;
         let (revision, ttls_ms) = renewed.unwrap_or_else(|_| Err(Status::timed_out()))?;
         let mut ends = locked(&self.ends);
-        ids.iter().zip(&ttls_ms).for_each(|(id, ttl_ms)| ends.record(*id, sent, *ttl_ms));
+        for (id, ttl_ms) in ids.iter().zip(&ttls_ms) {
+            ends.record(*id, sent, *ttl_ms);
+        }
         Ok((revision, ttls_ms))
     }
 
@@ -143,12 +145,14 @@ async fn send_commands(node: Node<Store>, mut queue: mpsc::Receiver<Request>) {
     while let Some(first) = queue.recv().await {
         let mut count = first.ids.len();
         let mut requests = vec![first];
+        // The size of the next request is unknown, so the largest one must still fit.
         while count + REQUEST_IDS_MAX <= RENEWED_MAX
             && let Ok(request) = queue.try_recv()
         {
             count += request.ids.len();
             requests.push(request);
         }
+
         let is_busy = requests.len() >= BUSY_REQUESTS;
         let mut by_user = BTreeMap::<UserId, Vec<Request>>::new();
         for request in requests {

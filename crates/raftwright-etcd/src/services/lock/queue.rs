@@ -14,7 +14,8 @@ use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
-use crate::services::kv::key_value;
+use crate::services::kv::{KvService, TxnOutcome, key_value};
+use crate::services::lease::LeaseService;
 use crate::status::{Code, Status};
 
 /// Seconds of the lease for a request that names none, as in etcd.
@@ -32,6 +33,9 @@ pub(crate) struct Place {
     pub(crate) lease: i64,
 }
 
+/// The first place in a queue, and the header of the response.
+type Turn = (Place, Option<ResponseHeader>);
+
 /// Returns an error that has no code in etcd.
 pub(crate) fn failure(text: &str) -> Status {
     Status::with_text(Code::Unknown, text.into())
@@ -44,44 +48,63 @@ pub(crate) fn queue_range(name: &Bytes) -> RangeRequest {
     RangeRequest { key, range_end, sort_target: SortTarget::Create.into(), ..Default::default() }
 }
 
-impl Etcd {
+/// The queues of all locks and elections, with the rights of one caller.
+pub(crate) struct Queues<'a> {
+    pub(crate) etcd: &'a Arc<Etcd>,
+}
+
+impl Queues<'_> {
     /// Joins a queue and waits for the first place. Returns it, and the header of the response. If the
     /// caller stops waiting, the key is deleted.
     pub(crate) async fn wait_for_turn(
-        self: &Arc<Self>,
+        &self,
         name: Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<(Place, Option<ResponseHeader>), Status> {
-        let (mut caller, result) = oneshot::channel();
-        let etcd = Arc::clone(self);
+    ) -> Result<Turn, Status> {
+        let (caller, result) = oneshot::channel();
+        let etcd = Arc::clone(self.etcd);
         // The task outlives a call that is cancelled.
-        let charge = self.charge(TASK_BYTES + name.len() + value.len())?;
+        let charge = self.etcd.charge(TASK_BYTES + name.len() + value.len())?;
         tokio::spawn(async move {
             let _charge = charge;
-            let place = match etcd.join_queue(&name, lease, value).await {
-                Ok(place) => place,
-                Err(status) => {
-                    // The caller may have gone.
-                    let _told = caller.send(Err(status));
-                    return;
-                }
-            };
-            let turn = tokio::select! {
-                turn = etcd.wait_until_first(&name, &place) => Some(turn),
-                () = caller.closed() => None,
-                () = etcd.reach_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
-            };
-            let is_first = matches!(turn, Some(Ok(_)));
-            let answer = turn.map(|turn| turn.map(|header| (place.clone(), header)));
-            let is_heard = answer.is_some_and(|answer| caller.send(answer).is_ok());
-            if !is_first || !is_heard {
-                // If this fails, the key is deleted at the end of its lease.
-                let _left =
-                    etcd.run_if_held(&place, Op::Delete(Keys::One(place.key.clone()))).await;
-            }
+            Queues { etcd: &etcd }.wait_for_caller(&name, lease, value, caller).await;
         });
         result.await.unwrap_or_else(|_| Err(Status::timed_out()))
+    }
+
+    /// Waits in a queue on behalf of a caller. Leaves it again unless the caller learns that it is the first.
+    async fn wait_for_caller(
+        &self,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+        mut caller: oneshot::Sender<Result<Turn, Status>>,
+    ) {
+        let place = match self.join_queue(name, lease, value).await {
+            Ok(place) => place,
+            Err(status) => {
+                // The caller may have gone.
+                let _sent = caller.send(Err(status));
+                return;
+            }
+        };
+
+        let turn = tokio::select! {
+            turn = self.wait_until_first(name, &place) => Some(turn),
+            () = caller.closed() => None,
+            () = self.etcd.reach_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
+        };
+        if let Some(turn) = turn {
+            let is_first = turn.is_ok();
+            let sent = caller.send(turn.map(|header| (place.clone(), header)));
+            if is_first && sent.is_ok() {
+                return;
+            }
+        }
+
+        // If this fails, the key is deleted at the end of its lease.
+        let _left = self.run_if_held(&place, Op::Delete(Keys::One(place.key.clone()))).await;
     }
 
     /// Creates the key of a place in a queue. If it exists, the same client repeats its request.
@@ -90,10 +113,12 @@ impl Etcd {
         if name.len() + 17 > KEY_BYTES_MAX {
             return Err(Refusal::KeyTooLong.into());
         }
+        let leases = LeaseService { etcd: self.etcd };
         let lease = match lease {
-            0 => self.grant_lease(LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
+            0 => leases.grant_lease(LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
             lease => lease,
         };
+
         let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
         let put = Op::Update {
             key: key.clone(),
@@ -105,10 +130,14 @@ impl Etcd {
             success: vec![put.clone()],
             failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
         };
-        let (revision, is_new, mut results) = self.run(Command::Txn(txn)).await?;
+        let kv = KvService { etcd: self.etcd };
+        let TxnOutcome { revision, succeeded: is_new, mut results } =
+            kv.run(Command::Txn(txn)).await?;
         if is_new {
             return Ok(Place { key, created: revision.cast_signed(), lease });
         }
+
+        // The client keeps its place, and only its value may change.
         let Some(Done::Got(found)) = results.0.next() else {
             return Err(Refusal::Malformed.into());
         };
@@ -125,7 +154,8 @@ impl Etcd {
         let test = Test::Created(Is::Equal, place.created.cast_unsigned());
         let compares = vec![Compare { key: place.key.clone(), test }];
         let txn = Txn { compares, success: vec![op], failure: Vec::new() };
-        let (revision, is_held, _) = self.run(Command::Txn(txn)).await?;
+        let kv = KvService { etcd: self.etcd };
+        let TxnOutcome { revision, succeeded: is_held, .. } = kv.run(Command::Txn(txn)).await?;
         Ok((revision, is_held))
     }
 
@@ -142,14 +172,15 @@ impl Etcd {
             keys_only: true,
             ..queue_range(name)
         };
-        let mut changes = self.changes();
+        let mut changes = self.etcd.changes();
         loop {
-            let (revision, found) = self.find(&request).await?;
+            let kv = KvService { etcd: self.etcd };
+            let (revision, found) = kv.find(&request).await?;
             let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
             let kvs: Vec<KeyValue> = found.records.list().iter().map(without_value).collect();
             // The own key, and the one before it.
             match &kvs[..] {
-                [own] if own.key == place.key => return self.header(revision).await,
+                [own] if own.key == place.key => return self.etcd.header(revision).await,
                 [own, _] if own.key == place.key => {
                     self.wait_for_change(&mut changes, &kvs).await?
                 }
@@ -167,7 +198,7 @@ impl Etcd {
         let is_same = |store: &Store| {
             kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
         };
-        while self.read_own(is_same).await? {
+        while self.etcd.read_own(is_same).await? {
             changes.changed().await.map_err(|_| Status::timed_out())?;
         }
         Ok(())

@@ -18,9 +18,8 @@ use tokio::task::spawn_blocking;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
-use crate::services::Etcd;
 use crate::services::long_responses::STALL_MAX;
-use crate::services::maintenance::ETCD_VERSION;
+use crate::services::maintenance::{ETCD_VERSION, MaintenanceService};
 use crate::status::{Code, Status};
 
 /// Maximum bytes of the file in a response.
@@ -32,39 +31,42 @@ pub(crate) const SNAPSHOTS_MAX: usize = 2;
 /// Responses of a stream; an error ends it.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-/// Sends a snapshot, which has all writes that were acknowledged before.
-pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
-    let place = tokio::select! {
-        place = Arc::clone(&etcd.snapshots).acquire_owned() => place,
-        () = responses.closed() => return,
-    };
-    let sent = read_and_send(&etcd, responses.clone()).await;
-    drop(place);
-    if let Err(status) = sent {
-        _ = responses.send(Err(status)).await;
+impl MaintenanceService<'_> {
+    /// Sends a snapshot, which has all writes that were acknowledged before.
+    pub(crate) async fn snapshot(&self, responses: Responses) {
+        let permit = tokio::select! {
+            permit = Arc::clone(&self.etcd.snapshots).acquire_owned() => permit,
+            () = responses.closed() => return,
+        };
+        let sent = self.read_and_send(responses.clone()).await;
+        drop(permit);
+        if let Err(status) = sent {
+            _ = responses.send(Err(status)).await;
+        }
     }
-}
 
-async fn read_and_send(etcd: &Etcd, responses: Responses) -> Result<(), Status> {
-    let read = |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
-    let read = etcd.node.read(Consistency::Linearizable, read).await;
-    // The user may have lost the rights since the request began.
-    etcd.check_administrator(etcd.node.user())?;
-    let (map, compacted, awaits_import) = read?;
-    if awaits_import {
-        // A valid file without keys could take the place of a good backup.
-        let text =
-            "this standby has no data yet; wait for its import, or take the snapshot at its source";
-        return Err(Status::refusal(Code::FailedPrecondition, text));
+    async fn read_and_send(&self, responses: Responses) -> Result<(), Status> {
+        let read =
+            |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
+        let read = self.etcd.node.read(Consistency::Linearizable, read).await;
+        // The user may have lost the rights since the request began.
+        self.etcd.check_administrator(self.etcd.node.user())?;
+        let (map, compacted, awaits_import) = read?;
+        if awaits_import {
+            // A valid file without keys could take the place of a good backup.
+            let text = "this standby has no data yet; wait for its import, or take the snapshot at its source";
+            return Err(Status::refusal(Code::FailedPrecondition, text));
+        }
+        let users = self.etcd.node.users();
+        let header = self.etcd.header(map.revision()).await?;
+        // The client may have gone; then the rest is not sent.
+        let send = move || send(&Export::new(&map, compacted, &users), header, responses);
+        spawn_blocking(send).await.ok().and_then(Result::ok).ok_or_else(|| {
+            let text =
+                "the snapshot is incomplete, because it was not read for a minute; take another";
+            Status::refusal(Code::Unavailable, text)
+        })
     }
-    let users = etcd.node.users();
-    let header = etcd.header(map.revision()).await?;
-    // The client may have gone; then the rest is not sent.
-    let send = move || send(&Export::new(&map, compacted, &users), header, responses);
-    spawn_blocking(send).await.ok().and_then(Result::ok).ok_or_else(|| {
-        let text = "the snapshot is incomplete, because it was not read for a minute; take another";
-        Status::refusal(Code::Unavailable, text)
-    })
 }
 
 /// Sends a snapshot, and then the hash of its bytes.

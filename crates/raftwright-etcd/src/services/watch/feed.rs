@@ -186,9 +186,12 @@ impl Feed {
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
         let mut mark = |watchers: &Watchers, after| {
-            watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
+            for ((_, id), marks) in watchers {
+                marks.mark(*id, after);
+            }
             marked += watchers.len();
         };
+
         // Watchers of the same key are marked once, for its first change.
         let mut seen = HashSet::new();
         for KeyChange { record, .. } in &changes {
@@ -198,6 +201,8 @@ impl Feed {
                 mark(watchers, record.mod_revision() - 1);
             }
         }
+
+        // A range has changed if the first changed key from its start on is before its end.
         let mut keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
         keys.sort_unstable();
         for ((from, end), watchers) in &self.ranges {
@@ -206,6 +211,7 @@ impl Feed {
                 mark(watchers, self.recent.through());
             }
         }
+
         self.recent.push(changes, through);
         marked
     }

@@ -28,6 +28,7 @@ use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::services::Etcd;
+use crate::services::view::HistoryBounds;
 use crate::services::watch::feed::{EVENT_BYTES, Marks, watcher_bytes};
 use crate::status::Status;
 
@@ -54,6 +55,31 @@ const NO_WATCHER: i64 = -1;
 
 /// Reason for the end of a watch whose user may not read the keys, or not any more.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
+/// Opens streams of watchers for one caller.
+pub(crate) struct WatchService<'a> {
+    pub(crate) etcd: &'a Arc<Etcd>,
+}
+
+impl WatchService<'_> {
+    /// Returns the responses to the requests of one client, until it ends the stream. An error is the last item.
+    pub(crate) fn watch<R>(
+        &self,
+        requests: R,
+    ) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
+    where
+        R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+    {
+        let stream = WatchStream::new(Arc::clone(self.etcd), requests);
+        stream::unfold(Some(stream), async |stream| {
+            let mut stream = stream?;
+            match stream.next().await {
+                Ok(responses) => Some((Ok(responses), Some(stream))),
+                Err(status) => Some((Err(status), None)),
+            }
+        })
+    }
+}
 
 #[derive(Debug)]
 struct Watcher {
@@ -88,20 +114,6 @@ struct WatchStream {
     wants_progress: bool,
     progress: Interval,
     responses: Vec<Message>,
-}
-
-/// Returns the responses to the requests of one client, until it ends the stream. An error is the last item.
-pub(crate) fn serve(
-    etcd: Arc<Etcd>,
-    requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
-) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send {
-    stream::unfold(Some(WatchStream::new(etcd, requests)), async |stream| {
-        let mut stream = stream?;
-        match stream.next().await {
-            Ok(responses) => Some((Ok(responses), Some(stream))),
-            Err(status) => Some((Err(status), None)),
-        }
-    })
 }
 
 impl WatchStream {
@@ -141,7 +153,10 @@ impl WatchStream {
             }
             let may_report = self.wants_progress && marks.is_empty();
             let wanted = if may_report { self.newest_known() } else { 0 };
-            self.work += if may_report { self.watchers.len() * REVISION_WORK } else { 0 };
+            if may_report {
+                self.work += self.watchers.len() * REVISION_WORK;
+            }
+
             let has_changes = async {
                 marks.wait().await;
                 etcd.wait_for_room(2 * EVENT_BYTES).await;
@@ -166,6 +181,7 @@ impl WatchStream {
         let header = self.etcd.header(revision).await?;
         self.newest = self.newest.max(revision);
         self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
+
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
         message.shared_at = first.as_ref().map(|record| record.mod_revision() - 1);
@@ -210,9 +226,11 @@ impl WatchStream {
         let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
         started.map_err(|_| Status::starting())?;
         self.etcd.apply_own_writes().await?;
-        let [revision, oldest, compacted] = self.etcd.revisions(Consistency::Local).await?;
+        let HistoryBounds { newest: revision, oldest, compacted } =
+            self.etcd.history_bounds(Consistency::Local).await?;
         // Then the first response has all past changes, as in etcd.
         self.etcd.reach(revision).await;
+
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
             0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),
@@ -232,12 +250,14 @@ impl WatchStream {
         if request.watch_id == 0 {
             self.next_id = watch_id + 1;
         }
+
         let response = WatchResponse { watch_id, created: true, ..Default::default() };
         self.respond(revision, response, Vec::new()).await?;
         if cursor.after() < oldest || (1..compacted.cast_signed()).contains(&request.start_revision)
         {
             return self.cancel_compacted(watch_id, compacted).await;
         }
+        // The feed marks only for new changes. This mark makes the watcher read the past ones.
         self.marks.mark(watch_id, cursor.after());
         Ok(())
     }
@@ -267,12 +287,16 @@ impl WatchStream {
             log_refusal("a watch", &format!("{error}; watch prefixes instead of keys"));
             return Err("etcdserver: too many requests");
         }
+
         self.etcd.feed().add(&selection.keys, (self.number, watch_id), &self.marks);
-        let has_progress = request.progress_notify;
-        let accepts_fragments = request.fragment;
-        let copy = self.etcd.feed().copy();
-        let watcher =
-            Watcher { selection, cursor, copy, has_progress, accepts_fragments, is_idle: true };
+        let watcher = Watcher {
+            selection,
+            cursor,
+            copy: self.etcd.feed().copy(),
+            has_progress: request.progress_notify,
+            accepts_fragments: request.fragment,
+            is_idle: true,
+        };
         self.watchers.insert(watch_id, watcher);
         Ok(())
     }
@@ -328,19 +352,25 @@ impl WatchStream {
             None => match read_store(&self.etcd, &watcher.selection, after).await? {
                 Ok(read) => read,
                 Err(compacted) => {
-                    return self.cancel_compacted(watch_id, compacted).await.map(|()| 0);
+                    self.cancel_compacted(watch_id, compacted).await?;
+                    return Ok(0);
                 }
             },
         };
+
+        // A standby has replaced its copy, so the revisions that the client knows mean nothing.
         if watcher.copy != self.etcd.feed().copy() {
             self.newest = 0;
             let revision = self.etcd.feed().through();
-            return self.cancel_compacted(watch_id, revision).await.map(|()| 0);
+            self.cancel_compacted(watch_id, revision).await?;
+            return Ok(0);
         }
         // The permission may have ended since the last changes.
         if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
-            return self.cancel_denied(watch_id).await.map(|()| 0);
+            self.cancel_denied(watch_id).await?;
+            return Ok(0);
         }
+
         watcher.cursor.advance(through);
         self.work += RESPONSE_WORK + through.saturating_sub(after) as usize * REVISION_WORK;
         if through < self.etcd.feed().through() {
@@ -349,6 +379,7 @@ impl WatchStream {
         if events.is_empty() {
             return Ok(0);
         }
+
         watcher.is_idle = false;
         let accepts_fragments = watcher.accepts_fragments;
         let bytes = events.iter().map(KeyChange::bytes).sum();
@@ -365,11 +396,13 @@ impl WatchStream {
     async fn send_progress(&mut self) -> Result<(), Status> {
         let wanted = self.newest_known();
         let revision = {
+            // The feed advances and marks watchers under this lock, so revision and marks agree.
             let feed = self.etcd.feed();
-            Some(feed.through())
-                .filter(|through| allows_progress(*through, wanted, !self.marks.is_empty()))
+            if !allows_progress(feed.through(), wanted, !self.marks.is_empty()) {
+                return Ok(());
+            }
+            feed.through()
         };
-        let Some(revision) = revision else { return Ok(()) };
         self.wants_progress = false;
         let response = WatchResponse { watch_id: NO_WATCHER, ..Default::default() };
         self.respond(revision, response, Vec::new()).await
@@ -393,6 +426,7 @@ impl WatchStream {
             }
             feed.through()
         };
+
         for watch_id in idle {
             let response = WatchResponse { watch_id, ..Default::default() };
             self.respond(revision, response, Vec::new()).await?;

@@ -17,6 +17,7 @@ use crate::messages::{
     CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest, TxnResponse,
     WatchCancelRequest, WatchProgressRequest,
 };
+use crate::services::kv::KvService;
 
 /// Limit for every wait. Nothing takes this long on a working system.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +34,7 @@ impl Client {
         let (requests, receiver) = mpsc::unbounded_channel();
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
-        let responses = serve(Arc::clone(etcd), receiver).boxed();
+        let responses = WatchService { etcd }.watch(receiver).boxed();
         Self { requests, responses, ready: Vec::new().into_iter() }
     }
 
@@ -139,7 +140,7 @@ async fn change(etcd: &Etcd, number: u64) -> i64 {
         operations.push(RequestOp { request: Some(request) });
     }
     let txn = TxnRequest { success: operations, ..Default::default() };
-    let response = etcd.txn(txn).await.expect("it is done").into_bytes();
+    let response = KvService { etcd }.txn(txn).await.expect("it is done").into_bytes();
     let response = TxnResponse::decode(response).expect("a response");
     response.header.expect("a header").revision
 }
@@ -226,7 +227,8 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
         end = change(&etcd, number).await.max(end);
     }
     let revision = end - 1;
-    etcd.compact(CompactionRequest { revision, physical: false }).await.expect("it is done");
+    let kv = KvService { etcd: &etcd };
+    kv.compact(CompactionRequest { revision, physical: false }).await.expect("it is done");
     let mut client = Client::new(&etcd);
     client.create(all_keys(revision - 1)).await;
     let cancelled = client.next().await;
