@@ -37,6 +37,7 @@ use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
 use crate::security::tls::TlsKey;
 use crate::workers::output::Lines;
+use crate::workers::readers::Readers;
 use crate::{Failure, FailureClass, JoinToken, Node};
 
 /// Default election timeout.
@@ -310,59 +311,37 @@ impl Builder {
         check_state_machine_name(M::NAME)?;
         let address = self.checked_address()?;
         self.obtain_secret(&address)?;
-        stopping::wait_for(&self.dir);
-        let disk = RealDisk::open(&self.dir);
-        let disk = Arc::new(disk.map_err(|error| Failure::of_directory("use", &self.dir, &error))?);
-        let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
-        let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
-        refuse_fenced(&dir, &self.dir)?;
+        let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         self.report_settings(&address, dir.identity());
-        let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
-        let settings = Settings {
-            address,
-            bind: self.bind,
-            cluster: self.cluster,
-            cluster_state: self
-                .join
-                .as_ref()
-                .map_or(self.cluster_state, |_| Some(ClusterState::Existing)),
-            election_timeout: timeout,
-            moved: self.moved,
-            member_data: self.member_data,
-            state_machine: M::NAME,
-            newest_format: newest_format(self.commands_version),
-        };
-        let budget = self.budget.unwrap_or_else(|| Budget::of_process(None));
+
+        let settings = self.server_settings(&address, M::NAME);
+        let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
+        let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
         let security = Arc::new(Security { key: Some(key), ..self.security });
-        let address = settings.address.clone();
-        let handshakes = HandshakeThreads::start(Arc::clone(&security));
-        let handshakes = handshakes.map_err(Failure::cannot("start a thread"))?;
+        let handshakes = HandshakeThreads::start(Arc::clone(&security))
+            .map_err(Failure::cannot("start a thread"))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         let events = context.outside_sender.clone();
         let checks = Checks::new(context.handshakes.runtime().clone());
-        // The longest answer must always be possible.
-        let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
-        let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
-        let verify_interval = Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0);
-        let limits =
-            Limits { clients, snapshots: self.snapshots, verify_interval, ..Limits::default() };
+
+        // The program gets its handle before the state is loaded, and must not read an empty one.
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();
         }
         let state = machine.view();
         let database = machine.is_on_disk().then(|| state.clone());
+
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
         let run = runs::run(context, dir, Box::new(machine), self.lines, limits, listen_address);
-        let end = node_threads::start(jobs, heartbeat, close_after(run, database));
-        let end = end.map_err(Failure::cannot("start a thread"))?;
-        let last_client = PROGRAM.into();
-        let readers = Default::default();
+        let end = node_threads::start(jobs, heartbeat, close_after(run, database))
+            .map_err(Failure::cannot("start a thread"))?;
+
         let shared = SharedHandle {
             events,
             end,
@@ -371,15 +350,61 @@ impl Builder {
             observed,
             budget,
             checks,
-            last_client,
-            readers,
+            last_client: PROGRAM.into(),
+            readers: Readers::default(),
         };
         let node = Node::new(shared, state);
-        self.join.into_iter().for_each(|join| node.join_cluster(join));
+        if let Some(join) = self.join {
+            node.join_cluster(join);
+        }
         Ok(node)
     }
 
-    /// Tells the operator where the data is, and which settings are insecure or have no effect.
+    /// Takes the data directory for this node, and returns it with its private key.
+    fn lock_data_dir(
+        &self,
+        address: &Address,
+        state_machine: &'static str,
+    ) -> Result<(DataDir, TlsKey), Failure> {
+        // A node of this process that is stopping still holds the lock.
+        stopping::wait_for(&self.dir);
+        let disk = RealDisk::open(&self.dir)
+            .map_err(|error| Failure::of_directory("use", &self.dir, &error))?;
+        let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
+        let (dir, key) = open_data_dir(Arc::new(disk), holder, state_machine)?;
+        refuse_fenced(&dir, &self.dir)?;
+        Ok((dir, key))
+    }
+
+    fn server_settings(&self, address: &Address, state_machine: &'static str) -> Settings {
+        // A node with a join token never creates a cluster.
+        let cluster_state =
+            if self.join.is_some() { Some(ClusterState::Existing) } else { self.cluster_state };
+        Settings {
+            address: address.clone(),
+            bind: self.bind.clone(),
+            cluster: self.cluster.clone(),
+            cluster_state,
+            election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
+            moved: self.moved,
+            member_data: self.member_data.clone(),
+            state_machine,
+            newest_format: newest_format(self.commands_version),
+        }
+    }
+
+    fn limits(&self, budget: &Budget) -> Limits {
+        // The longest answer must always be possible.
+        let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
+        Limits {
+            clients: ClientLimits { unread_bytes_max, ..ClientLimits::default() },
+            snapshots: self.snapshots,
+            verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),
+            ..Limits::default()
+        }
+    }
+
+    /// Logs where the data is, and which settings are insecure or have no effect.
     fn report_settings(&self, address: &Address, identity: &NodeState) {
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.join.is_some() && !matches!(identity, NodeState::New { .. }) {
@@ -430,10 +455,12 @@ impl Builder {
         let open = self.bind.as_ref().unwrap_or(address);
         #[cfg(not(feature = "tls"))]
         self.security.check_without_tls(open, self.join.is_some())?;
+
         let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(address))
             && self.cluster_state != Some(ClusterState::Existing);
         let is_new = !self.dir.join("NODE").exists();
         prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
+
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
         if !open.is_loopback() && !self.security.insecure && lacks_secret {
@@ -454,7 +481,9 @@ impl Builder {
 /// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
 async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
     let end = run.await;
-    database.inspect(StateView::close);
+    if let Some(database) = database {
+        database.close();
+    }
     end
 }
 

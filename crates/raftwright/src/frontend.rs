@@ -121,10 +121,8 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
         let shared = Arc::clone(&self.shared);
         let (batches, calls) = mpsc::unbounded_channel();
         node.admin.batches = Some(batches);
-        (
-            node,
-            batch::carry(calls, move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox))),
-        )
+        let send = move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox));
+        (node, batch::carry(calls, send))
     }
 
     fn urgent(&self) -> Self {

@@ -187,6 +187,7 @@ impl<M: StateMachine> Node<M> {
     async fn await_commit(&self, until: Instant) -> Result<(), ClientError> {
         let applied = take!(Answer::Read(answer), _ => answer.applied);
         let index = self.send(barrier(Consistency::Linearizable), applied).await?;
+
         let timeout = timeout_ms(until.saturating_duration_since(Instant::now()));
         let (committed, answer) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::AwaitCommit { index, timeout, committed });
@@ -220,7 +221,9 @@ impl<M: StateMachine> Node<M> {
         consistency: Consistency,
     ) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
-        if consistency == Consistency::Linearizable || ![PROGRAM, URGENT].contains(&self.client) {
+        // A local read needs the server only for its turn, and the program's own reads take none.
+        let takes_turns = ![PROGRAM, URGENT].contains(&self.client);
+        if consistency == Consistency::Linearizable || takes_turns {
             self.read_barrier(consistency).await?;
         }
         Ok(until)
@@ -242,6 +245,8 @@ impl<M: StateMachine> Node<M> {
             let left = until.saturating_duration_since(Instant::now());
             self.with_timeout(left).read_barrier(Consistency::Local).await?;
         };
+
+        // The check follows the read, so that the permissions are never older than the data.
         if !self.user.is_root() {
             let checked = self.users().check(self.user, |user| permits(user, &result));
             checked.map_err(ClientError::refused)?;
@@ -257,9 +262,8 @@ impl<M: StateMachine> Node<M> {
     pub fn changed(&self, version: u64) -> Pending<u64> {
         let within = u32::try_from(self.timeout.as_millis() / 2).unwrap_or(u32::MAX);
         let wait = Some(WaitCondition { after: version, within });
-        let query = bytes::Bytes::new();
-        let consistency = Consistency::Local;
-        let request = Request::Read { query, consistency, wait };
+        let request =
+            Request::Read { query: bytes::Bytes::new(), consistency: Consistency::Local, wait };
         self.send(request, take!(Answer::Read(answer), _ => answer.version))
     }
 
@@ -412,13 +416,11 @@ impl SharedHandle {
     /// Passes an operation to the node. If the node has ended, nothing is sent.
     fn submit(&self, submission: Submission) {
         let request = ReactorEvent::NodeRequest(NodeRequest::Submit(submission));
-        if let Err(mpsc::error::SendError(ReactorEvent::NodeRequest(NodeRequest::Submit(
-            refused,
-        )))) = self.events.send(request)
-        {
+        let Err(unsent) = self.events.send(request) else { return };
+        if let ReactorEvent::NodeRequest(NodeRequest::Submit(refused)) = unsent.0 {
             let error = ClientError::new(Outcome::NotSent, None, "the node has ended");
             // The requester may have stopped waiting.
-            let _told = refused.done.send(Err(error));
+            let _sent = refused.done.send(Err(error));
         }
     }
 
@@ -436,8 +438,10 @@ impl Drop for SharedHandle {
 
 impl<M> Clone for Node<M> {
     fn clone(&self) -> Self {
-        let shared = Arc::clone(&self.shared);
-        let state = self.state.clone();
-        Self { shared, state, admin: self.admin.clone() }
+        Self {
+            shared: Arc::clone(&self.shared),
+            state: self.state.clone(),
+            admin: self.admin.clone(),
+        }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Checks {
     /// Keeps their time. It is neither the event loop's nor the program's, which may have none.
     pub(crate) runtime: Handle,
     questions: Arc<Semaphore>,
-    /// Reads that wait for a quorum must not take the places of questions for the status.
+    /// Reads that wait for a quorum must not take the permits of questions for the status.
     reads: Arc<Semaphore>,
 }
 
@@ -59,13 +59,13 @@ impl<M: StateMachine> Node<M> {
     /// The reason, for people.
     pub async fn readiness(&self) -> Result<(), String> {
         let status = self.checked_status().await?;
-        status.obstacle().map_or(Ok(()), Err)?;
+        if let Some(obstacle) = status.obstacle() {
+            return Err(obstacle);
+        }
         status.leader.ok_or("this server knows no leader")?;
-        let read = self
-            .check(&self.checks().reads, READ_TIMEOUT, |node| {
-                node.read_barrier(Consistency::Linearizable)
-            })
-            .await;
+
+        let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);
+        let read = self.check(&self.checks().reads, READ_TIMEOUT, barrier).await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 

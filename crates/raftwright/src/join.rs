@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, mem, thread};
+use std::{fs, thread};
 
 use raftwright_protocol::{Address, MembershipState};
 use raftwright_server::notice::Notice;
@@ -42,14 +42,29 @@ pub(crate) fn prepare_secret(
 ) -> Result<(), Failure> {
     let secret = &security.secret;
     let file = security.secret_file.as_deref();
-    if let Some(file) = file.filter(|file| file.exists() || (join.is_none() && secret.is_empty())) {
+    let has_other_source = join.is_some() || !secret.is_empty();
+    if let Some(file) = file
+        && (file.exists() || !has_other_source)
+    {
         if is_new && is_alone && !file.exists() {
             create_unused_secret(file).map_err(|error| file_failure("create", file, error))?;
             notice::emit(&Notice::Fact(format!("created a secret in {}", file.display())));
         }
         read_into(secret, file)?;
     }
-    let Some(Join { token, .. }) = join else { return Ok(()) };
+    match join {
+        Some(join) => use_join_token(&join.token, secret, file, is_new),
+        None => Ok(()),
+    }
+}
+
+/// Gets the secret of the cluster with a join token. A new node that has one already checks that it is the same.
+fn use_join_token(
+    token: &JoinToken,
+    secret: &Secret,
+    file: Option<&Path>,
+    is_new: bool,
+) -> Result<(), Failure> {
     let given = match file {
         Some(file) if secret.is_empty() || is_unused(file) => {
             let given = redeem(token)?;
@@ -62,7 +77,8 @@ pub(crate) fn prepare_secret(
             return Err(Failure::usage(what));
         }
         // The join token may have been used before.
-        _ => is_new.then(|| redeem(token).ok()).flatten(),
+        _ if is_new => redeem(token).ok(),
+        _ => None,
     };
     if given.is_some_and(|given| !secret.accepts(&given)) {
         let what = "this user has the secret of another cluster than that of the join token".into();
@@ -87,9 +103,11 @@ fn store(given: &Secret, file: &Path) -> io::Result<()> {
     }
     let stored = format!("the secret of the cluster is now in {}", file.display());
     match given.save(file) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        saved => saved.map(|()| notice::emit(&Notice::Fact(stored))),
+        Ok(()) => notice::emit(&Notice::Fact(stored)),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
     }
+    Ok(())
 }
 
 fn is_unused(file: &Path) -> bool {
@@ -128,7 +146,7 @@ pub(crate) fn file_failure(action: &str, file: &Path, why: impl Display) -> Fail
 
 /// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster.
 fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
-    let mut is_told = false;
+    let mut is_logged = false;
     let why = loop {
         match redeem_join_token(token) {
             Ok(secret) if secret.user().is_root() => return Ok(secret),
@@ -136,9 +154,14 @@ fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 break error.to_string();
             }
-            Err(error) if !mem::replace(&mut is_told, true) => notice::emit(&Notice::Fact(
-                format!("waiting for {}, which created the join token: {error}", token.server()),
-            )),
+            Err(error) if !is_logged => {
+                is_logged = true;
+                let what = format!(
+                    "waiting for {}, which created the join token: {error}",
+                    token.server()
+                );
+                notice::emit(&Notice::Fact(what));
+            }
             Err(_) => {}
         }
         thread::sleep(RETRY);
@@ -165,7 +188,7 @@ impl Join {
         let options = ClientOptions { timeout: ADD_MAX, ..options };
         let (client, driver) = Client::local([self.token.server().clone()], options);
         let ask = async {
-            let mut told = String::new();
+            let mut logged = String::new();
             loop {
                 let added = if self.as_learner {
                     client.add_learner(&own)
@@ -173,10 +196,10 @@ impl Join {
                     client.add_member(&own)
                 };
                 if let Err(error) = added.await
-                    && error.what != told
+                    && error.what != logged
                 {
                     notice::emit(&Notice::Fact(format!("not added yet: {}", error.what)));
-                    told = error.what;
+                    logged = error.what;
                 }
                 sleep(RETRY).await;
             }

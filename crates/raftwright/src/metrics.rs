@@ -32,7 +32,9 @@ impl Default for MetricsPage {
 
 fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
-    stats.counters.iter().for_each(|(name, help, count)| page.counter(name, help, count));
+    for (name, help, count) in stats.counters.iter() {
+        page.counter(name, help, count);
+    }
     page.gauge(
         "uptime_seconds",
         "Time since the server started.",
@@ -84,7 +86,8 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 }
 
 fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    page.gauge("damaged", "Whether this member has damaged files or has lost entries, and waits for a leader: 1 or 0.", u8::from(status.damage.is_some() || status.lost_entries.is_some()));
+    let is_damaged = status.damage.is_some() || status.lost_entries.is_some();
+    page.gauge("damaged", "Whether this member has damaged files or has lost entries, and waits for a leader: 1 or 0.", u8::from(is_damaged));
     page.gauge(
         "repairs",
         "Repairs of this member whose damaged files are in its data directory.",
@@ -93,14 +96,14 @@ fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 }
 
 fn add_budget_metrics(budget: &Budget, page: &mut MetricsPage) {
-    let (clients, strangers) = budget.connection_counts();
+    let (clients, unauthenticated) = budget.connection_counts();
     page.gauge("client_memory_bytes", "Memory that clients hold.", budget.bytes());
     page.gauge("client_memory_limit_bytes", "Memory that clients may hold.", budget.bytes_max());
     page.gauge("authenticated_connections", "Connections that have proved who they are.", clients);
     page.gauge(
         "unauthenticated_connections",
         "Connections that have not, and can be displaced.",
-        strangers,
+        unauthenticated,
     );
 }
 
@@ -259,7 +262,9 @@ impl MetricsPage {
     /// Writes a counter for each set of labels, such as `a="1",b="2"`.
     pub fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
         self.write_header(name, "counter", help);
-        all.for_each(|(labels, count)| self.write_sample(&format!("{{{labels}}}"), count));
+        for (labels, count) in all {
+            self.write_sample(&format!("{{{labels}}}"), count);
+        }
     }
 
     /// Writes a histogram for each set of labels, which may be empty.

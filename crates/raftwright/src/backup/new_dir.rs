@@ -33,16 +33,17 @@ impl<'a> NewDataDir<'a> {
     ) -> Result<Self, Failure> {
         let temporary = path_beside(&new.dir, &format!("making-{}", rand::random::<u32>()));
         let made = Self { temporary, path: &new.dir };
-        let opened = RealDisk::open(&made.temporary)
-            .and_then(|disk| Ok((disk, AsOwner::of(made.path, Some(&made.temporary))?)));
-        let (disk, _as_owner) =
-            opened.map_err(|error| Failure::of_directory("create", made.path, &error))?;
+        let failed = |error| Failure::of_directory("create", &new.dir, &error);
+        let disk = RealDisk::open(&made.temporary).map_err(failed)?;
+        let _as_owner = AsOwner::of(made.path, Some(&made.temporary)).map_err(failed)?;
+
         // The rename would fail, after a recovery has changed the database.
         let device = |path: &Path| Some(path.metadata().ok()?.dev());
         if device(made.path).is_some_and(|own| Some(own) != device(&made.temporary)) {
             let why = io::Error::other("it is a mount point; use a directory below it");
             return Err(Failure::of_directory("replace", made.path, &why));
         }
+
         let holder = LockHolder { pid: process::id(), address: new.address.clone() };
         create_member_directory(Arc::new(disk), holder, members, machine, new.at, term, state)?;
         Ok(made)

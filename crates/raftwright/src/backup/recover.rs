@@ -164,8 +164,10 @@ impl Recovery {
 fn lock_member_dir(dir: &Path, name: &'static str) -> Result<(DataDir, Option<AsOwner>), Failure> {
     // Opening for writing changes the directory: first make sure that it is a member's.
     let (me, _) = open_member_dir(dir)?;
-    let opened = RealDisk::open(dir).and_then(|disk| Ok((disk, AsOwner::of(dir, None)?)));
-    let (disk, as_owner) = opened.map_err(|error| Failure::of_directory("open", dir, &error))?;
+    let failed = |error| Failure::of_directory("open", dir, &error);
+    let disk = RealDisk::open(dir).map_err(failed)?;
+    let as_owner = AsOwner::of(dir, None).map_err(failed)?;
+
     let holder = LockHolder { pid: process::id(), address: me.address };
     let expected =
         NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: Some(name) };
@@ -189,8 +191,10 @@ fn inspect_survivor(
         );
         return Err(Failure::new(FailureClass::Identity, what));
     }
-    let damage = inspection.damages.drain(..).next();
-    damage.map_or(Ok(inspection), |damage| Err(damage.into()))
+    if let Some(damage) = inspection.damages.drain(..).next() {
+        return Err(damage.into());
+    }
+    Ok(inspection)
 }
 
 fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> Vec<String> {

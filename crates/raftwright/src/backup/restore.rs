@@ -128,6 +128,8 @@ impl Builder {
         let all = if self.cluster.is_empty() { vec![own.clone()] } else { self.cluster.clone() };
         let all = AddressList::new(all).map_err(|error| usage(&error.to_string()))?.into_vec();
         let own = all.iter().find(|one| one.is_same_address(own)).ok_or_else(not_listed)?;
+
+        // The token tells this restore from others of the same state. Only several members have to agree on it.
         let token = match (all.len(), token) {
             (1, _) => random_token(),
             (_, "") => {
@@ -135,13 +137,15 @@ impl Builder {
             }
             _ => token.to_owned(),
         };
+
         let is_needed =
             |file: &PathBuf| all.len() == 1 && self.security.secret.is_empty() && !file.exists();
         let secret_file = self.security.secret_file.clone().filter(is_needed);
         let dir = self.whole_dir();
         check_unused(&dir)?;
-        let (own, all): (_, Vec<_>) =
-            (own.to_string(), all.iter().map(Address::to_string).collect());
+
+        let own = own.to_string();
+        let all: Vec<_> = all.iter().map(Address::to_string).collect();
         Ok(move |machine, origin: Origin| {
             let initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
@@ -175,9 +179,9 @@ impl Restore {
         let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
         let made = NewDataDir::make(&new, &initial_members, &machine, new.at.term, state)?;
         if let Some(file) = secret_file {
-            let create = |_as_owner| Secret::create_file(&file);
-            let created = AsOwner::of(&new.dir, None).and_then(create);
-            created.map_err(|error| file_failure("create", &file, error))?;
+            let failed = |error| file_failure("create", &file, error);
+            let _as_owner = AsOwner::of(&new.dir, None).map_err(failed)?;
+            Secret::create_file(&file).map_err(failed)?;
         }
         made.put_in_place()?;
         Ok(new)

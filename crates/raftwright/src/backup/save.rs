@@ -68,9 +68,11 @@ impl<M: StateMachine> Node<M> {
         let file = file.into();
         let refused =
             |why: &str| Failure::new(FailureClass::Refused, format!("no backup was made: {why}"));
+        // The snapshot must have the writes that other members have acknowledged.
         self.ready().await.map_err(|error| refused(&error.what))?;
         let (at, ..) = self.snapshot().await.map_err(|error| refused(&error.what))?;
         let snapshots = self.snapshot_files().await.ok_or_else(|| refused("the node has ended"))?;
+
         let (done, result) = oneshot::channel();
         let save = move || done.send(save_at_least(at, &snapshots, &file));
         let started = thread::Builder::new().name("raft-backup".into()).spawn(save);

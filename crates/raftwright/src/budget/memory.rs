@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use super::Budget;
 
 /// Bytes that a connection may hold before it is authenticated: enough for a few logins.
-const STRANGER_BYTES_MAX: usize = 64 * 1024;
+const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
 
 /// Bytes beyond its share that a connection may hold in small charges. So a connection that gets no more calls can
 /// still send the messages of those it has, such as renewals of leases.
@@ -39,7 +39,7 @@ pub struct Charge {
 pub struct OverBudget {
     held: usize,
     wanted: usize,
-    /// Bytes of the whole budget; `None` if the limit for strangers applies.
+    /// Bytes of the whole budget; `None` if the limit for unauthenticated connections applies.
     budget: Option<usize>,
 }
 
@@ -53,9 +53,11 @@ impl Budget {
 
 impl Account {
     pub(super) fn new(budget: &Arc<Budget>, is_authenticated: bool) -> Arc<Self> {
-        let budget = Arc::clone(budget);
-        let bytes = AtomicUsize::new(0);
-        Arc::new(Self { budget, bytes, is_authenticated: is_authenticated.into() })
+        Arc::new(Self {
+            budget: Arc::clone(budget),
+            bytes: AtomicUsize::new(0),
+            is_authenticated: is_authenticated.into(),
+        })
     }
 
     /// Returns the budget to which this account belongs.
@@ -76,7 +78,8 @@ impl Account {
     /// The account would hold more than its share.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, OverBudget> {
         let mut charge = self.empty_charge();
-        charge.resize(bytes).map(|()| charge)
+        charge.resize(bytes)?;
+        Ok(charge)
     }
 
     /// Returns a charge of no bytes, which can grow later.
@@ -90,14 +93,17 @@ impl Account {
         let held = self.bytes.load(Ordering::Relaxed);
         let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());
         let total = held.saturating_add(wanted);
-        if !self.is_authenticated() && total > STRANGER_BYTES_MAX {
+        if !self.is_authenticated() && total > UNAUTHENTICATED_BYTES_MAX {
             return Err(OverBudget { held, wanted, budget: None });
         }
+
         let has_reserve = wanted <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
-        match total <= free.saturating_sub(wanted) + if has_reserve { RESERVE_BYTES } else { 0 } {
-            true => Ok(()),
-            false => Err(OverBudget { held, wanted, budget: Some(self.budget.bytes_max) }),
+        let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
+        let share = free.saturating_sub(wanted);
+        if total > share + reserve {
+            return Err(OverBudget { held, wanted, budget: Some(self.budget.bytes_max) });
         }
+        Ok(())
     }
 }
 
@@ -131,7 +137,8 @@ impl Charge {
     /// Changes the number of bytes without a check, for memory that is taken already and has another bound.
     pub fn set(&mut self, bytes: usize) {
         // The sums wrap around for a smaller charge.
-        let more = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        let more = bytes.wrapping_sub(self.bytes);
+        self.bytes = bytes;
         if more != 0 {
             self.account.bytes.fetch_add(more, Ordering::Relaxed);
             self.account.budget.bytes.fetch_add(more, Ordering::Relaxed);
@@ -160,7 +167,9 @@ impl fmt::Display for OverBudget {
         write!(f, "this connection holds {held} KiB and needs {wanted} KiB more, ")?;
         match self.budget {
             Some(bytes) => write!(f, "above its share of the {} MiB for clients", bytes >> 20),
-            None => write!(f, "but has only {} KiB before a login", STRANGER_BYTES_MAX >> 10),
+            None => {
+                write!(f, "but has only {} KiB before a login", UNAUTHENTICATED_BYTES_MAX >> 10)
+            }
         }
     }
 }

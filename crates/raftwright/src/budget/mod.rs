@@ -1,12 +1,12 @@
 //! The budget for clients: the memory and the connections that they may take, over all listeners of a node.
 //!
-//! A listener gets a [`ConnectionPermit`] for each connection. The connection is a *stranger* until it has proved who its
-//! client is. Strangers share a few places, and a new one displaces an old one. Whatever a connection makes the
-//! server hold is a [`Charge`] to its [`Account`].
+//! A listener gets a [`ConnectionPermit`] for each connection. The connection is *unauthenticated* until it has
+//! proved who its client is. Such connections share a few permits, and a new one displaces an old one. Whatever a
+//! connection makes the server hold is a [`Charge`] to its [`Account`].
 
 mod limits;
 mod memory;
-mod places;
+mod permits;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 pub use limits::{KEPT_FOR_MEMBERS, available_memory};
 pub use memory::{Account, Charge, OverBudget};
-pub use places::{ConnectionLimit, ConnectionPermit};
+pub use permits::{ConnectionLimit, ConnectionPermit};
 
 /// Memory and connections for all clients of a node.
 #[derive(Debug)]
@@ -25,10 +25,10 @@ pub struct Budget {
     bytes: AtomicUsize,
     /// Number of file descriptors that the process may have open.
     files: usize,
-    strangers_max: usize,
-    /// Free places for strangers.
-    stranger_places: Arc<Semaphore>,
-    connections: Mutex<places::Connections>,
+    unauthenticated_max: usize,
+    /// Free permits for unauthenticated connections.
+    unauthenticated_permits: Arc<Semaphore>,
+    connections: Mutex<permits::Connections>,
 }
 
 impl Budget {
@@ -42,13 +42,13 @@ impl Budget {
     /// Creates a budget of this many bytes, for a process that may open this many files.
     #[must_use]
     pub fn new(bytes_max: usize, files: usize) -> Arc<Self> {
-        let strangers_max = places::strangers_max(bytes_max, files);
+        let unauthenticated_max = permits::unauthenticated_max(bytes_max, files);
         Arc::new(Self {
             bytes_max,
             bytes: AtomicUsize::new(0),
             files,
-            strangers_max,
-            stranger_places: Arc::new(Semaphore::new(strangers_max)),
+            unauthenticated_max,
+            unauthenticated_permits: Arc::new(Semaphore::new(unauthenticated_max)),
             connections: Mutex::default(),
         })
     }

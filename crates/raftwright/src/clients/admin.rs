@@ -247,11 +247,15 @@ impl Admin {
 
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
-        let submit = Arc::new(submit);
-        let timeout = DEFAULT_TIMEOUT;
-        let user = UserId::ROOT;
-        let client = PROGRAM;
-        Self { submit, batches: None, timeout, user, client, wants_token: true, relayed_for: None }
+        Self {
+            submit: Arc::new(submit),
+            batches: None,
+            timeout: DEFAULT_TIMEOUT,
+            user: UserId::ROOT,
+            client: PROGRAM,
+            wants_token: true,
+            relayed_for: None,
+        }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -270,6 +274,7 @@ impl Admin {
         let operation =
             Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for };
         let submission = Submission { operation, done };
+
         let Some(batches) = &self.batches else {
             (self.submit)(submission);
             return Pending { result, take, cancel: None };

@@ -23,8 +23,13 @@ const SHARERS_MAX: usize = 31;
 
 type Outcome = Result<Success, ClientError>;
 
-/// A result, after its caller and those who share it.
-type Delivery = (oneshot::Sender<Outcome>, Vec<oneshot::Sender<Outcome>>, Outcome);
+/// A result, with its caller and those who share it.
+#[derive(Debug)]
+struct Delivery {
+    done: oneshot::Sender<Outcome>,
+    sharers: Vec<oneshot::Sender<Outcome>>,
+    result: Outcome,
+}
 
 /// A change of the operations of a thread.
 #[derive(Debug)]
@@ -59,16 +64,21 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
     for (Caller { done, sharers, inbox }, result) in results {
         let Some(inbox) = inbox else {
             // The caller may have stopped waiting.
-            let _told = done.send(result);
+            let _sent = done.send(result);
             continue;
         };
         let mut results = lock(&inbox.results);
         let was_empty = results.is_empty();
-        results.push((done, sharers, result));
+        results.push(Delivery { done, sharers, result });
         drop(results);
-        filled.extend(was_empty.then_some(inbox));
+        // The first result in an inbox wakes its thread for all.
+        if was_empty {
+            filled.push(inbox);
+        }
     }
-    filled.iter().for_each(|inbox| inbox.filled.notify_one());
+    for inbox in filled {
+        inbox.filled.notify_one();
+    }
 }
 
 /// Passes the calls of this thread to `send` in batches, and the results to their callers. A runtime with one thread
@@ -88,10 +98,12 @@ pub(crate) async fn carry(
             },
             () = inbox.filled.notified() => {
                 mem::swap(&mut *lock(&inbox.results), &mut results);
-                for (done, sharers, result) in results.drain(..) {
+                for Delivery { done, sharers, result } in results.drain(..) {
                     // A caller may have stopped waiting.
-                    sharers.into_iter().for_each(|done| drop(done.send(result.clone())));
-                    let _told = done.send(result);
+                    for sharer in sharers {
+                        let _sent = sharer.send(result.clone());
+                    }
+                    let _sent = done.send(result);
                 }
             }
         }
@@ -137,14 +149,17 @@ mod tests {
     fn read(change: fn(&mut Operation)) -> Call {
         let query = bytes::Bytes::new();
         let consistency = Consistency::Linearizable;
-        let id = next_id();
         let op = Op::Send(Request::Read { query, consistency, wait: None });
-        let client = 2;
-        let user = UserId::ROOT;
-        let timeout = 5000;
-        let wants_token = true;
-        let mut operation =
-            Operation { id, op, client, user, timeout, wants_token, sharers: 0, relayed_for: None };
+        let mut operation = Operation {
+            id: next_id(),
+            op,
+            client: 2,
+            user: UserId::ROOT,
+            timeout: 5000,
+            wants_token: true,
+            sharers: 0,
+            relayed_for: None,
+        };
         change(&mut operation);
         Call::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
     }

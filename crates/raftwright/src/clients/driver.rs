@@ -139,26 +139,32 @@ impl Driver {
                 },
                 () = &mut timer, if deadline.is_some() => {}
             }
-            while let Ok(incoming) = self.arrivals.1.try_recv() {
-                self.handle_event(incoming);
-            }
-            while let Ok(submission) = self.submissions.try_recv() {
-                self.handle_submission(submission);
-            }
-            let now = self.now();
-            if self.core.next_deadline().is_some_and(|deadline| deadline <= now) {
-                self.core.timer(now, &mut self.outputs);
-            }
-            let mut outputs = std::mem::take(&mut self.outputs);
-            for output in outputs.drain(..) {
-                self.execute_output(output);
-            }
-            self.outputs = outputs;
-            if let Some(connection) = &self.connection {
-                connection.flush();
-            }
+            self.run_cycle();
         }
         self.close_connection();
+    }
+
+    /// Takes everything else that has arrived, so that all resulting requests share one write to the socket.
+    fn run_cycle(&mut self) {
+        while let Ok(incoming) = self.arrivals.1.try_recv() {
+            self.handle_event(incoming);
+        }
+        while let Ok(submission) = self.submissions.try_recv() {
+            self.handle_submission(submission);
+        }
+        let now = self.now();
+        if self.core.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.core.timer(now, &mut self.outputs);
+        }
+
+        let mut outputs = std::mem::take(&mut self.outputs);
+        for output in outputs.drain(..) {
+            self.execute_output(output);
+        }
+        self.outputs = outputs;
+        if let Some(connection) = &self.connection {
+            connection.flush();
+        }
     }
 
     fn now(&self) -> Time {
@@ -177,7 +183,9 @@ impl Driver {
         let now = self.now();
         match incoming {
             ReactorEvent::Frames { connection, frames } if connection.0 == self.attempt => {
-                frames.into_iter().for_each(|frame| self.handle_frame(now, frame));
+                for frame in frames {
+                    self.handle_frame(now, frame);
+                }
                 if let Some(connection) = &self.connection {
                     connection.resume();
                 }
@@ -235,13 +243,13 @@ impl Driver {
                 self.core.connected(now, &mut self.outputs);
             }
             Ok(Dialled::Socket(welcomed)) => {
-                let (talk, welcome) = *welcomed;
+                let (socket, welcome) = *welcomed;
                 if let Some(cluster) = welcome.from.cluster {
                     self.core.set_cluster(cluster, &mut self.outputs);
                 }
                 let connection = Connection::start(
                     ConnectionId(attempt),
-                    talk,
+                    socket,
                     self.arrivals.0.clone(),
                     Arc::default(),
                 );
@@ -259,7 +267,7 @@ impl Driver {
     /// Carries out one output of the client logic.
     fn execute_output(&mut self, output: Output) {
         match output {
-            Output::Dial(place) => self.dial(place),
+            Output::Dial(position) => self.dial(position),
             Output::Close => self.close_connection(),
             Output::Send { request, body, .. } => {
                 self.push(Frame::Request { id: request, request: body });
@@ -268,7 +276,7 @@ impl Driver {
             Output::Done(id, result) => {
                 if let Some(done) = self.waiting.remove(&id) {
                     // The requester may have stopped waiting.
-                    let _told = done.send(result.map(|success| *success));
+                    let _sent = done.send(result.map(|success| *success));
                 }
             }
             Output::Notice(notice) => {
@@ -299,11 +307,11 @@ impl Driver {
         }
     }
 
-    /// Starts to connect to the server at this place in the client's list.
-    fn dial(&mut self, place: usize) {
+    /// Starts to connect to the server at this position in the client's list.
+    fn dial(&mut self, position: usize) {
         self.close_connection();
         let attempt = self.attempt;
-        let Some(address) = self.endpoints.get(place).cloned() else { return };
+        let Some(address) = self.endpoints.get(position).cloned() else { return };
         let time_limit = self.time_limit;
         let answer = self.dials.0.clone();
         let security = Arc::clone(&self.security);
@@ -323,13 +331,14 @@ impl Driver {
             };
             let result = match tunnel {
                 Some(tunnel) => match open_tunnel(&*tunnel, &address, time_limit).await {
+                    // The address may be the port of the members.
                     Err(error @ DialError::NoTunnel(_)) => socket.await.or(Err(error)),
                     result => result,
                 },
                 None => socket.await,
             };
             // The driver may have ended.
-            let _told = answer.send((attempt, result));
+            let _sent = answer.send((attempt, result));
         });
     }
 }

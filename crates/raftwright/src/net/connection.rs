@@ -47,8 +47,8 @@ pub(crate) struct Connection {
     pub(crate) trusted: Flag,
     /// The other end is a client.
     pub(crate) is_client: Flag,
-    /// Place of an inbound connection, until it ends or turns out to be that of a member.
-    place: Weak<ConnectionPermit>,
+    /// Permit of an inbound connection, until it ends or turns out to be that of a member.
+    permit: Weak<ConnectionPermit>,
     pub(crate) found_member: Notify,
     pub(crate) counters: Arc<AtomicCounters>,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -92,7 +92,7 @@ struct Outbox {
     /// Progress of sent entries, as last seen and as last reported: the index up to which the
     /// socket has taken all entries, and the bytes that it has taken of the following ones.
     sent: (Index, u64),
-    told: (Index, u64),
+    reported: (Index, u64),
 }
 
 /// Position of log entries in the bytes that are written to a socket.
@@ -146,12 +146,12 @@ impl Connection {
     /// frames arrive as [`ReactorEvent::Frames`].
     pub(crate) fn start(
         id: ConnectionId,
-        talk: HandshakeSocket,
+        socket: HandshakeSocket,
         incoming: mpsc::UnboundedSender<ReactorEvent>,
         counters: Arc<AtomicCounters>,
     ) -> Arc<Self> {
-        let HandshakeSocket { transport, decoder, place } = talk;
-        let place = place.map(Arc::new);
+        let HandshakeSocket { transport, decoder, permit } = socket;
+        let permit = permit.map(Arc::new);
         let connection = Arc::new(Self {
             id,
             transport,
@@ -162,27 +162,30 @@ impl Connection {
             touched: Flag::default(),
             trusted: Flag::default(),
             is_client: Flag::default(),
-            place: place.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            permit: permit.as_ref().map(Arc::downgrade).unwrap_or_default(),
             found_member: Notify::new(),
             counters,
             tasks: Mutex::default(),
         });
+
         let reader = tokio::spawn(read(Arc::clone(&connection), decoder, incoming.clone()));
         let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming.clone()));
-        let keeper =
-            place.map(|place| tokio::spawn(keep_place(Arc::clone(&connection), place, incoming)));
-        let tasks = [reader, flusher].into_iter().chain(keeper);
-        *lock(&connection.tasks) = tasks.map(|task| task.abort_handle()).collect();
+        let mut tasks = vec![reader.abort_handle(), flusher.abort_handle()];
+        if let Some(permit) = permit {
+            let keeper = tokio::spawn(keep_permit(Arc::clone(&connection), permit, incoming));
+            tasks.push(keeper.abort_handle());
+        }
+        *lock(&connection.tasks) = tasks;
         connection
     }
 
     /// Makes this the connection of a client. Returns the account for its memory, if it is inbound.
     pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, ConnectionLimit> {
         self.is_client.set(true);
-        let Some(place) = self.place.upgrade() else { return Ok(None) };
-        place.authenticate()?;
-        lock(&self.out).charge = Some(place.account().empty_charge());
-        Ok(Some(Arc::clone(place.account())))
+        let Some(permit) = self.permit.upgrade() else { return Ok(None) };
+        permit.authenticate()?;
+        lock(&self.out).charge = Some(permit.account().empty_charge());
+        Ok(Some(Arc::clone(permit.account())))
     }
 
     /// Adds bytes to a counter if the other end is known to be a server.
@@ -202,7 +205,9 @@ impl Connection {
     pub(crate) fn push(&self, frame: EncodedFrame, entries: Option<(Index, Index)>) {
         let mut out = lock(&self.out);
         let start = out.queued;
-        frame.into_slices().for_each(|slice| out.push(slice));
+        for slice in frame.into_slices() {
+            out.push(slice);
+        }
         if let Some((prev, through)) = entries {
             let end = out.queued;
             out.marks.push_back(EntryRangeMark { start, end, prev, through });
@@ -219,7 +224,9 @@ impl Connection {
         let mut out = lock(&self.out);
         let result = self.write_waiting(&mut out);
         let waiting = out.waiting;
-        out.charge.iter_mut().for_each(|charge| charge.set(waiting));
+        if let Some(charge) = &mut out.charge {
+            charge.set(waiting);
+        }
         result
     }
 
@@ -256,9 +263,12 @@ impl Connection {
         if let Some(mark) = out.marks.front().copied().filter(|mark| mark.start < written) {
             out.sent = (mark.prev, written - mark.start);
         }
-        let wait = (out.sent != out.told).then_some(out.sent);
-        out.told = out.sent;
-        wait
+
+        if out.sent == out.reported {
+            return None;
+        }
+        out.reported = out.sent;
+        Some(out.sent)
     }
 
     /// Limits the time for which the other end may take none of the sent data; then the connection
@@ -291,17 +301,17 @@ pub(crate) async fn let_readers_deliver() {
     }
 }
 
-/// Keeps the place of an inbound connection, and ends the connection if it is displaced. A member needs no place:
+/// Keeps the permit of an inbound connection, and ends the connection if it is displaced. A member needs no permit:
 /// file descriptors are reserved for it. Runs as a task.
-async fn keep_place(
+async fn keep_permit(
     connection: Arc<Connection>,
-    place: Arc<ConnectionPermit>,
+    permit: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
     tokio::select! {
         biased;
         () = connection.found_member.notified() => {}
-        () = place.displaced() => {
+        () = permit.displaced() => {
             // The reactor outlives its connections.
             let _sent = incoming.send(ReactorEvent::ConnectionLimit);
             let _sent = incoming.send(ReactorEvent::Cut(connection.id));
@@ -332,6 +342,7 @@ async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<Reac
                 }
                 return;
             }
+
             let before = connection.waiting();
             if connection.flush() != FlushResult::Blocked {
                 break;
@@ -365,13 +376,13 @@ mod tests {
         let other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (stream, peer) = listener.accept().await.unwrap();
         let (sender, incoming) = mpsc::unbounded_channel();
-        let place = match budget {
+        let permit = match budget {
             Some(budget) => budget.admit(&stream, peer.ip(), 1000).await,
             None => None,
         };
-        let talk =
-            HandshakeSocket { place, ..HandshakeSocket::new(Transport::plain(stream)).unwrap() };
-        (Connection::start(ConnectionId(1), talk, sender, Arc::default()), other, incoming)
+        let socket =
+            HandshakeSocket { permit, ..HandshakeSocket::new(Transport::plain(stream)).unwrap() };
+        (Connection::start(ConnectionId(1), socket, sender, Arc::default()), other, incoming)
     }
 
     #[tokio::test]
@@ -403,7 +414,7 @@ mod tests {
             EncodedFrame { head: Bytes::from_static(b"head"), trailer: vec![vec![0; size].into()] };
         connection.push(frame, Some((Index(6), Index(7))));
         assert_eq!(connection.flush(), FlushResult::Blocked);
-        let mut told = vec![connection.take_sent().unwrap()];
+        let mut reported = vec![connection.take_sent().unwrap()];
         other.set_nonblocking(true).unwrap();
         let mut bytes = vec![0; 64 * 1024];
         // Read in small steps, so that the socket can only take the entry in many.
@@ -415,12 +426,15 @@ mod tests {
             while let Ok(ReactorEvent::Wrote { .. } | ReactorEvent::Drained { .. }) =
                 incoming.try_recv()
             {
-                told.extend(connection.take_sent());
+                reported.extend(connection.take_sent());
             }
         }
-        assert_eq!(told.pop(), Some((Index(7), 0)));
-        assert!(told.len() > 2, "{told:?}");
-        assert!(told.is_sorted() && told.iter().all(|(prev, _)| *prev == Index(6)), "{told:?}");
+        assert_eq!(reported.pop(), Some((Index(7), 0)));
+        assert!(reported.len() > 2, "{reported:?}");
+        assert!(
+            reported.is_sorted() && reported.iter().all(|(prev, _)| *prev == Index(6)),
+            "{reported:?}"
+        );
     }
 
     /// Returns a connection whose other end has said hello, and the first event that this causes.

@@ -58,12 +58,12 @@ pub(crate) async fn dial_and_handshake(
             }
             None => security.secure_dialled(stream, address, !security.secret.is_empty()).await?,
         };
-        let mut talk = HandshakeSocket::new(Transport::new(connection)?)?;
-        talk.send_frame(&Frame::Hello(hello)).await?;
-        match talk.receive_frame().await? {
+        let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
+        socket.send_frame(&Frame::Hello(hello)).await?;
+        match socket.receive_frame().await? {
             Frame::Welcome(welcome) => {
-                talk.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
-                Ok((talk, welcome))
+                socket.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+                Ok((socket, welcome))
             }
             Frame::Refused(refused) => Err(match refused.reason {
                 HelloReason::Denied(what) => DialError::Denied(Reason::Denied { what }),

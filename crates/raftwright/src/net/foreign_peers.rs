@@ -42,7 +42,7 @@ pub(crate) async fn refuse_http(
         "HTTP/1.1 412 Precondition Failed\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{advice}"
     );
     // The refusal holds even if the other end has gone.
-    let _told = socket.send_slices([answer.into()].into()).await;
+    let _sent = socket.send_slices([answer.into()].into()).await;
     let id = head.lines().find_map(|line| line.strip_prefix(cluster_header)?.strip_prefix(": "));
     Ok(match id.and_then(|id| u64::from_str_radix(id, 16).ok()) {
         Some(id) => DeniedMember { cluster: u128::from(id) << 64, foreign }.into(),

@@ -24,8 +24,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct HandshakeSocket {
     pub(crate) transport: Transport,
     pub(crate) decoder: FrameDecoder,
-    /// Place of an inbound connection in the budget for clients.
-    pub(crate) place: Option<ConnectionPermit>,
+    /// Permit of an inbound connection in the budget for clients.
+    pub(crate) permit: Option<ConnectionPermit>,
 }
 
 impl HandshakeSocket {
@@ -36,7 +36,7 @@ impl HandshakeSocket {
         socket.set_tcp_keepalive(&probes)?;
         let mut decoder = FrameDecoder::default();
         transport.take_early_bytes(&mut decoder)?;
-        Ok(Self { transport, decoder, place: None })
+        Ok(Self { transport, decoder, permit: None })
     }
 
     /// Sends a frame during the handshake.

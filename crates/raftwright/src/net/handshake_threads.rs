@@ -60,7 +60,7 @@ struct Acceptor {
     budget: Arc<Budget>,
     events: UnboundedSender<ReactorEvent>,
     /// Limits of the handshakes with each other machine, so that one machine can neither take all time and
-    /// memory for them, nor the places of the others.
+    /// memory for them, nor the permits of the others.
     limits: Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>,
 }
 
@@ -131,8 +131,8 @@ impl HandshakeThreads {
             tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
         }
         let security = Arc::clone(&self.security);
-        let limits = Mutex::default();
-        let acceptor = Arc::new(Acceptor { security, address, budget, events, limits });
+        let acceptor =
+            Arc::new(Acceptor { security, address, budget, events, limits: Mutex::default() });
         for listener in listeners {
             tokio::spawn(Arc::clone(&acceptor).run(tokio::net::TcpListener::from_std(listener)?));
         }
@@ -174,7 +174,7 @@ impl HandshakeThreads {
 }
 
 impl Acceptor {
-    /// Accepts connections. While one waits for its place, later ones wait in the queue of the system.
+    /// Accepts connections. While one waits for its permit, later ones wait in the queue of the system.
     async fn run(self: Arc<Self>, listener: tokio::net::TcpListener) {
         loop {
             let Ok((stream, peer)) = listener.accept().await else {
@@ -182,7 +182,7 @@ impl Acceptor {
                 continue;
             };
             match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
-                Some(place) => _ = tokio::spawn(Arc::clone(&self).accept(stream, place)),
+                Some(permit) => _ = tokio::spawn(Arc::clone(&self).accept(stream, permit)),
                 // The node may have ended.
                 None => _ = self.events.send(ReactorEvent::ConnectionLimit),
             }
@@ -190,15 +190,15 @@ impl Acceptor {
     }
 
     /// Passes a new connection to the reactor after its handshake, or tells why it was refused.
-    async fn accept(self: Arc<Self>, stream: TcpStream, place: ConnectionPermit) {
+    async fn accept(self: Arc<Self>, stream: TcpStream, permit: ConnectionPermit) {
         let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
         let done = tokio::select! {
-            () = place.displaced() => None,
+            () = permit.displaced() => None,
             done = self.shake_hands(stream, from) => Some(done),
         };
         let event = match done {
             None => ReactorEvent::ConnectionLimit,
-            Some(Ok(Some(connection))) => ReactorEvent::Accepted { connection, place },
+            Some(Ok(Some(connection))) => ReactorEvent::Accepted { connection, permit },
             Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 let text = format!("refused a connection from {from}: {error}");
                 match DeniedMember::in_error(&error) {
@@ -222,7 +222,7 @@ impl Acceptor {
         let Ok(Ok(_)) = timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await else {
             return Ok(None);
         };
-        let permit = match peer.is_loopback() {
+        let turn = match peer.is_loopback() {
             true => None,
             // It is never closed.
             false => self.limit_of(peer).acquire_owned().await.ok(),
@@ -230,9 +230,10 @@ impl Acceptor {
         if has_gone(&stream) {
             return Ok(None);
         }
+
         let mut handshake = pin!(self.security.secure_accepted(stream, &self.address));
         let result = timeout(HANDSHAKE_MAX, &mut handshake).await;
-        drop(permit);
+        drop(turn);
         match (result, &self.security.peers) {
             (Err(_), PeerTrust::Certificates(_)) => timeout(LOOKUPS_MAX, handshake).await?,
             (result, _) => result?,

@@ -71,7 +71,7 @@ impl TransferSpeed {
         let mut ready = std::pin::pin!(ready);
         loop {
             let since = *self.since.get_or_insert_with(Instant::now);
-            let ended = timeout_at((since + PACE_TIME).into(), &mut ready).await;
+            let outcome = timeout_at((since + PACE_TIME).into(), &mut ready).await;
             if since.elapsed() >= PACE_TIME {
                 if self.bytes < PACE_BYTES {
                     let limit = PACE_BYTES >> 10;
@@ -81,8 +81,8 @@ impl TransferSpeed {
                 }
                 *self = Self::default();
             }
-            if let Ok(ended) = ended {
-                return ended;
+            if let Ok(outcome) = outcome {
+                return outcome;
             }
         }
     }
@@ -178,44 +178,50 @@ pub(crate) async fn read(
     let mut expected = 1;
     let mut room = READ_BYTES_MIN;
     let mut grew = false;
-    let mut told = Instant::now();
-    let mut bounds = None;
+    let mut reported_at = Instant::now();
+    let mut limits = None;
     let error = loop {
         if connection.trusted.get() {
             decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         }
         let mut frames = Vec::with_capacity(expected);
-        let ended = decode_frames(&mut decoder, &mut frames).err();
+        let protocol_error = decode_frames(&mut decoder, &mut frames).err();
         if !connection.trusted.get() && !connection.is_client.get() {
             match take_role(&connection, &frames) {
-                Ok(account) => bounds = account.as_ref().map(PartialFrameLimits::new),
-                Err(crowded) => {
+                Ok(account) => limits = account.as_ref().map(PartialFrameLimits::new),
+                Err(limit) => {
                     let _sent = incoming.send(ReactorEvent::ConnectionLimit);
-                    break io::Error::other(crowded);
+                    break io::Error::other(limit);
                 }
             }
         }
+
         let count_of_frames = frames.len();
         if count_of_frames > 0 {
             expected = count_of_frames;
             // The reactor outlives its connections.
             let _sent = incoming.send(ReactorEvent::Frames { connection: id, frames });
+            // This wait keeps a connection from having more than one batch in memory.
             connection.may_read.notified().await;
-            bounds.iter_mut().for_each(PartialFrameLimits::release_budget);
-        } else if grew && told.elapsed() >= ARRIVING_EVERY {
-            told = Instant::now();
+            if let Some(limits) = &mut limits {
+                limits.release_budget();
+            }
+        } else if grew && reported_at.elapsed() >= ARRIVING_EVERY {
+            reported_at = Instant::now();
             let _sent = incoming.send(ReactorEvent::Arriving { connection: id });
         }
         grew = false;
-        if let Some(error) = ended {
+        if let Some(error) = protocol_error {
             break error;
         }
+        // The decoder may hold more frames, for which the socket does not become readable.
         if count_of_frames == FRAMES_MAX {
             continue;
         }
-        let readable = match &mut bounds {
-            Some(bounds) => {
-                bounds.readable(&connection.transport, decoder.incoming_frame_bytes()).await
+
+        let readable = match &mut limits {
+            Some(limits) => {
+                limits.readable(&connection.transport, decoder.incoming_frame_bytes()).await
             }
             None => connection.transport.readable().await,
         };
@@ -229,7 +235,9 @@ pub(crate) async fn read(
                 connection.count_peer_bytes(&connection.counters.peer_bytes_received, taken);
                 room = next_buffer_size(room, taken);
                 grew = true;
-                room = bounds.as_mut().map_or(room, |bounds| bounds.count_read(taken, room));
+                if let Some(limits) = &mut limits {
+                    room = limits.count_read(taken, room);
+                }
             }
             Err(error) => break error,
         }

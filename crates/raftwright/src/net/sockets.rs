@@ -33,14 +33,14 @@ impl Sockets {
         &mut self,
         context: &mut NodeContext,
         connection: NewConnection,
-        place: Option<ConnectionPermit>,
+        permit: Option<ConnectionPermit>,
     ) -> std::io::Result<(ConnectionId, Credential)> {
         let credential = connection.credential;
-        let talk = HandshakeSocket::new(Transport::new(connection)?)?;
-        let talk = HandshakeSocket { place, ..talk };
+        let socket = HandshakeSocket::new(Transport::new(connection)?)?;
+        let socket = HandshakeSocket { permit, ..socket };
         let id = context.number_connection();
         let counters = Arc::clone(&context.observed.counters);
-        let connection = Connection::start(id, talk, context.sender.clone(), counters);
+        let connection = Connection::start(id, socket, context.sender.clone(), counters);
         self.connections.insert(id, connection);
         Ok((id, credential))
     }

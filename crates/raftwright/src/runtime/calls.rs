@@ -36,8 +36,9 @@ struct ConnectionCalls {
 
 impl CallTracker {
     pub(crate) fn add_connection(&mut self, id: ConnectionId, address: IpAddr) {
-        let (user, open, answered) = Default::default();
-        self.connections.insert(id, ConnectionCalls { address, user, open, answered });
+        let calls =
+            ConnectionCalls { address, user: None, open: VecDeque::new(), answered: Vec::new() };
+        self.connections.insert(id, calls);
     }
 
     /// Begins a call for each write and read among these frames. Returns `true` if their user is not known yet.
@@ -57,7 +58,7 @@ impl CallTracker {
                 _ => continue,
             };
             let began = *now.get_or_insert_with(Instant::now);
-            let mut call = Call::new("", Some(began).filter(|_| !waits));
+            let mut call = Call::new("", (!waits).then_some(began));
             call.received = bytes.len();
             monitor.describe(&mut call, bytes, is_query);
             connection.open.push_back((*id, call));
@@ -69,15 +70,17 @@ impl CallTracker {
     pub(crate) fn set_user(&mut self, id: ConnectionId, user: Option<UserId>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.user = user;
-        connection.open.retain(|_| user.is_some());
+        if user.is_none() {
+            connection.open.clear();
+        }
     }
 
     /// Ends the call that a frame answers, if there is one.
     pub(crate) fn answer(&mut self, id: ConnectionId, frame: &EncodedFrame) -> Option<()> {
         let request = frame.reply_id()?;
         let connection = self.connections.get_mut(&id)?;
-        let place = connection.open.iter().position(|(open, _)| *open == request)?;
-        let (_, mut call) = connection.open.remove(place)?;
+        let position = connection.open.iter().position(|(open, _)| *open == request)?;
+        let (_, mut call) = connection.open.remove(position)?;
         call.sent = frame.byte_count();
         if connection.answered.is_empty() {
             self.answered.push(id);
@@ -89,13 +92,16 @@ impl CallTracker {
     /// Gives the answered calls to the monitor.
     pub(crate) fn record(&mut self, monitor: &dyn Monitor) {
         for id in self.answered.drain(..) {
-            self.connections.get_mut(&id).into_iter().for_each(|calls| calls.record(monitor));
+            if let Some(connection) = self.connections.get_mut(&id) {
+                connection.record(monitor);
+            }
         }
     }
 
     /// Forgets a connection. Its open calls have caused load, too.
     pub(crate) fn remove_connection(&mut self, monitor: Option<&dyn Monitor>, id: ConnectionId) {
-        if let Some((mut connection, monitor)) = self.connections.remove(&id).zip(monitor) {
+        let Some(mut connection) = self.connections.remove(&id) else { return };
+        if let Some(monitor) = monitor {
             connection.answered.extend(connection.open.drain(..).map(|(_, call)| call));
             connection.record(monitor);
         }
@@ -104,7 +110,9 @@ impl CallTracker {
 
 impl ConnectionCalls {
     fn record(&mut self, monitor: &dyn Monitor) {
-        if let Some(user) = self.user.filter(|_| !self.answered.is_empty()) {
+        if let Some(user) = self.user
+            && !self.answered.is_empty()
+        {
             monitor.record(user, self.address, &self.answered);
         }
         self.answered.clear();

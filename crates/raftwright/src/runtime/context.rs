@@ -139,28 +139,28 @@ impl NodeContext {
         self.handshakes.accept_from(listeners, address, budget, self.outside_sender.clone())
     }
 
-    /// Tells the operator about a refused connection, unless the same refusal was reported before.
+    /// Logs a refused connection, unless the same refusal was reported before.
     pub(crate) fn log_refusal(&mut self, refused: &HelloRefused) {
         if self.reported.is_new_refusal(refused) {
             self.report_peer_problem(&Notice::for_refused_connection(refused));
         }
     }
 
-    /// Tells the operator about a protocol error of another server or client, once for each text.
+    /// Logs a protocol error of another server or client, once for each text.
     pub(crate) fn warn_protocol_error(&mut self, text: String) {
         if self.reported.is_new(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
-    /// Tells the operator that one end of a connection has no access to the other; once for each text.
+    /// Logs that one end of a connection has no access to the other; once for each text.
     pub(crate) fn log_denial(&mut self, text: String) {
         if self.reported.is_new_denial(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
-    /// Tells the operator once that a connection was closed because the budget has no place for it.
+    /// Logs once that a connection was closed because the budget has no permit for it.
     pub(crate) fn log_connection_limit(&mut self) {
         let files = self.budget.files();
         let mebibytes = self.budget.bytes_max() >> 20;

@@ -73,7 +73,10 @@ impl FaultState {
     pub(crate) fn set(&mut self, faults: Faults, events: &UnboundedSender<ReactorEvent>) {
         self.since = (Instant::now(), self.elapsed());
         self.faults = faults;
-        for connection in self.peers.iter().filter(|_| faults.is_cut_off) {
+        if !faults.is_cut_off {
+            return;
+        }
+        for connection in &self.peers {
             // The receiver belongs to the caller.
             let _sent = events.send(ReactorEvent::Cut(*connection));
         }

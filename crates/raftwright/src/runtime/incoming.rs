@@ -25,9 +25,9 @@ use crate::{Failure, Faults, Leadership, Membership};
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    /// A new inbound connection, with its place in the budget.
-    Accepted { connection: NewConnection, place: ConnectionPermit },
-    /// An inbound connection was closed, because the budget has no place for it.
+    /// A new inbound connection, with its permit in the budget.
+    Accepted { connection: NewConnection, permit: ConnectionPermit },
+    /// An inbound connection was closed, because the budget has no permit for it.
     ConnectionLimit,
     /// A connection was refused by one of its ends, because the other has no access.
     Denied { text: String },

@@ -119,9 +119,11 @@ impl NodeThreads {
                     return self.end_with(end);
                 }
             };
+
             self.pause(event_loop);
             let result = catch_unwind(AssertUnwindSafe(|| Box::new(job.run())));
             let still_paused = lock(&self.state).paused.take();
+
             let answer = match (result, still_paused) {
                 (Ok(result), Some(paused)) => {
                     event_loop = paused;
@@ -162,6 +164,7 @@ impl NodeThreads {
         let mut seen = 0;
         while !state.has_ended {
             if state.jobs != seen {
+                // Jobs do not wake this thread while they keep coming: it polls once for each time limit.
                 seen = state.jobs;
                 let waited = self.changed.wait_timeout(state, self.time_limit);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -169,6 +172,7 @@ impl NodeThreads {
                 // The job that was seen a while ago is still running.
                 return Some(event_loop);
             } else {
+                // No job has begun since the last poll. The next one wakes this thread.
                 state.is_asleep = true;
                 state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
@@ -204,14 +208,21 @@ pub(crate) fn start(
 ) -> std::io::Result<watch::Receiver<End>> {
     let event_loop = Box::new(EventLoop { runtime: DetachedRuntime::new()?, node: Box::pin(node) });
     let (end, ended) = watch::channel(None);
-    let state = Mutex::default();
-    let changed = Condvar::new();
-    let time_limit = heartbeat / 4;
-    let first = Arc::new(NodeThreads { state, changed, slot, end, time_limit });
-    let second = Arc::clone(&first);
+    let threads = Arc::new(NodeThreads {
+        state: Mutex::default(),
+        changed: Condvar::new(),
+        slot,
+        end,
+        time_limit: heartbeat / 4,
+    });
+
+    let second = Arc::clone(&threads);
     notice::spawn("raft-2", move || second.run(None))?;
-    let other = Arc::clone(&first);
-    notice::spawn("raft", move || first.run(Some(event_loop)))
-        .inspect_err(|_| other.end_with(Ok(())))?;
+    let first = Arc::clone(&threads);
+    if let Err(error) = notice::spawn("raft", move || first.run(Some(event_loop))) {
+        // The second thread would wait for ever.
+        threads.end_with(Ok(()));
+        return Err(error);
+    }
     Ok(ended)
 }

@@ -19,7 +19,7 @@ const EVENTS_MAX: usize = 512;
 const EVENT_BYTES_MAX: usize = 1024;
 
 /// Bytes of event text in one answer, which has to fit into a report.
-const TOLD_BYTES_MAX: usize = 24 * 1024;
+const ANSWER_BYTES_MAX: usize = 24 * 1024;
 
 /// Length of a window. Latencies are reported for the current and the previous one.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -78,6 +78,15 @@ struct Windows {
     before: Histogram<u64>,
 }
 
+/// Percentiles of the recorded durations, and their number.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Summary {
+    p50_us: u64,
+    p99_us: u64,
+    max_us: u64,
+    count: u64,
+}
+
 /// The node's recent events, for its status.
 #[derive(Debug, Default)]
 struct Events {
@@ -101,18 +110,21 @@ impl Latencies {
         }
     }
 
-    /// Returns the median, the 99th percentile and the maximum of the recorded durations in
-    /// microseconds, and their number.
-    fn summary(&self) -> (u64, u64, u64, u64) {
+    fn summary(&self) -> Summary {
         let mut windows = lock(&self.0);
         windows.rotate_windows();
         let mut both = windows.before.clone();
         // Both histograms have the same bounds.
         let _added = both.add(&windows.now);
         if both.is_empty() {
-            return (0, 0, 0, 0);
+            return Summary::default();
         }
-        (both.value_at_quantile(0.5), both.value_at_quantile(0.99), both.max(), both.len())
+        Summary {
+            p50_us: both.value_at_quantile(0.5),
+            p99_us: both.value_at_quantile(0.99),
+            max_us: both.max(),
+            count: both.len(),
+        }
     }
 }
 
@@ -210,13 +222,16 @@ impl Observed {
     /// Returns the node's events after the one with this number, as many as fit into one answer.
     pub(crate) fn events_after(&self, number: u64) -> Vec<RecentEvent> {
         let events = lock(&self.events);
-        let mut room = TOLD_BYTES_MAX;
-        let fits = |event: &&RecentEvent| {
-            let rest = room.checked_sub(event.text.len());
-            room = rest.unwrap_or(0);
-            rest.is_some()
-        };
-        events.kept.iter().filter(|event| event.number > number).take_while(fits).cloned().collect()
+        let mut room = ANSWER_BYTES_MAX;
+        let mut answer = Vec::new();
+        for event in events.kept.iter().filter(|event| event.number > number) {
+            if event.text.len() > room {
+                break;
+            }
+            room -= event.text.len();
+            answer.push(event.clone());
+        }
+        answer
     }
 
     pub(crate) fn set_gauge(&self, name: &str, value: u64) {
@@ -227,8 +242,8 @@ impl Observed {
     pub(crate) fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let sync_durations = Durations::sum([&self.sync_durations]);
-        let (sync_p50_us, sync_p99_us, sync_max_us, syncs) = self.syncs.summary();
-        let (request_p50_us, request_p99_us, ..) = self.requests.summary();
+        let syncs = self.syncs.summary();
+        let requests = self.requests.summary();
         let log_write_ms = match read(&self.log_write_since_us) {
             0 => 0,
             since => self.now_us().saturating_sub(since) / 1000,
@@ -238,11 +253,11 @@ impl Observed {
             counters: self.counters.map(read),
             syncs: sync_durations.buckets.iter().sum(),
             processor_us: processor_us(),
-            sync_p50_us,
-            sync_p99_us: if syncs < PERCENTILE_MIN { 0 } else { sync_p99_us },
-            sync_max_us,
-            request_p50_us,
-            request_p99_us,
+            sync_p50_us: syncs.p50_us,
+            sync_p99_us: if syncs.count < PERCENTILE_MIN { 0 } else { syncs.p99_us },
+            sync_max_us: syncs.max_us,
+            request_p50_us: requests.p50_us,
+            request_p99_us: requests.p99_us,
             sync_durations,
             apply_durations: Durations::sum([&self.apply_durations]),
             repairs: read(&self.repairs),
@@ -279,7 +294,7 @@ mod tests {
             last = event.number;
             told += events.len();
             let bytes: usize = events.iter().map(|event| event.text.len()).sum();
-            assert!(bytes <= TOLD_BYTES_MAX, "{bytes}");
+            assert!(bytes <= ANSWER_BYTES_MAX, "{bytes}");
         }
         assert_eq!(told, EVENTS_MAX);
     }
@@ -298,12 +313,12 @@ mod tests {
     #[test]
     fn latencies_are_told_as_they_were() {
         let latencies = Latencies::new();
-        assert_eq!(latencies.summary(), (0, 0, 0, 0));
+        assert_eq!(latencies.summary(), Summary::default());
         latencies.record((1..=100).map(|millis| millis * 1000));
-        let (half, most, longest, count) = latencies.summary();
+        let Summary { p50_us, p99_us, max_us, count } = latencies.summary();
         assert_eq!(count, 100);
-        assert!((49_000..=51_000).contains(&half), "{half}");
-        assert!((98_000..=100_000).contains(&most), "{most}");
-        assert!((99_000..=101_000).contains(&longest), "{longest}");
+        assert!((49_000..=51_000).contains(&p50_us), "{p50_us}");
+        assert!((98_000..=100_000).contains(&p99_us), "{p99_us}");
+        assert!((99_000..=101_000).contains(&max_us), "{max_us}");
     }
 }

@@ -20,13 +20,13 @@ use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
-use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
+use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
 use crate::budget::ConnectionPermit;
-use crate::clients::batch::{Call, Caller, deliver};
+use crate::clients::batch::{Call, Caller, Inbox, deliver};
 use crate::clients::driver::Submission;
 use crate::net::connection::{Connection, let_readers_deliver};
 use crate::net::dial::no_connection;
@@ -115,21 +115,27 @@ impl<'a> Reactor<'a> {
             if let Some(end) = self.server.take_end() {
                 return Ok(self.server.into_next(end));
             }
-            let deadlines = [
-                self.server.next_deadline(),
-                self.context.clients.next_deadline(),
-                self.scans.next_deadline(),
-            ];
-            let deadline = deadlines.into_iter().flatten().min();
+
+            let deadline = self.next_deadline();
             self.wait(deadline).await;
             if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
                 // Read the sockets first: see the top of this file.
                 let_readers_deliver().await;
             }
+
             self.process_all_events().await;
             self.run_cycle();
             self.run_job().await;
         }
+    }
+
+    fn next_deadline(&self) -> Option<Time> {
+        let deadlines = [
+            self.server.next_deadline(),
+            self.context.clients.next_deadline(),
+            self.scans.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Waits until there is something to do: an event, a result of a log write, or the server's
@@ -192,8 +198,12 @@ impl<'a> Reactor<'a> {
         };
         let report = match workers.wal.take_report() {
             Ok(report) => report,
-            Err(failure) => return self.failure = Some(failure),
+            Err(failure) => {
+                self.failure = Some(failure);
+                return;
+            }
         };
+
         if let Some(durable) = report.durable {
             member.persisted(self.context.now(), durable, LogSpace::of(&workers.spares));
         }
@@ -232,6 +242,13 @@ impl<'a> Reactor<'a> {
     /// Writes to all sockets that have something to send, and answers the clients inside this process. New
     /// output that results from this waits for the next cycle.
     fn flush(&mut self) {
+        self.write_sockets();
+        self.carry_out();
+        self.notify_program();
+    }
+
+    /// Writes to the sockets, and reports to the server how much each has taken.
+    fn write_sockets(&mut self) {
         while let Some((id, flushed)) = self.sockets.flush_next() {
             let now = self.context.now();
             match flushed {
@@ -239,13 +256,18 @@ impl<'a> Reactor<'a> {
                 None => self.server.handle_closed_connection(now, id, None),
             }
         }
-        self.carry_out();
+    }
+
+    /// Gives the results of this cycle to the program that embeds the node.
+    fn notify_program(&mut self) {
         if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
         }
+
         let database =
             self.server.member_mut().and_then(|member| member.replica().database_index());
         self.scans.advance(self.context.now(), database);
+
         deliver(self.context.clients.take_results());
         if let Some(monitor) = self.context.monitor.as_deref() {
             self.calls.record(monitor);
@@ -259,9 +281,12 @@ impl<'a> Reactor<'a> {
         let observed = &self.context.observed;
         let counts = member.take_counts();
         observed.add_counts(&counts);
-        if let Some(monitor) = self.context.monitor.as_ref().filter(|_| counts.delayed > 0) {
+        if let Some(monitor) = self.context.monitor.as_ref()
+            && counts.delayed > 0
+        {
             monitor.record_delays(counts.delayed);
         }
+
         let mut answered = member.take_answered().peekable();
         if answered.peek().is_some() {
             let now = observed.now_us();
@@ -270,9 +295,9 @@ impl<'a> Reactor<'a> {
     }
 
     /// Passes a new inbound connection to the server, unless its socket is broken already.
-    fn accept(&mut self, now: Time, connection: NewConnection, place: ConnectionPermit) {
+    fn accept(&mut self, now: Time, connection: NewConnection, permit: ConnectionPermit) {
         let Ok(peer) = connection.stream.peer_addr() else { return };
-        if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(place)) {
+        if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
             self.calls.add_connection(id, peer.ip());
             self.server.handle_inbound_connection(now, id, credential);
         }
@@ -283,7 +308,7 @@ impl<'a> Reactor<'a> {
         let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
         let now = self.context.now();
         match event {
-            ReactorEvent::Accepted { connection, place } => self.accept(now, connection, place),
+            ReactorEvent::Accepted { connection, permit } => self.accept(now, connection, permit),
             ReactorEvent::Denied { text } => self.context.log_denial(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
             ReactorEvent::DeniedMember { cause, from } => self.handle_denied_member(cause, from),
@@ -309,14 +334,7 @@ impl<'a> Reactor<'a> {
                 }
             }
             ReactorEvent::Drained { connection } => self.sockets.mark_writable(connection),
-            ReactorEvent::Dialled { dial, result } => {
-                self.sockets.end_dial(dial);
-                let result = result
-                    .and_then(|connection| self.sockets.add(self.context, connection, None))
-                    .inspect(|(connection, _)| self.context.faults.add_peer(*connection))
-                    .map_err(|error| no_connection(&error));
-                self.server.handle_dial_result(now, dial, result);
-            }
+            ReactorEvent::Dialled { dial, result } => self.handle_dial_result(now, dial, result),
             ReactorEvent::LogRead { request, chunk } => {
                 if let Some(member) = self.server.member_mut() {
                     member.log_read(now, request, chunk);
@@ -343,6 +361,15 @@ impl<'a> Reactor<'a> {
         }
     }
 
+    fn handle_dial_result(&mut self, now: Time, dial: DialId, result: io::Result<NewConnection>) {
+        self.sockets.end_dial(dial);
+        let added = result.and_then(|connection| self.sockets.add(self.context, connection, None));
+        if let Ok((connection, _)) = &added {
+            self.context.faults.add_peer(*connection);
+        }
+        self.server.handle_dial_result(now, dial, added.map_err(|error| no_connection(&error)));
+    }
+
     fn handle_log_damage(&mut self, what: String) {
         if let Some(member) = self.server.member_mut() {
             member.log_damaged(what);
@@ -354,10 +381,14 @@ impl<'a> Reactor<'a> {
         if let Some(member) = self.server.member_mut() {
             self.prober.receive(now_us, member, connection, &frames);
         }
-        let monitor = self.context.monitor.as_deref();
-        let is_new = monitor.is_some_and(|monitor| self.calls.begin(monitor, connection, &frames));
+
+        let lacks_user = match self.context.monitor.as_deref() {
+            Some(monitor) => self.calls.begin(monitor, connection, &frames),
+            None => false,
+        };
         self.server.handle_frames(now, connection, frames, now_us);
-        if is_new {
+        // The hello may be among these frames, so the server knows the user only now.
+        if lacks_user {
             let user = self.server.member_mut().and_then(|member| member.user_at(connection));
             self.calls.set_user(connection, user);
         }
@@ -390,17 +421,7 @@ impl<'a> Reactor<'a> {
                 let caller = Caller { done, sharers: Vec::new(), inbox: None };
                 context.clients.submit(now, operation, caller);
             }
-            NodeRequest::Batch(calls, inbox) => {
-                for call in calls {
-                    match call {
-                        Call::Submit(Submission { operation, done }, sharers) => {
-                            let inbox = Some(Arc::clone(&inbox));
-                            context.clients.submit(now, operation, Caller { done, sharers, inbox });
-                        }
-                        Call::Cancel(id) => context.clients.cancel(now, id),
-                    }
-                }
-            }
+            NodeRequest::Batch(calls, inbox) => self.handle_batch(now, calls, &inbox),
             NodeRequest::WatchLeadership(watch) => context.leadership.watch(watch),
             NodeRequest::WatchMembership(watch) => context.membership.watch(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
@@ -425,9 +446,24 @@ impl<'a> Reactor<'a> {
             }
             NodeRequest::Snapshots(answer) => drop(answer.send(self.dir.snapshots())),
             NodeRequest::HandOver => {
-                self.server.member_mut().into_iter().for_each(|member| member.hand_over(now));
+                if let Some(member) = self.server.member_mut() {
+                    member.hand_over(now);
+                }
             }
             NodeRequest::Stop => self.server.stop(now),
+        }
+    }
+
+    /// Begins or cancels the operations of one thread, which gets their results in `inbox`.
+    fn handle_batch(&mut self, now: Time, calls: Vec<Call>, inbox: &Arc<Inbox>) {
+        for call in calls {
+            match call {
+                Call::Submit(Submission { operation, done }, sharers) => {
+                    let caller = Caller { done, sharers, inbox: Some(Arc::clone(inbox)) };
+                    self.context.clients.submit(now, operation, caller);
+                }
+                Call::Cancel(id) => self.context.clients.cancel(now, id),
+            }
         }
     }
 
@@ -436,6 +472,7 @@ impl<'a> Reactor<'a> {
         let mut actions = std::mem::take(&mut self.actions);
         self.server.take_actions(&mut actions);
         for action in actions.drain(..) {
+            // A later action may rely on the failed one, such as a message on a stored identity.
             if self.failure.is_some() {
                 break;
             }
@@ -496,7 +533,7 @@ impl<'a> Reactor<'a> {
                 self.context.clients.handle_reply(now, request, *reply);
             }
             Action::Report { origin, reply } => self.send_report(origin, *reply),
-            Action::Log(notice) => self.tell(&notice),
+            Action::Log(notice) => self.log(&notice),
             Action::LogRefusal(refused) => self.context.log_refusal(&refused),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
             Action::RecordEvent(kind, text) => {
@@ -511,7 +548,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// Emits a notice of the server, and passes a change of the leader on.
-    fn tell(&mut self, notice: &Notice) {
+    fn log(&mut self, notice: &Notice) {
         if let Notice::Leads { ref address, term, own } = *notice {
             self.context.leadership.set(match own {
                 true => Leadership::Leader { term },
@@ -542,20 +579,20 @@ impl<'a> Reactor<'a> {
     /// Completes a report, and sends it. The monitor may take its time.
     fn send_report(&mut self, origin: Origin, reply: Reply) {
         let mut reply = self.add_runtime_status(reply);
-        let seconds = match &reply.answer {
-            Answer::Report(report) => report.top_seconds,
-            _ => 0,
+        let (seconds, inspects) = match &reply.answer {
+            Answer::Report(report) => (report.top_seconds, report.wants_inspection),
+            _ => (0, false),
         };
-        let inspects = matches!(&reply.answer, Answer::Report(report) if report.wants_inspection);
-        let Some(monitor) = self.context.monitor.as_ref().filter(|_| seconds > 0 || inspects)
-        else {
-            return self.execute(Action::reply(origin, reply));
+        let monitor = match &self.context.monitor {
+            Some(monitor) if seconds > 0 || inspects => monitor,
+            _ => return self.execute(Action::reply(origin, reply)),
         };
+
         let events = self.context.sender.clone();
         let done = move |part| {
             if let Answer::Report(report) = &mut reply.answer {
-                let place = if inspects { &mut report.inspection } else { &mut report.top };
-                *place = Some(part);
+                let field = if inspects { &mut report.inspection } else { &mut report.top };
+                *field = Some(part);
             }
             // The run may have ended.
             let _sent = events.send(ReactorEvent::Reported { origin, reply: Box::new(reply) });
@@ -573,6 +610,7 @@ impl<'a> Reactor<'a> {
         if let Some(after) = report.events_after {
             report.events = observed.events_after(after);
         }
+
         let mut stats = observed.stats();
         stats.member_data.clone_from(&self.context.settings.member_data);
         stats.state_machine = self.context.settings.state_machine.into();

@@ -1,6 +1,7 @@
 //! The runs of a node's server: outside of a cluster, as a member, and outside again after its
 //! removal or until its repair.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -49,12 +50,14 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
     context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
+
     let mut kept =
         Kept { unused: Some((machine, lines)), machine: None, output: None, damage: None };
     loop {
         context.begin_run(dir.identity());
         let repairs = dir.repairs().map_err(Failure::cannot("list the data directory"))?;
         context.observed.repairs.store(repairs as u64, Ordering::Relaxed);
+
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {
             NodeState::Member(mut me) => match load(&mut context, &mut dir, &me, &mut kept).await {
@@ -77,30 +80,44 @@ pub(crate) async fn run(
             }
         };
         context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
+
         let reactor =
             Reactor::new(&mut context, &mut dir, kept.output.as_ref(), server, workers, wal_wake);
-        match reactor.run().await? {
-            Next::Stop(None) => return Ok(()),
-            Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
-            Next::Mismatch(what) => return Err(Failure::new(FailureClass::InitialMembers, what)),
-            Next::Halted(Halt::TooNew(what)) => {
-                return Err(Failure::new(FailureClass::TooNew, what));
-            }
-            Next::Halted(Halt::StateMachine(what)) => {
-                return Err(Failure::new(FailureClass::StateMachine, what));
-            }
-            Next::Damaged(what) => return Err(Failure::new(FailureClass::Damaged, what)),
-            Next::Repair(what, machine) => {
-                kept.machine = Some(*machine);
-                kept.damage = Some(what);
-            }
-            Next::Live(Some(left)) => {
-                let (state, machine) = *left;
-                kept.machine = Some(machine);
-                store_removal(&mut dir, state)?;
-            }
-            Next::Live(None) => {}
+        let next = reactor.run().await?;
+        if end_run(next, &mut dir, &mut kept)?.is_break() {
+            return Ok(());
         }
+    }
+}
+
+/// Stores what a run leaves behind, and decides if another one follows.
+fn end_run(next: Next, dir: &mut DataDir, kept: &mut Kept) -> Result<ControlFlow<()>, Failure> {
+    match next {
+        Next::Stop(removal) => {
+            if let Some(state) = removal {
+                store_removal(dir, *state)?;
+            }
+            Ok(ControlFlow::Break(()))
+        }
+        Next::Live(removal) => {
+            if let Some(removal) = removal {
+                let (state, machine) = *removal;
+                kept.machine = Some(machine);
+                store_removal(dir, state)?;
+            }
+            Ok(ControlFlow::Continue(()))
+        }
+        Next::Repair(what, machine) => {
+            kept.machine = Some(*machine);
+            kept.damage = Some(what);
+            Ok(ControlFlow::Continue(()))
+        }
+        Next::Mismatch(what) => Err(Failure::new(FailureClass::InitialMembers, what)),
+        Next::Halted(Halt::TooNew(what)) => Err(Failure::new(FailureClass::TooNew, what)),
+        Next::Halted(Halt::StateMachine(what)) => {
+            Err(Failure::new(FailureClass::StateMachine, what))
+        }
+        Next::Damaged(what) => Err(Failure::new(FailureClass::Damaged, what)),
     }
 }
 
@@ -114,11 +131,14 @@ async fn load(
     if let Some(what) = kept.damage.take() {
         return Err(Failure::new(FailureClass::Damaged, what));
     }
+
     context.settings.member_start_notices(me).for_each(|notice| notice::emit(&notice));
     let Some(mut log) = open_log(context, dir).await? else { return Ok(None) };
     for note in &log.recovered.notes {
         notice::emit(&Notice::Fact(note.clone()));
     }
+
+    // Only the first run as a member sets up the state machine and its output.
     if let Some((apply, lines)) = kept.unused.take() {
         let (mark, lost) = read_shown_mark(dir, log.recovered.last_index)
             .map_err(Failure::cannot("read or write which lines were shown"))?;
@@ -128,6 +148,7 @@ async fn load(
         let started = OutputThread::start(mark, lines);
         kept.output = Some(started.map_err(Failure::cannot("start a thread"))?);
     }
+
     let machine = kept.machine.as_mut().expect("each run hands the state machine on");
     continue_after_state(dir, &mut log, machine)?;
     match load_state(&log.recovered, &log.snapshots, machine) {
@@ -163,11 +184,12 @@ fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
 /// log, and it must record its new start there before it sends anything. Returns `None` if the node
 /// is asked to stop meanwhile.
 async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option<Log>, Failure> {
-    let mut told = false;
+    let mut is_logged = false;
     loop {
         match dir.open_log(Options::default()) {
             Err(error @ OpenError::NoSpace { .. }) => {
-                if !std::mem::replace(&mut told, true) {
+                if !is_logged {
+                    is_logged = true;
                     let what = format!("{error}; the server starts as soon as there is room");
                     notice::emit(&Notice::NoSpace { what });
                 }
@@ -237,6 +259,7 @@ fn create_member(
         now: context.now(),
     };
     let member = Member::new(start)?;
+
     let spares = log.spares.clone();
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
         .map_err(Failure::cannot("start a thread"))?;

@@ -27,7 +27,7 @@ impl WaitingScans {
     pub(crate) fn advance(&mut self, now: Time, database: Option<Index>) {
         for scan in self.0.extract_if(.., |scan| Some(scan.index) <= database) {
             // The caller may have stopped waiting.
-            let _told = scan.committed.send(());
+            let _sent = scan.committed.send(());
         }
         self.0.retain(|scan| scan.deadline > now);
     }

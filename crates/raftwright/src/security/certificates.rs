@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use raftwright_protocol::UserId;
 use raftwright_server::notice::Notice;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
@@ -120,12 +121,29 @@ impl CertificateFiles {
             })
     }
 
+    /// Returns the cryptography for the HTTP address, which also serves TLS 1.2.
+    fn http_provider(&self) -> CryptoProvider {
+        // Many clients that lack TLS 1.3 also lack X25519.
+        let mut for_http = provider();
+        for_http.kx_groups.extend([SECP256R1, SECP384R1]);
+        if let Some(names) = &self.tls12_suites {
+            for_http.cipher_suites.retain(|suite| {
+                let known = suite.suite().as_str().unwrap_or_default();
+                // Go also knows the suites with ChaCha20 without the hash.
+                let is_named = |name: &String| known == name || known == format!("{name}_SHA256");
+                suite.tls13().is_some() || names.iter().any(is_named)
+            });
+        }
+        for_http
+    }
+
     fn load(&self) -> Result<Loaded, String> {
         let chain = read_certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| explain_pem(&self.key, &error, "private key"))?;
         let verifier = self.client_verifier()?;
         let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
+
         let configure = |provider, versions: &[_]| {
             let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
                 .with_protocol_versions(versions)
@@ -138,19 +156,9 @@ impl CertificateFiles {
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
             Ok::<_, String>(Arc::new(config))
         };
-        // Many clients that lack TLS 1.3 also lack X25519.
-        let mut for_http = provider();
-        for_http.kx_groups.extend([SECP256R1, SECP384R1]);
-        if let Some(names) = &self.tls12_suites {
-            for_http.cipher_suites.retain(|suite| {
-                let known = suite.suite().as_str().unwrap_or_default();
-                // Go also knows the suites with ChaCha20 without the hash.
-                let is_named = |name: &String| known == name || known == format!("{name}_SHA256");
-                suite.tls13().is_some() || names.iter().any(is_named)
-            });
-        }
-        let http = configure(for_http, &[&TLS13, &TLS12])?;
+        let http = configure(self.http_provider(), &[&TLS13, &TLS12])?;
         let own_port = configure(provider(), &[&TLS13])?;
+
         let issuers = self.client_ca.as_deref().map(read_certificates).transpose()?;
         let peer = issuers.map(|issuers| client_config(chain, key, issuers, PEER_PROTOCOL));
         Ok(Loaded { own_port, http, peer: peer.transpose()?, expires })
@@ -181,7 +189,7 @@ impl ServerCertificates {
             });
             let Ok(Some((newer, loaded))) = read.await else { continue };
             stamps = newer;
-            notice::emit(&match loaded {
+            let outcome = match loaded {
                 Ok(loaded) => {
                     *lock(&self.current) = loaded;
                     Notice::Fact(format!("the certificates for {users} were read again"))
@@ -189,7 +197,8 @@ impl ServerCertificates {
                 Err(why) => Notice::Warning(format!(
                     "the new certificates for {users} cannot be used: {why}"
                 )),
-            });
+            };
+            notice::emit(&outcome);
         }
     }
 

@@ -80,6 +80,16 @@ impl Opening {
     }
 }
 
+/// What a dialler may do, according to its [`Opening`].
+struct Rights {
+    /// The secret or join token that it has proved to know.
+    secret: Option<Secret>,
+    /// It gets in even without one.
+    is_allowed: bool,
+    /// The secret that its join token gives.
+    given: Option<Secret>,
+}
+
 /// A connection on which the TLS handshake is done.
 pub(crate) struct SecuredSocket<'a> {
     stream: &'a TcpStream,
@@ -168,7 +178,7 @@ impl Security {
         // Only members compare their clusters.
         let cluster = answer.cluster.filter(|_| dialler.cluster.is_some());
         // The denial holds even if the dialler has gone.
-        let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
+        let _sent = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
         match (dialler.purpose, dialler.cluster) {
             (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
             (_, Some(cluster)) => DeniedMember { cluster, foreign: None }.into(),
@@ -209,6 +219,7 @@ impl Security {
         let peer = socket.tls.peer_key()?;
         let proof = self.secret.proof(&key.hash);
         socket.send(self.opening(purpose, user, proof).encode()).await?;
+
         let answer = socket.receive_opening().await?;
         if answer.is_denied {
             return Err(match (purpose, answer.cluster) {
@@ -243,6 +254,7 @@ impl Security {
         if is_trusted && !with_keys && self.secret.user().is_root() {
             return new_connection(stream, None, Credential::default());
         }
+
         let purpose = Purpose::Frames { is_plain: is_local };
         let (socket, peer, agreed) = self.open(&stream, purpose, self.secret.user()).await?;
         let is_plain = is_local && agreed == Purpose::Frames { is_plain: true };
@@ -317,24 +329,13 @@ impl Security {
         let tls = tls::answer_hello(&stream, hello, key.server).await?;
         let peer = tls.peer_key()?;
         let mut socket = SecuredSocket::new(&stream, tls);
-        let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
-        let mut given = None;
-        let (secret, is_allowed) = match purpose {
-            Purpose::RedeemJoinToken => {
-                let (join_token, gives) = self.join_tokens.redeem(&proof, &peer).unzip();
-                given = gives;
-                (join_token, false)
-            }
-            Purpose::CreateJoinToken { .. } => {
-                (self.secret.proven_by(&proof, &peer), *access == LocalAccess::Owner)
-            }
-            Purpose::Frames { .. } => {
-                (self.secret.of_user(user).proven_by(&proof, &peer), !is_denied)
-            }
-        };
+        let opening @ Opening { purpose, user, .. } = socket.receive_opening().await?;
+
+        let Rights { secret, is_allowed, given } = self.check_proof(&opening, &peer, access);
         if secret.is_none() && !is_allowed {
             return Err(self.deny(socket, opening).await);
         }
+
         let gains_rights = is_denied || (secret.is_some() && !self.user_without_secret().is_root());
         let agreed = match purpose {
             // Another user of this machine could pass on the handshake of somebody who knows the secret,
@@ -350,6 +351,7 @@ impl Security {
             Purpose::Frames { .. } if secret.is_none() => self.user_without_secret(),
             _ => user,
         };
+
         let answer = self.opening(agreed, user, proof).encode();
         let text = match agreed {
             Purpose::Frames { is_plain } => {
@@ -366,6 +368,27 @@ impl Security {
         };
         socket.send_parts(answer, &[text.as_bytes()]).await?;
         Ok(None)
+    }
+
+    /// Checks the proof of the dialler with the key `peer`. This uses its join token once.
+    fn check_proof(&self, opening: &Opening, peer: &KeyHash, access: &LocalAccess) -> Rights {
+        match opening.purpose {
+            Purpose::RedeemJoinToken => {
+                let (secret, given) = self.join_tokens.redeem(&opening.proof, peer).unzip();
+                Rights { secret, is_allowed: false, given }
+            }
+            // A join token leads to the secret, so the right to connect is not enough.
+            Purpose::CreateJoinToken { .. } => Rights {
+                secret: self.secret.proven_by(&opening.proof, peer),
+                is_allowed: *access == LocalAccess::Owner,
+                given: None,
+            },
+            Purpose::Frames { .. } => Rights {
+                secret: self.secret.of_user(opening.user).proven_by(&opening.proof, peer),
+                is_allowed: !matches!(access, LocalAccess::Denied(_)),
+                given: None,
+            },
+        }
     }
 
     /// Logs in with a certificate on a connection that this process opened. The certificate of the server must
@@ -386,10 +409,9 @@ impl Security {
         hello: Accepted,
         address: &str,
     ) -> io::Result<NewConnection> {
-        let certificates =
-            self.certificates.as_ref().filter(|_| matches!(self.peers, PeerTrust::Secret));
-        let certificates =
-            certificates.ok_or_else(|| denied("this server accepts no certificates"))?;
+        let (Some(certificates), PeerTrust::Secret) = (&self.certificates, &self.peers) else {
+            return Err(denied("this server accepts no certificates"));
+        };
         let tls = tls::answer_hello(&stream, hello, certificates.own_port_config()).await?;
         let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
             let why = "the certificate names no user: it needs a URI or a DNS name";

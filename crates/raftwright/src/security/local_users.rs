@@ -57,9 +57,8 @@ impl LocalUsers {
                 found.groups.push(known.gid);
             } else {
                 let known = User::from_name(name).map_err(|error| format!("{name}: {error}"))?;
-                found
-                    .users
-                    .push(known.ok_or_else(|| format!("this machine has no user {name}"))?.uid);
+                let known = known.ok_or_else(|| format!("this machine has no user {name}"))?;
+                found.users.push(known.uid);
             }
         }
         Ok(found)
@@ -111,6 +110,7 @@ impl LocalUsers {
                 return LocalAccess::Denied(what);
             }
         };
+
         if owner.is_root() || owner.as_raw() == geteuid().as_raw() {
             return LocalAccess::Owner;
         }
@@ -150,6 +150,7 @@ fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(SOCK_DIAG))?;
     let question = socket_question(local, remote);
     sendto(&socket, &question, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
     let number = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[at + byte]));
@@ -159,6 +160,7 @@ fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u
         let error = io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(0));
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
+
     let state = answer[HEADER_BYTES + 1];
     let user = number(HEADER_BYTES + 64);
     let inode = number(HEADER_BYTES + 68);

@@ -77,8 +77,10 @@ impl PeerCertificates {
         }
         self.check_allowed(tls.peer_certificate()?)?;
         let mut socket = SecuredSocket::new(&stream, tls);
+
         socket.send_parts(Vec::new(), &[self.own_host.as_bytes()]).await?;
         prove_key(&mut socket, key, DIALLER).await?;
+
         let refusal = socket.receive_part().await?;
         if !refusal.is_empty() {
             let why = String::from_utf8_lossy(&refusal);
@@ -100,12 +102,15 @@ impl PeerCertificates {
         let mut socket = SecuredSocket::new(&stream, tls);
         let host = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
         let credential = receive_key(&mut socket, DIALLER).await?;
+
         let certificate = socket.tls.peer_certificate()?;
         let from = stream.peer_addr()?.ip();
         let checked = match self.check_allowed(certificate) {
             Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
             refused => refused,
         };
+
+        // The dialler learns the reason for a refusal. An empty text means that it is accepted.
         let refusal = checked.as_ref().err().map(ToString::to_string).unwrap_or_default();
         socket.send_parts(Vec::new(), &[refusal.as_bytes()]).await?;
         checked?;

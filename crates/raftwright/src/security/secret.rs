@@ -102,11 +102,13 @@ impl Secret {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
         DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+
         // It gets its name when it is complete.
         let next = file.with_extension(format!("new-{:x}", rand::random::<u64>()));
         let mut created =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
         let written = writeln!(created, "{}", self.text()).and_then(|()| created.sync_all());
+        // Unlike a rename, a link never replaces an existing secret.
         let linked = written.and_then(|()| fs::hard_link(&next, file));
         fs::remove_file(&next)?;
         linked?;
@@ -133,7 +135,7 @@ impl Secret {
                 continue;
             }
             let file = file.display();
-            notice::emit(&match &read {
+            let outcome = match &read {
                 Ok(newer) => {
                     if self.replace_texts(newer) {
                         on_withdrawal();
@@ -143,7 +145,8 @@ impl Secret {
                 Err(why) => Notice::Warning(format!(
                     "cannot use {file}: {why}; the old secret stays in use"
                 )),
-            });
+            };
+            notice::emit(&outcome);
             last = read;
         }
     }
@@ -151,10 +154,11 @@ impl Secret {
     /// Reads the secret of a cluster.
     pub(crate) fn read_root(file: &Path) -> Result<Self, String> {
         let text = &fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let secret = Some(Self::parse(text)?).filter(|secret| secret.user.is_root());
-        secret
-            .filter(|_| !text.contains(PEM_BEGIN))
-            .ok_or_else(|| "it is the login of a user".into())
+        let secret = Self::parse(text)?;
+        if !secret.user.is_root() || text.contains(PEM_BEGIN) {
+            return Err("it is the login of a user".into());
+        }
+        Ok(secret)
     }
 
     /// Takes over the secrets of another one. Returns `true` if one of the present ones is not among them.

@@ -111,9 +111,11 @@ impl TlsKey {
             return Ok(None);
         }
         let missing = || io::Error::other("missing, and the other members know this server by it");
-        let key = Self::load(dir.private_key()?.ok_or_else(missing)?).ok();
-        let key = key.filter(|key| incarnation_of_key(&key.hash) == incarnation);
-        key.map(Some).ok_or_else(|| io::Error::other("not the key of this data directory"))
+        let private_key = dir.private_key()?.ok_or_else(missing)?;
+        match Self::load(private_key) {
+            Ok(key) if incarnation_of_key(&key.hash) == incarnation => Ok(Some(key)),
+            _ => Err(io::Error::other("not the key of this data directory")),
+        }
     }
 
     /// Uses a private key that [`create_private_key`] created.
@@ -126,6 +128,7 @@ impl TlsKey {
             public_key.ok_or(rustls::Error::General("a key of another kind".into()))?;
         let hash = hash_of_key(&public_key);
         let key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key)], key));
+
         let verifier = Arc::new(AnyKey(provider.signature_verification_algorithms));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])?
@@ -138,6 +141,7 @@ impl TlsKey {
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
                 Arc::clone(&key),
             )));
+
         // Each connection proves the keys anew.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
@@ -287,6 +291,7 @@ impl TlsStream {
         if ignore_full_socket(stream.try_read_buf(&mut self.received))? == Some(0) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let before = buffer.len();
         let received = std::mem::take(&mut self.received);
         let mut rest = &received[..];

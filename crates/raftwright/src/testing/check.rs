@@ -161,6 +161,7 @@ impl<M: StateMachine> Script<'_, M> {
             let is_wake = random.below(INTERVAL) == 0;
             let wake = first.machine.next_wake().filter(|wake| is_wake && *wake <= WAKE_MAX);
             time_ms = time_ms.max(wake.unwrap_or(0));
+
             let command = wake.is_none().then(|| command(random).encode());
             let is_saved =
                 self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
@@ -208,9 +209,12 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::Pause => *at == ENTRIES as usize / 2,
                 _ => random.below(INTERVAL) == 0 && disturbed_at.is_none_or(|last| last < *at),
             };
+            if is_due {
+                *disturbed_at = Some(*at);
+            }
+
             // Position of the entry whose state the machine has got without applying it.
             let mut jump = None;
-            *disturbed_at = is_due.then_some(*at).or(*disturbed_at);
             match if is_due { disturbance } else { Disturbance::None } {
                 Disturbance::None | Disturbance::LateSnapshot => {}
                 Disturbance::Commit => second.commit(*at as u64)?,
@@ -218,13 +222,16 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::Reclaim => _ = M::EXTENSIONS.reclaim(&mut second.machine),
                 Disturbance::Restore => {
                     jump = (*at..self.steps.len()).find(is_saved);
-                    *at = jump.unwrap_or(*at);
-                    if jump.is_some() && self.kind.disk.is_some() {
-                        // A database that is refilled may have keys that the snapshot lacks, even if none is ever deleted.
-                        second.restore(&self.last_snapshot)?;
-                        second.look(&self.steps[*at].0)?;
+                    if let Some(to) = jump {
+                        *at = to;
+                        let (step, _) = &self.steps[to];
+                        if self.kind.disk.is_some() {
+                            // A database that is refilled may have keys that the snapshot lacks, even if none is ever deleted.
+                            second.restore(&self.last_snapshot)?;
+                            second.observe(step)?;
+                        }
+                        second.restore(&step.snapshot)?;
                     }
-                    jump.map_or(Ok(()), |to| second.restore(&self.steps[to].0.snapshot))?;
                 }
                 Disturbance::Crash => {
                     if random.below(2) == 0 {
@@ -235,9 +242,10 @@ impl<M: StateMachine> Script<'_, M> {
                     second = second.reopen(jump.map_or(0, |to| self.steps[to].0.index))?;
                 }
             }
+
             let (step, expected) = &self.steps[*at];
             let seen = match jump {
-                Some(_) => Seen { response: expected.response.clone(), ..second.look(step)? },
+                Some(_) => Seen { response: expected.response.clone(), ..second.observe(step)? },
                 None => second.apply(step)?,
             };
             if seen != *expected {
@@ -266,7 +274,7 @@ impl<M: StateMachine> Script<'_, M> {
                 let (taken, expected) = &self.steps[taken_at];
                 // The written bytes may differ between machines, so only a restore shows what they contain.
                 receiver.restore(&written_bytes(&*snapshot)?)?;
-                let both = [hashed_bytes(&*snapshot)?, receiver.look(taken)?.hashed];
+                let both = [hashed_bytes(&*snapshot)?, receiver.observe(taken)?.hashed];
                 if let Some(hashed) = both.into_iter().find(|hashed| *hashed != expected.hashed) {
                     return Ok(Some(Seen { hashed, ..expected.clone() }));
                 }
@@ -292,6 +300,7 @@ impl<M: StateMachine> Script<'_, M> {
                 Some(Disturbance::None) | None => Cause::Chance,
             };
         }
+
         let is_reordered = |Difference { at, seen, .. }: &Difference| {
             seen.as_ref().is_ok_and(|seen| seen.sorted() == self.steps[*at].1.sorted())
         };

@@ -75,7 +75,9 @@ impl<M: StateMachine> Cluster<M> {
         let members = (0..members).map(|_| must(Member::new(), "a port or a directory is missing"));
         let start = move |builder, dir: &Path| start(builder, dir).map_err(|why| why.to_string());
         let mut cluster = Self { members: members.collect(), start: Box::new(start) };
-        (0..cluster.members.len()).for_each(|member| cluster.restart(member));
+        for member in 0..cluster.members.len() {
+            cluster.restart(member);
+        }
         cluster.catch_up();
         cluster
     }
@@ -141,7 +143,9 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Ends all partitions.
     pub fn heal(&mut self) {
-        self.members.iter_mut().for_each(|member| member.set_cut_off(false));
+        for member in &mut self.members {
+            member.set_cut_off(false);
+        }
     }
 
     /// Lets the cluster time jump to `by` after that of the last entry. Returns when all members that a majority
@@ -244,11 +248,11 @@ fn must<T>(result: Result<T, impl Display>, problem: &str) -> T {
     result.unwrap_or_else(|error| panic!("{problem}: {error}"))
 }
 
-/// Calls `look` until it returns a value, or fails the test.
-fn wait_for<T>(problem: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Calls `poll` until it returns a value, or fails the test.
+fn wait_for<T>(problem: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + TIMEOUT;
     loop {
-        if let Some(value) = look() {
+        if let Some(value) = poll() {
             return value;
         }
         assert!(Instant::now() < until, "{problem}, after {} s", TIMEOUT.as_secs());

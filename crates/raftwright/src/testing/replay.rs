@@ -74,11 +74,11 @@ impl<'a, M: StateMachine> Subject<'a, M> {
             let command = M::Command::decode(command).ok_or_else(unknown)?;
             response = self.machine.apply(step.entry(command, output))?.encode();
         }
-        Ok(Seen { response, ..self.look(step)? })
+        Ok(Seen { response, ..self.observe(step)? })
     }
 
     /// Returns all but the response. The state is that after `step`.
-    pub(super) fn look(&mut self, step: &Step) -> io::Result<Seen> {
+    pub(super) fn observe(&mut self, step: &Step) -> io::Result<Seen> {
         let mut hashed = Bytes::new();
         if step.is_saved {
             self.commit(step.index)?;

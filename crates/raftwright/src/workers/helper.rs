@@ -88,19 +88,19 @@ impl Helper {
         let Some(bytes) = self.spares.needed_spare_bytes() else {
             return ReactorEvent::Spare { result: Ok(()) };
         };
-        let mut looks = false;
+        let mut must_poll_disk = false;
         let result = self.spares.make_slowly(bytes, &mut || {
             match others.recv_timeout(PAUSE) {
                 // If the reactor has ended, the next pause notices it.
                 Ok(HelperJob::Read(read)) => drop(self.answers.send(self.read(&read))),
-                Ok(HelperJob::Disk) => looks = true,
+                Ok(HelperJob::Disk) => must_poll_disk = true,
                 // A segment is being created already.
                 Ok(HelperJob::Spare) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return false,
             }
             true
         });
-        if looks {
+        if must_poll_disk {
             // Report the segment first, then the space that is left beside it.
             drop(self.answers.send(ReactorEvent::Spare { result }));
             return self.measure_disk();

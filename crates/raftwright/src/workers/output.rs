@@ -117,6 +117,7 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
         while queue.waiting.is_empty() && queue.skipped == 0 && !queue.stop {
             queue = shared.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
+
         let Some((index, shows)) = queue.waiting.pop_front() else {
             if queue.skipped == 0 {
                 return;
@@ -127,6 +128,7 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
             notice::emit(&Notice::Warning(what));
             continue;
         };
+
         queue.bytes -= shows.iter().map(counted_bytes).sum::<usize>();
         drop(queue);
         if open {

@@ -17,7 +17,7 @@ pub(crate) struct Readers {
     /// Only its pool of blocking threads is used.
     pool: DetachedRuntime,
     /// Reads wait here instead of in the pool, so that one whose caller has gone leaves nothing behind.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Default for Readers {
@@ -26,7 +26,7 @@ impl Default for Readers {
         let mut pool = Builder::new_current_thread();
         // Without sockets and timers, a runtime needs nothing that the system could refuse.
         let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build().ok();
-        Self { pool: DetachedRuntime(pool), places: Arc::new(Semaphore::new(threads)) }
+        Self { pool: DetachedRuntime(pool), permits: Arc::new(Semaphore::new(threads)) }
     }
 }
 
@@ -36,9 +36,9 @@ impl Readers {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let running = self.pool.0.as_ref()?.spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             read()
         });
         match running.await {
@@ -50,6 +50,6 @@ impl Readers {
     /// Waits until the reads that have begun are done.
     #[cfg(feature = "testing")]
     pub(crate) async fn finish(&self) {
-        drop(self.places.acquire_many(READERS_MAX).await);
+        drop(self.permits.acquire_many(READERS_MAX).await);
     }
 }

@@ -123,6 +123,7 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
         observed.log_write_ends();
         let task = shared.next_task(clock, &mut batch);
         observed.log_write_begins();
+
         let begun = Instant::now();
         let before = writer.counters();
         let result = match task {
@@ -140,12 +141,14 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
             shared.record_result(|commits| commits.failed(elapsed_since(clock), &error));
             continue;
         }
+
         if writer.counters() != before {
             observed.synced(begun.elapsed());
         }
-        let WriteCounters { writes: made, bytes, .. } = writer.counters();
-        observed.counters.log_writes.store(made, Ordering::Relaxed);
+        let WriteCounters { writes, bytes, .. } = writer.counters();
+        observed.counters.log_writes.store(writes, Ordering::Relaxed);
         observed.counters.log_bytes.store(bytes, Ordering::Relaxed);
+
         if task == Task::Write {
             shared.record_result(|commits| commits.written(elapsed_since(clock)));
             batch.clear();

@@ -27,9 +27,15 @@ impl<Job: Send + 'static> Worker<Job> {
     ) -> io::Result<Self> {
         let (jobs, submitted) = mpsc::channel();
         let run = move || {
-            let mut results = submitted.iter().filter_map(|job| work(job, &submitted));
-            let send_all = || results.all(|result| answers.send(result).is_ok());
-            if catch_unwind(AssertUnwindSafe(send_all)).is_err() {
+            let run_jobs = || {
+                for job in &submitted {
+                    let Some(result) = work(job, &submitted) else { continue };
+                    if answers.send(result).is_err() {
+                        return;
+                    }
+                }
+            };
+            if catch_unwind(AssertUnwindSafe(run_jobs)).is_err() {
                 // Submitted jobs will never be answered. The reactor may have ended.
                 let failure = Failure::for_panicked_thread();
                 let _sent = answers.send(ReactorEvent::WorkFailed { failure });

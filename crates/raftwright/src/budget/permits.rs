@@ -1,4 +1,4 @@
-//! Places for connections.
+//! Permits for connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,14 +14,14 @@ use super::limits::kept_files;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
-/// Memory that a stranger's connection may take, with its buffers, its TLS handshake and its charges.
-const STRANGER_BYTES: usize = 128 * 1024;
+/// Memory that an unauthenticated connection may take, with its buffers, its TLS handshake and its charges.
+const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
 
-/// Time for which a stranger is not displaced, for each place that strangers have. So a flood displaces at most
-/// 1,000 connections a second, and the others wait in the order of their arrival.
-const GRACE_PER_PLACE: Duration = Duration::from_millis(1);
+/// Time for which an unauthenticated connection is not displaced, for each permit of that kind. So a flood
+/// displaces at most 1,000 connections a second, and the others wait in the order of their arrival.
+const GRACE_PER_PERMIT: Duration = Duration::from_millis(1);
 
-/// One machine may have this many times the places that are free.
+/// One machine may have this many times the permits that are free.
 const MACHINE_SHARE: usize = 16;
 
 /// Permission for one connection to be open.
@@ -35,7 +35,7 @@ pub struct ConnectionPermit {
     is_displaced: watch::Receiver<bool>,
 }
 
-/// There is no place for another client.
+/// There is no permit for another client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error(
@@ -51,28 +51,29 @@ pub struct ConnectionLimit {
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     last_number: u64,
-    /// Strangers by their numbers, so the oldest comes first.
-    strangers: BTreeMap<IpAddr, BTreeMap<u64, Stranger>>,
+    /// Unauthenticated connections by their numbers, so the oldest comes first.
+    unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Unauthenticated>>,
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
     client_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Stranger {
+struct Unauthenticated {
     since: Instant,
     is_displaced: watch::Sender<bool>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Returns the number of places for strangers.
-pub(super) fn strangers_max(bytes_max: usize, files: usize) -> usize {
-    (bytes_max / 8 / STRANGER_BYTES).min(files / 8).clamp(8, 1024)
+/// Returns the number of permits for unauthenticated connections.
+pub(super) fn unauthenticated_max(bytes_max: usize, files: usize) -> usize {
+    (bytes_max / 8 / UNAUTHENTICATED_BYTES).min(files / 8).clamp(8, 1024)
 }
 
 impl Budget {
-    /// Returns a stranger's place for a new connection, which itself takes `bytes` of memory. Waits if an older
-    /// stranger has to go first. Returns `None` if the process has used up its file descriptors in another way.
+    /// Returns a permit for a new connection, which itself takes `bytes` of memory. Waits if an older
+    /// unauthenticated one has to go first. Returns `None` if the process has used up its file descriptors in
+    /// another way.
     pub async fn admit(
         self: &Arc<Self>,
         socket: &impl AsRawFd,
@@ -83,14 +84,16 @@ impl Budget {
         if socket.as_raw_fd() as usize + kept_files(self.files) >= self.files {
             return None;
         }
-        let _permit = self.wait_for_stranger_place().await;
+        let _permit = self.wait_for_permit().await;
+
         let (sender, is_displaced) = watch::channel(false);
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let number = connections.last_number;
         let peer = peer.to_canonical();
-        let stranger = Stranger { since: Instant::now(), is_displaced: sender, _permit };
-        connections.strangers.entry(peer).or_default().insert(number, stranger);
+        let unauthenticated =
+            Unauthenticated { since: Instant::now(), is_displaced: sender, _permit };
+        connections.unauthenticated.entry(peer).or_default().insert(number, unauthenticated);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Some(ConnectionPermit {
             account: Account::new(self, false),
@@ -101,11 +104,12 @@ impl Budget {
         })
     }
 
-    /// Returns the numbers of authenticated connections and of strangers.
+    /// Returns the numbers of authenticated and of unauthenticated connections.
     #[must_use]
     pub fn connection_counts(&self) -> (usize, usize) {
-        let strangers = self.strangers_max - self.stranger_places.available_permits();
-        (lock(&self.connections).client_count, strangers)
+        let unauthenticated =
+            self.unauthenticated_max - self.unauthenticated_permits.available_permits();
+        (lock(&self.connections).client_count, unauthenticated)
     }
 
     /// Returns the number of files that the process may have open.
@@ -114,15 +118,15 @@ impl Budget {
         self.files
     }
 
-    async fn wait_for_stranger_place(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = Arc::clone(&self.stranger_places).try_acquire_owned() {
+    async fn wait_for_permit(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(&self.unauthenticated_permits).try_acquire_owned() {
             return Some(permit);
         }
         // It keeps its position in the queue. The semaphore is never closed.
-        let mut permit = Box::pin(Arc::clone(&self.stranger_places).acquire_owned());
-        let grace = GRACE_PER_PLACE * self.strangers_max as u32;
+        let mut permit = Box::pin(Arc::clone(&self.unauthenticated_permits).acquire_owned());
+        let grace = GRACE_PER_PERMIT * self.unauthenticated_max as u32;
         loop {
-            let again = lock(&self.connections).displace_stranger(Instant::now(), grace);
+            let again = lock(&self.connections).displace_oldest(Instant::now(), grace);
             if let Ok(permit) = timeout_at(again, &mut permit).await {
                 return permit.ok();
             }
@@ -131,47 +135,47 @@ impl Budget {
 }
 
 impl Connections {
-    /// Tells the oldest stranger of the machine with the most of them to go, if its grace is over. Returns the time
-    /// of the next attempt.
-    fn displace_stranger(&mut self, now: Instant, grace: Duration) -> Instant {
-        let crowd = self.strangers.values().max_by_key(|strangers| strangers.len());
-        let mut strangers = crowd.into_iter().flat_map(BTreeMap::values);
-        match strangers.find(|stranger| !*stranger.is_displaced.borrow()) {
-            Some(oldest) if now < oldest.since + grace => return oldest.since + grace,
-            Some(oldest) => _ = oldest.is_displaced.send_replace(true),
-            None => {}
+    /// Displaces the oldest unauthenticated connection of the machine with the most of them, if its grace is over.
+    /// Returns the time of the next attempt.
+    fn displace_oldest(&mut self, now: Instant, grace: Duration) -> Instant {
+        let busiest = self.unauthenticated.values().max_by_key(|of_machine| of_machine.len());
+        let mut by_age = busiest.into_iter().flat_map(BTreeMap::values);
+        if let Some(oldest) = by_age.find(|connection| !*connection.is_displaced.borrow()) {
+            if now < oldest.since + grace {
+                return oldest.since + grace;
+            }
+            oldest.is_displaced.send_replace(true);
         }
         now + grace
     }
 
-    fn remove_stranger(&mut self, place: &ConnectionPermit) {
-        if let Some(strangers) = self.strangers.get_mut(&place.peer)
-            && strangers.remove(&place.number).is_some()
-            && strangers.is_empty()
-        {
-            self.strangers.remove(&place.peer);
+    fn remove_unauthenticated(&mut self, permit: &ConnectionPermit) {
+        let Some(of_machine) = self.unauthenticated.get_mut(&permit.peer) else { return };
+        of_machine.remove(&permit.number);
+        if of_machine.is_empty() {
+            self.unauthenticated.remove(&permit.peer);
         }
     }
 
-    fn remove_client(&mut self, place: &ConnectionPermit) {
+    fn remove_client(&mut self, permit: &ConnectionPermit) {
         self.client_count -= 1;
-        self.client_bytes -= place.bytes;
-        if let Some(count) = self.clients.get_mut(&place.peer) {
+        self.client_bytes -= permit.bytes;
+        if let Some(count) = self.clients.get_mut(&permit.peer) {
             *count -= 1;
             if *count == 0 {
-                self.clients.remove(&place.peer);
+                self.clients.remove(&permit.peer);
             }
         }
     }
 
-    /// Returns `true` if the connection may get the place of a client. All connections may take half of the memory.
-    fn has_room(&self, place: &ConnectionPermit, budget: &Budget) -> bool {
-        let kept = kept_files(budget.files) + KEPT_FOR_MEMBERS + budget.strangers_max;
+    /// Returns `true` if the connection may get the permit of a client. All connections may take half of the memory.
+    fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
+        let kept = kept_files(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
         let files = budget.files.saturating_sub(kept);
         let by_memory =
-            (budget.bytes_max / 2).saturating_sub(self.client_bytes) / place.bytes.max(1);
+            (budget.bytes_max / 2).saturating_sub(self.client_bytes) / permit.bytes.max(1);
         let free = files.saturating_sub(self.client_count).min(by_memory);
-        self.clients.get(&place.peer).copied().unwrap_or(0) < free.saturating_mul(MACHINE_SHARE)
+        self.clients.get(&permit.peer).copied().unwrap_or(0) < free.saturating_mul(MACHINE_SHARE)
     }
 }
 
@@ -182,10 +186,10 @@ impl ConnectionPermit {
         &self.account
     }
 
-    /// Gives the connection the place of a client, who has proved who it is. It is never displaced from there.
+    /// Gives the connection the permit of a client, who has proved who it is. It is then never displaced.
     ///
     /// # Errors
-    /// There is no such place. The connection remains a stranger.
+    /// There is no such permit. The connection remains unauthenticated.
     pub fn authenticate(&self) -> Result<(), ConnectionLimit> {
         if self.account.is_authenticated() {
             return Ok(());
@@ -195,8 +199,9 @@ impl ConnectionPermit {
         if *self.is_displaced.borrow() || !connections.has_room(self, budget) {
             return Err(ConnectionLimit { clients: connections.client_count, files: budget.files });
         }
+        // Another thread may have authenticated the connection before this one got the lock.
         if !self.account.is_authenticated.swap(true, Ordering::Relaxed) {
-            connections.remove_stranger(self);
+            connections.remove_unauthenticated(self);
             connections.client_count += 1;
             connections.client_bytes += self.bytes;
             *connections.clients.entry(self.peer).or_default() += 1;
@@ -204,10 +209,10 @@ impl ConnectionPermit {
         Ok(())
     }
 
-    /// Completes when the connection must be closed at once, because a newer stranger waits for its place.
+    /// Completes when the connection must be closed at once, because a newer one waits for its permit.
     pub async fn displaced(&self) {
         if self.is_displaced.clone().wait_for(|is_displaced| *is_displaced).await.is_err() {
-            // It is no stranger any more.
+            // It is authenticated now.
             std::future::pending().await
         }
     }
@@ -219,7 +224,7 @@ impl Drop for ConnectionPermit {
         budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         match self.account.is_authenticated() {
             true => lock(&budget.connections).remove_client(self),
-            false => lock(&budget.connections).remove_stranger(self),
+            false => lock(&budget.connections).remove_unauthenticated(self),
         }
     }
 }
