@@ -100,7 +100,7 @@ func (c *cluster) command(member int) *exec.Cmd {
 		"--listen-client-urls", url, "--advertise-client-urls", url,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 		"--election-timeout", fmt.Sprint(electionTimeout.Milliseconds()),
-		"--quota-backend-bytes", fmt.Sprint(quotaBytes), "--bcrypt-cost", "4")
+		"--quota-backend-bytes", fmt.Sprint(quotaBytes))
 	if c.access == certificate {
 		command.Args = append(command.Args, "--cert-file", c.site.file("server.pem"), "--key-file", c.site.file("server.key"),
 			"--trusted-ca-file", c.site.file("issuer.pem"), "--client-cert-auth")
