@@ -4,7 +4,7 @@
 //! it. The JSON gateway converts requests and responses between JSON and protobuf, so no handler knows JSON.
 //!
 //! `transport/` has the two protocols, and finds the call of a request. `services/` has a module for each gRPC
-//! service. `database/` reads and writes etcd's files. [`source`] is the client with which a standby follows.
+//! service. `database/` reads and writes etcd's files. [`client`] makes calls to other servers.
 //! [`top`] measures the load and the sizes for `raft top`.
 //!
 //! [`Node`]: raftwright::Node
@@ -18,14 +18,13 @@ mod method;
 mod metric_names;
 mod refusal_log;
 mod services;
-pub mod source;
 mod status;
 pub mod top;
 mod transport;
 
 /// Messages of etcd's API, generated from `proto/`.
-#[allow(missing_docs, unreachable_pub, dead_code, clippy::all, reason = "generated code")]
-mod messages {
+#[allow(missing_docs, clippy::all, reason = "generated code")]
+pub mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
@@ -35,11 +34,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use raftwright::frontend::ForeignPeers;
 
 pub use call_counts::CallCounts;
-pub use database::import::{FileHash, Imported, is_database, read_database};
+pub use database::import::{Database, FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
+pub use method::Method;
 pub use metric_names::metrics_page;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
+pub use services::auth::new_token_key;
 pub use services::auth::password::hash_password;
 pub use services::cluster::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use services::health::{Phase, READY_CHECKS};

@@ -56,7 +56,8 @@ macro_rules! methods {
     ($($name:ident $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
         /// A gRPC method, with its name in `proto/`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Method {
+        #[allow(missing_docs, reason = "`proto/` describes them")]
+        pub enum Method {
             $($name,)*
         }
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use raftwright::Node;
 use raftwright::frontend::Frontend;
-use raftwright_etcd::source::{StandbyCluster, covers};
+use raftwright_migrate::etcd::{StandbyCluster, covers};
+use raftwright_migrate::{Error, apply_step, read_state};
 use raftwright_protocol::Consistency;
 use raftwright_store::Store;
-use raftwright_store::standby::{Error, Phase, Standby, Step, apply_step, read_state};
+use raftwright_store::standby::{Phase, Standby, Step};
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 

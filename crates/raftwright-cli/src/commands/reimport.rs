@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftwright_etcd::date_ms;
-use raftwright_etcd::source::StandbyCluster;
+use raftwright_migrate::etcd::StandbyCluster;
+use raftwright_migrate::{self as migrate, Error};
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::{Consistency, Sections};
-use raftwright_store::standby::{self, Error, Phase, Standby};
+use raftwright_store::standby::{Phase, Standby};
 use serde_json::json;
 
 use super::status::survey::survey_servers;
@@ -63,7 +64,7 @@ impl ReimportArgs {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Problem::of_thread(&error))?;
         let state =
-            runtime.block_on(standby::reimport(&cluster, &before, report)).map_err(failure)?;
+            runtime.block_on(migrate::reimport(&cluster, &before, report)).map_err(failure)?;
         if let Some(why) = state.trouble() {
             output.write_note(&format!("warning: {why}"));
         }

@@ -23,9 +23,9 @@ use raftwright::budget::{Budget, available_memory};
 use raftwright::{
     Builder, CertificateFiles, Failure, FailureClass, Node, PeerTrust, ServerCertificates, block_on,
 };
-use raftwright_etcd::source::{Inspector, SourceConfig, follow_source};
 use raftwright_etcd::top::Collector;
 use raftwright_http::{self as http, HttpAddress, HttpListeners, HttpServer};
+use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
 use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, Limits, Store};
@@ -175,7 +175,7 @@ fn start_standby(
     let listeners = http.map(HttpServer::client_listeners).unwrap_or_default();
     let advertised = advertised.unwrap_or_default().split(',').filter_map(|url| url.parse().ok());
     let inspector = Inspector::start(own.node, source.clone(), listeners, advertised.collect())?;
-    own.collector.set_inspector(inspector);
+    own.collector.set_inspector(move |done| inspector.ask(done));
     follow_source(own.node, source, dir.into())
 }
 

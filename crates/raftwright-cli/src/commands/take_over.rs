@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftwright_etcd::client::ClientUrl;
-use raftwright_etcd::source::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
 use raftwright_etcd::{MEMBER_CLIENT_URLS, date_ms};
+use raftwright_migrate::etcd::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
+use raftwright_migrate::{self as migrate, Error, Operator, Probe, Progress, StopCommand};
 use raftwright_protocol::{Consistency, Sections};
-use raftwright_store::standby::{
-    self, Error, Operator, Phase, Probe, Progress, Standby, StopCommand,
-};
+use raftwright_store::standby::{Phase, Standby, WAYS_ON};
 use raftwright_store::{Answer, Command, Query};
 use serde_json::json;
 use tokio::net::{TcpStream, lookup_host};
@@ -183,7 +182,7 @@ impl TakeOverArgs {
             config: &config,
             connector,
             stop: Stopper::new(self.stop, *output),
-            max_pause_ms: self.max_pause.map_or(standby::MAX_PAUSE_MS, |it| it.as_millis() as u64),
+            max_pause_ms: self.max_pause.map_or(migrate::MAX_PAUSE_MS, |it| it.as_millis() as u64),
             allows_differences: self.allow_differences,
             proxies: self.proxy,
             compared: ProgressLine::new("comparing").into(),
@@ -223,7 +222,7 @@ impl Terminal<'_> {
                 .hint("leave out --dry-run to go on, or use --abort"));
         }
         let source = self.connector.connect().await.map_err(problem)?;
-        let plan = standby::check(cluster, &source, self).await.map_err(problem)?;
+        let plan = migrate::check(cluster, &source, self).await.map_err(problem)?;
         let stop = self
             .stop
             .command()
@@ -250,7 +249,7 @@ impl Terminal<'_> {
 
     async fn take_over(&self, cluster: &StandbyCluster) -> Result<(), Problem> {
         let result =
-            standby::take_over(cluster, async || self.connector.connect().await, self).await;
+            migrate::take_over(cluster, async || self.connector.connect().await, self).await;
         let revision = result.inspect_err(|_| self.stop.cancel()).map_err(problem)?.revision;
         let fenced_ms = self.fenced.get().map(|since| since.elapsed().as_millis() as u64);
         let after = fenced_ms.map(|ms| format!(", {} after the fence", format_seconds(ms)));
@@ -270,7 +269,7 @@ async fn abort(
     connector: &Connector,
     output: &Printer,
 ) -> Result<(), Problem> {
-    let lifted = match standby::abort(cluster, async || connector.connect().await).await {
+    let lifted = match migrate::abort(cluster, async || connector.connect().await).await {
         Err(error @ Error::Source(_)) => {
             let what =
                 format!("the abort is committed, but the source may still be fenced: {error}");
@@ -291,8 +290,8 @@ async fn promote_without_source(
 ) -> Result<(), Problem> {
     let output = &terminal.output;
     let state = match is_dry {
-        true => standby::check_lost(cluster, terminal).await,
-        false => standby::promote_without_source(cluster, terminal).await,
+        true => migrate::check_lost(cluster, terminal).await,
+        false => migrate::promote_without_source(cluster, terminal).await,
     };
     let state = state.map_err(problem)?;
     if let Some(why) = state.trouble() {
@@ -415,9 +414,7 @@ pub(super) fn problem(error: Error) -> Problem {
             (Exit::Refused, "it may have accepted writes, so the source must never serve again")
         }
         Error::OtherSource { .. } => (Exit::Identity, "give the same --source as to the servers"),
-        Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => {
-            (Exit::Damaged, standby::WAYS_ON)
-        }
+        Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => (Exit::Damaged, WAYS_ON),
         Error::Compacted => (
             Exit::Refused,
             "let the source keep its history for longer than a comparison takes, and run the command again",

@@ -26,28 +26,32 @@ const HEAD_BYTES: usize = 5;
 const DROPPED_CALLS_MAX: usize = 1024;
 
 /// Text of the error of a call that gets an error of HTTP.
-pub(crate) const NO_GRPC: &str = "is this a client URL?";
+pub const NO_GRPC: &str = "is this a client URL?";
 
-pub(crate) type Failure = Box<dyn Error + Send + Sync>;
+/// Any error of a connection or a call.
+pub type Failure = Box<dyn Error + Send + Sync>;
 
 /// The [`Failure`] of a call that the server has answered with an error.
 #[derive(Debug, derive_more::Display)]
 #[display("{text} (code {code})")]
-pub(crate) struct CallError {
-    pub(crate) code: u8,
-    pub(crate) text: String,
+pub struct CallError {
+    /// Status code of gRPC.
+    pub code: u8,
+    /// Status message of gRPC.
+    pub text: String,
     /// Cause and remedy, which etcd does not send.
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
 }
 
 impl Error for CallError {}
 
 /// A plain or an encrypted stream.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
-pub(crate) struct Channel {
+/// An HTTP/2 connection to one server. It is never opened again.
+pub struct Channel {
     url: ClientUrl,
     sender: SendRequest<Bytes>,
     /// Runs the connection, until it is dropped.
@@ -55,23 +59,24 @@ pub(crate) struct Channel {
 }
 
 /// Metadata of a call.
-pub(crate) struct Metadata {
-    pub(crate) user_agent: &'static str,
+pub struct Metadata {
+    /// Name of the calling program.
+    pub user_agent: &'static str,
     /// Empty without a login.
-    pub(crate) token: String,
+    pub token: String,
     /// A member without a leader refuses the call, or ends it.
-    pub(crate) needs_leader: bool,
+    pub needs_leader: bool,
 }
 
 /// The responses of a call.
-pub(crate) struct Messages {
+pub struct Messages {
     body: RecvStream,
     buffer: BytesMut,
     _requests: SendStream<Bytes>,
 }
 
 /// Opens a TCP connection to the address of a URL.
-pub(crate) async fn dial(url: &ClientUrl) -> Result<TcpStream, Failure> {
+pub async fn dial(url: &ClientUrl) -> Result<TcpStream, Failure> {
     let stream = TcpStream::connect((url.host(), url.address.port())).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -79,7 +84,7 @@ pub(crate) async fn dial(url: &ClientUrl) -> Result<TcpStream, Failure> {
 
 impl Channel {
     /// Connects to a URL. `tls` is called for `https`.
-    pub(crate) async fn open(
+    pub async fn open(
         url: &ClientUrl,
         tls: impl FnOnce() -> Result<TlsConnector, Failure>,
     ) -> Result<Self, Failure> {
@@ -92,7 +97,7 @@ impl Channel {
     }
 
     /// Begins HTTP/2 on a stream.
-    pub(crate) async fn on(stream: impl Stream, url: &ClientUrl) -> Result<Self, Failure> {
+    pub async fn on(stream: impl Stream, url: &ClientUrl) -> Result<Self, Failure> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(3 * WINDOW_BYTES);
         builder.max_concurrent_reset_streams(DROPPED_CALLS_MAX);
@@ -104,7 +109,7 @@ impl Channel {
     }
 
     /// Makes a call with one response.
-    pub(crate) async fn call<R: Message + Default>(
+    pub async fn call<R: Message + Default>(
         &self,
         method: Method,
         request: &impl Message,
@@ -118,7 +123,7 @@ impl Channel {
     }
 
     /// Sends a request, and waits for the headers of the response.
-    pub(crate) async fn begin(
+    pub async fn begin(
         &self,
         method: Method,
         request: &impl Message,
@@ -153,7 +158,7 @@ impl Channel {
 
 impl Messages {
     /// Returns the next response, or `None` at the end. Nothing is lost if this is cancelled.
-    pub(crate) async fn read<R: Message + Default>(&mut self) -> Result<Option<R>, Failure> {
+    pub async fn read<R: Message + Default>(&mut self) -> Result<Option<R>, Failure> {
         loop {
             let length = self.buffer.get(1..HEAD_BYTES).map(|mut head| head.get_u32() as usize);
             if let Some(length) = length.filter(|length| HEAD_BYTES + length <= self.buffer.len()) {

@@ -1,7 +1,7 @@
 //! Clients of etcd's API: the gRPC channel that a standby and `raft` share, and the way of `raft` through a client URL.
 
-pub(crate) mod channel;
-pub(crate) mod tls;
+pub mod channel;
+pub mod tls;
 mod tunnel;
 
 use std::str::FromStr;

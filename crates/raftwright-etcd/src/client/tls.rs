@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use super::channel::Failure;
 
 /// Returns the settings of a client that trusts these issuers. `own` has the files of its certificate and its key.
-pub(crate) fn client_config(
+pub fn client_config(
     issuers: RootCertStore,
     own: Option<&(PathBuf, PathBuf)>,
 ) -> Result<ClientConfig, Failure> {
@@ -32,18 +32,20 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
+/// Reads the certificates in a PEM file.
+pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
     let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let all = Some(all.map_err(in_file(file))?).filter(|all| !all.is_empty());
     all.ok_or_else(|| in_file(file)("it has no certificate in the format PEM"))
 }
 
-pub(crate) fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
+/// Returns a function that adds the name of a file to an error.
+pub fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
     move |why| format!("{}: {why}", file.display()).into()
 }
 
 /// Lets a client go on with any server. `inspect` gets its certificate, the rest of its chain, and the dialled name.
-pub(crate) fn accept_any_server(config: &mut ClientConfig, inspect: Inspect) {
+pub fn accept_any_server(config: &mut ClientConfig, inspect: Inspect) {
     let algorithms = config.crypto_provider().signature_verification_algorithms;
     config.dangerous().set_certificate_verifier(Arc::new(AnyServer { algorithms, inspect }));
 }

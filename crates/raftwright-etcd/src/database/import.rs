@@ -71,15 +71,16 @@ pub fn read_database(
 }
 
 /// An open database, each of whose parts can be read once.
-pub(crate) struct Database<'a, R> {
+pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
     pub(crate) file: FileHash,
     /// Revision up to which etcd may have removed history.
-    pub(crate) compacted: u64,
+    pub compacted: u64,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
-    pub(crate) fn open(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
+    /// Opens a database. `progress` gets the bytes that are read, and those that are to be read.
+    pub fn open(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
         let (mut reader, file) = BoltReader::open(file, progress)?;
         if !reader.has("key") || !reader.has("meta") {
             return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
@@ -87,12 +88,13 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         Ok(Self { compacted: read_compacted(&mut reader)?, reader, file })
     }
 
-    pub(crate) fn users(&mut self) -> io::Result<Users> {
+    /// Reads the users and roles.
+    pub fn users(&mut self) -> io::Result<Users> {
         read_users(&mut self.reader, self.file.hash.clone().get_u64())
     }
 
     /// Calls `visit` for each change in order, with the arguments of [`MapImport::add_change`].
-    pub(crate) fn visit_changes(
+    pub fn visit_changes(
         &mut self,
         mut visit: impl FnMut(&[u8], &[u8], [u64; 4]) -> io::Result<()>,
     ) -> io::Result<()> {

@@ -18,7 +18,6 @@ use super::{Prefix, Ranking, Watched};
 use crate::date_ms;
 use crate::locked;
 use crate::services::Shared;
-use crate::source::Inspector;
 
 /// Maximum number of requests for a report that wait. Further ones get no answer.
 const WAITING_MAX: usize = 64;
@@ -35,11 +34,14 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 /// Number of records that take no time worth a pause, and between two looks at the clock.
 const SLICE_RECORDS: u64 = 16 * 1024;
 
+/// Receiver of a report or an inspection.
+type Done = Box<dyn FnOnce(Value) + Send>;
+
 /// A request for a report: the number of seconds, and its receiver.
-type Asked = (u32, Box<dyn FnOnce(Value) + Send>);
+type Asked = (u32, Done);
 
 /// Collects the calls of all clients of a server, in whichever protocol, and reports them.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct Collector {
     node: Node<Store>,
     started: Instant,
@@ -52,7 +54,8 @@ pub struct Collector {
     /// etcd's API with its watchers, if the server has it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
     asked: SyncSender<Asked>,
-    inspector: OnceLock<Inspector>,
+    #[debug(skip)]
+    inspector: OnceLock<Box<dyn Fn(Done) + Send + Sync>>,
 }
 
 impl Collector {
@@ -83,8 +86,8 @@ impl Collector {
     }
 
     /// Passes all requests for an inspection to this inspector.
-    pub fn set_inspector(&self, inspector: Inspector) {
-        self.inspector.get_or_init(|| inspector);
+    pub fn set_inspector(&self, inspector: impl Fn(Done) + Send + Sync + 'static) {
+        self.inspector.get_or_init(|| Box::new(inspector));
     }
 
     /// Returns a recorder for one more thread.
@@ -207,7 +210,7 @@ impl Monitor for Collector {
 
     fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
         match self.inspector.get() {
-            Some(inspector) => inspector.ask(done),
+            Some(inspector) => inspector(done),
             None => done(Value::Null),
         }
     }

@@ -9,9 +9,9 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{cell::Cell, cell::RefCell, pin::Pin, task::Context, task::Waker};
 
-use raftwright_store::standby::{self, Cluster, Error, Phase};
-
 use crate::{Plan, RunFailure, RunReport, run::panic_text};
+use raftwright_migrate::{self as migrate, Cluster, Error};
+use raftwright_store::standby::{Phase, WAYS_ON};
 use {operator::Invocation, process::Process, world::Aim, world::SOURCE, world::World};
 
 /// The command that promotes the standby: with its source, and without.
@@ -63,7 +63,7 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
         tasks.iter_mut().for_each(|task| task.1 = task.1.min(until));
         let follower = Process { is_follower: true, ..process };
         let connect = async move || follower.connect().await;
-        let work = async move { standby::follow(&follower, connect, |_| {}).await };
+        let work = async move { migrate::follow(&follower, connect, |_| {}).await };
         tasks.push((true, u64::MAX, Box::pin(work)));
     }
     if commands == 0 && world.refuses_until > world.now && world.fault("source taken for lost", 8) {
@@ -97,15 +97,15 @@ async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result
     let connect = async || process.connect().await.inspect(|source| life.set(source.connection.1));
     let was_promoted = process.world().state().phase == Phase::Promoted;
     let result = match kind {
-        "abort" => standby::abort(&process, connect).await.map(drop),
+        "abort" => migrate::abort(&process, connect).await.map(drop),
         "reimport" => {
-            let before = standby::read_state(&process).await?;
-            standby::reimport(&process, &before, || {}).await.map(drop)
+            let before = migrate::read_state(&process).await?;
+            migrate::reimport(&process, &before, || {}).await.map(drop)
         }
         "take-over" => {
-            process.watch_pause(standby::take_over(&process, connect, &process)).await.map(drop)
+            process.watch_pause(migrate::take_over(&process, connect, &process)).await.map(drop)
         }
-        _ => standby::promote_without_source(&process, &process).await.map(drop),
+        _ => migrate::promote_without_source(&process, &process).await.map(drop),
     };
     let world = &mut *process.world();
     world.note(format_args!("the {kind} ends: {result:?}"));
@@ -129,7 +129,7 @@ async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
         return Ok(());
     }
     reimport_if_needed(process).await?;
-    let (phase, is_lost) = (standby::read_state(&process).await?.phase, process.world().is_lost);
+    let (phase, is_lost) = (migrate::read_state(&process).await?.phase, process.world().is_lost);
     match command(process, PROMOTIONS[usize::from(is_lost)], None).await {
         Err(_) if is_lost && matches!(phase, Phase::Importing | Phase::Promoted) => {}
         // They have changed since an earlier attempt began.
@@ -163,6 +163,6 @@ fn must_reimport(world: &World) -> bool {
     let has_reason = state.has_diverged
         || state.source != world.source.id
         || state.revision < world.source.compacted;
-    let advises = state.diagnose(world.now).is_some_and(|text| text.contains(standby::WAYS_ON));
+    let advises = state.diagnose(world.now).is_some_and(|text| text.contains(WAYS_ON));
     has_reason && advises && !world.is_lost && state.phase != Phase::Promoted
 }

@@ -6,9 +6,8 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 
-use raftwright_store::standby::{
-    Cluster, Error, MAX_PAUSE_MS, Operator, Phase, Probe, Progress, Step, StopCommand,
-};
+use raftwright_migrate::{Cluster, Error, MAX_PAUSE_MS, Operator, Probe, Progress, StopCommand};
+use raftwright_store::standby::{Phase, Step};
 
 use super::process::{Process, THEIRS, WRITE};
 use super::world::World;

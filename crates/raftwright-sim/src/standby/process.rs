@@ -3,8 +3,9 @@
 use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task::Poll};
 
 use bytes::Bytes;
+use raftwright_migrate::{Cluster, Error, Records, Snapshot, Source};
 use raftwright_server::Queries;
-use raftwright_store::standby::{Cluster, Error, Records, Snapshot, Source, Step};
+use raftwright_store::standby::Step;
 use raftwright_store::{Answer, Command, Command::SetFence, Keys, Query, Range, Record};
 
 use super::life::contents;

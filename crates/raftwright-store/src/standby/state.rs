@@ -4,11 +4,15 @@ use std::{io, mem};
 
 use bytes::{BufMut, Bytes};
 
-use super::{Error, Step, WAYS_ON};
+use super::Step;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::split_byte_string;
 use crate::retention::RevisionTimes;
 use crate::{Answer, MapImport, Record, Refusal, Store};
+
+/// What an operator can do about a standby that does not follow a source, because that may have another past.
+pub const WAYS_ON: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
+    run: raft take-over --source-lost. Only if the source has the right data, see: raft reimport";
 
 /// Time of a lease that was still unknown when the source was lost, in milliseconds.
 pub const UNKNOWN_TTL_MS: u64 = 3_600_000;
@@ -17,7 +21,7 @@ pub const UNKNOWN_TTL_MS: u64 = 3_600_000;
 const EPOCHS_PER_MS: u64 = 1 << 16;
 
 /// Time within which the leader must begin an import that an operator has asked for, in milliseconds.
-pub(super) const REQUEST_MS: u64 = 30_000;
+pub const REQUEST_MS: u64 = 30_000;
 
 /// Time without a look at the source, and lag, that are a problem, in milliseconds.
 const SILENCE_MS: u64 = 15_000;
@@ -185,7 +189,7 @@ impl Standby {
             _ if self.reimport == Reimport::Running => {
                 "the standby imports its source again, and keeps its old copy until that is complete".into()
             }
-            Some(why) if self.has_diverged => format!("{}. {WAYS_ON}", Error::Diverged(why.into())),
+            Some(why) if self.has_diverged => format!("the standby has stopped following: {why}. {WAYS_ON}"),
             Some(why) => why.into(),
             None if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
             None if is_behind => {
@@ -208,7 +212,7 @@ impl Standby {
     }
 
     /// Returns `true` if the source has made revisions after its final one, which a fence would have prevented.
-    pub(super) fn source_has_passed_fence(&self) -> bool {
+    pub fn source_has_passed_fence(&self) -> bool {
         self.phase == Phase::Stopping && self.source_revision > self.final_revision
     }
 
@@ -421,6 +425,11 @@ impl Standby {
         }
         Ok(state)
     }
+}
+
+/// Appends a record to the bytes that steps carry in pieces.
+pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
+    put_piece(to, record.as_bytes());
 }
 
 impl Staged {

@@ -14,7 +14,7 @@ pub const STANDBY_FORMAT: u8 = 4;
 const REIMPORT: u8 = 17;
 
 /// Maximum number of leases in a step.
-pub(super) const LEASES_MAX: usize = 10_000;
+pub const LEASES_MAX: usize = 10_000;
 
 /// A command for a standby. Records are a stream of pieces, which may be cut anywhere. `after` is
 /// [`Standby::piece`](super::Standby::piece) if the step continues an upload, and 0 if it begins one. A step with an
@@ -62,10 +62,10 @@ pub enum Step {
 
 impl Step {
     /// Leaves the copy as it is, because no history ends at revision 0. It shows that the standby can commit.
-    pub(super) const NO_OP: Self = Self::Compact(0);
+    pub const NO_OP: Self = Self::Compact(0);
 
     /// Marks the users as not copied. The leader then copies them again, and no take-over begins until it has.
-    pub(super) const INVALIDATE_USERS: Self = Self::Users(Err(String::new()));
+    pub const INVALIDATE_USERS: Self = Self::Users(Err(String::new()));
 
     /// Returns `true` if an encoded command is a [`Step::Reimport`].
     pub(crate) fn is_reimport(command: &[u8]) -> bool {

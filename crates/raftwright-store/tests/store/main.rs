@@ -4,7 +4,6 @@
 mod commands;
 mod leases;
 mod permissions;
-mod races;
 mod standby;
 #[path = "../support/mod.rs"]
 mod support;

@@ -11,7 +11,7 @@ use raftwright_testkit::fuzz::hex;
 use crate::support::{apply, saved};
 
 /// Id of the source, and the first epoch at the date 0.
-pub(crate) const SOURCE: u64 = 7;
+const SOURCE: u64 = 7;
 const EPOCH: u64 = 1;
 
 /// A key, the revisions that created and changed it, its version, and its lease.
@@ -29,7 +29,7 @@ fn publish(changes: &[Change]) -> Step {
     Step::Publish { after: 0, bytes: encode(changes) }
 }
 
-pub(crate) fn import(source: u64, compacted: u64, changes: &[Change]) -> Step {
+fn import(source: u64, compacted: u64, changes: &[Change]) -> Step {
     Step::Import { after: 0, source, compacted, bytes: encode(changes) }
 }
 
@@ -37,12 +37,12 @@ fn stop(epoch: u64, revision: u64) -> Step {
     Step::Stop { epoch, revision, addresses: vec!["a:1".into()] }
 }
 
-pub(crate) fn run(store: &mut Store, command: impl Into<Command>) -> Answer {
+fn run(store: &mut Store, command: impl Into<Command>) -> Answer {
     Answer::decode(&apply(store, &command.into().encode())).expect("an answer")
 }
 
 /// Returns a standby after some steps, each of which it must accept.
-pub(crate) fn after(steps: &[Step]) -> Store {
+fn after(steps: &[Step]) -> Store {
     let mut store = Store::default();
     for step in [Step::Begin].iter().chain(steps) {
         let answer = run(&mut store, Command::Standby(step.clone()));
@@ -52,11 +52,11 @@ pub(crate) fn after(steps: &[Step]) -> Store {
 }
 
 /// The same for a standby that has imported the key `a` at revision 2.
-pub(crate) fn following(steps: &[Step]) -> Store {
+fn following(steps: &[Step]) -> Store {
     after(&[&[import(SOURCE, 1, &[("a", [2, 2, 1, 0])]), Step::Users(Ok(1))], steps].concat())
 }
 
-pub(crate) fn state(store: &Store) -> &Standby {
+fn state(store: &Store) -> &Standby {
     store.standby().expect("a standby")
 }
 
@@ -67,9 +67,9 @@ fn refuses(mut store: Store, step: Step) {
     assert!(saved(&store) == before, "a refused step has changed the store");
 }
 
-pub(crate) const FENCE: Step = Step::Fence { epoch: EPOCH };
+const FENCE: Step = Step::Fence { epoch: EPOCH };
 const ABORT: Step = Step::Abort { epoch: EPOCH };
-pub(crate) const FENCED: u64 = EPOCH + 1;
+const FENCED: u64 = EPOCH + 1;
 const PROMOTE: Step = Step::Promote { epoch: FENCED };
 
 #[test]

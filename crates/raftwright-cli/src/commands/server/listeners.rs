@@ -1,7 +1,7 @@
 //! Opens the HTTP addresses of a server.
 
-use raftwright_etcd::source::SourceConfig;
 use raftwright_http::{self as http, AccessError, BindError, Content, HttpListeners};
+use raftwright_migrate::etcd::SourceConfig;
 use raftwright_protocol::Address;
 
 use super::args::ServerOptions;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use raftwright_etcd::source::{Inspection, SourceAnswer};
+use raftwright_migrate::Error;
+use raftwright_migrate::etcd::{Inspection, SourceAnswer};
 use raftwright_protocol::{Sections, fill};
-use raftwright_store::standby::Error;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 

@@ -5,7 +5,7 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raftwright_store::standby::StopCommand;
+use raftwright_migrate::StopCommand;
 use tokio::time::sleep;
 
 use crate::output::Printer;

@@ -337,7 +337,9 @@ fn require_logins(users: &UsersView) -> Plan {
     Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
 }
 
-pub(crate) fn new_token_key() -> Bytes {
+/// Returns a random key with which a cluster signs the tokens of logins.
+#[must_use]
+pub fn new_token_key() -> Bytes {
     rand::random::<[u8; 32]>().to_vec().into()
 }
 

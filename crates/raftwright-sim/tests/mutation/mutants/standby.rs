@@ -4,9 +4,9 @@
 use super::{Edit, Mutant};
 
 const STATE: &str = "raftwright-store/src/standby/state.rs";
-const FOLLOW: &str = "raftwright-store/src/standby/follow.rs";
-const CONTINUITY: &str = "raftwright-store/src/standby/continuity.rs";
-const TAKE_OVER: &str = "raftwright-store/src/standby/take_over.rs";
+const FOLLOW: &str = "raftwright-migrate/src/follow.rs";
+const CONTINUITY: &str = "raftwright-migrate/src/continuity.rs";
+const TAKE_OVER: &str = "raftwright-migrate/src/take_over.rs";
 const STORE: &str = "raftwright-store/src/lib.rs";
 const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
 

@@ -4,15 +4,15 @@
 use std::io;
 
 use futures_util::future::join_all;
-use raftwright_store::standby::{Error, Source};
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::client::channel::{Failure, dial};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::connection::{Connection, TIMEOUT, within};
 use super::handshake::{Shown, shake_hands};
 use super::{Connector, SourceConfig};
-use crate::client::ClientUrl;
-use crate::client::channel::{Failure, dial};
+use crate::{Error, Source};
 
 /// What a client of HTTP/2 sends first: the preface, and a frame without settings.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

@@ -6,12 +6,13 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, join_all, select};
+use raftwright_store::standby::{Phase, Standby, Step};
+use raftwright_store::{Answer, Query};
 
-use super::backoff::Backoff;
-use super::continuity::{check_no_gap, compare_keys, look, users_version};
-use super::follow::{LOOK_MS, check_intact, copy_leases, read_following};
-use super::{Cluster, Error, Phase, Source, Standby, Step, apply_step, decode, read_state};
-use crate::{Answer, Query};
+use crate::backoff::Backoff;
+use crate::continuity::{check_no_gap, compare_keys, look, users_version};
+use crate::follow::{LOOK_MS, check_intact, copy_leases, read_following};
+use crate::{Cluster, Error, Source, apply_step, decode, read_state};
 
 /// Default of [`Operator::max_pause_ms`].
 pub const MAX_PAUSE_MS: u64 = 5000;

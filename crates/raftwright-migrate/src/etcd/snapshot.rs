@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
-use raftwright_store::standby::{Error, Records, Snapshot};
+use raftwright_etcd::Database;
+use raftwright_etcd::Method;
+use raftwright_etcd::messages::SnapshotResponse;
+use raftwright_etcd::new_token_key;
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
@@ -15,10 +18,7 @@ use tokio::task::spawn_blocking;
 use super::calls::LONG_TIMEOUT;
 use super::cluster_error;
 use super::connection::Connection;
-use crate::database::import::Database;
-use crate::messages::SnapshotResponse;
-use crate::method::Method;
-use crate::services::auth::new_token_key;
+use crate::{Error, Records, Snapshot};
 
 /// Bytes of records that are passed on at once.
 const BATCH_BYTES: usize = 1 << 20;

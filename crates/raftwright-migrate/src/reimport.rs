@@ -1,8 +1,9 @@
 //! The operator's command that replaces the copy of a standby by whatever its source has now.
 
-use super::follow::LOOK_MS;
-use super::state::REQUEST_MS;
-use super::{Cluster, Error, Reimport, Standby, Step, apply_step, read_state};
+use raftwright_store::standby::{REQUEST_MS, Reimport, Standby, Step};
+
+use crate::follow::LOOK_MS;
+use crate::{Cluster, Error, apply_step, read_state};
 
 /// Has the leader import the source again, and returns the state with the new copy. `before` is the state that the
 /// operator has seen; if an import is in progress there, this only waits for it. `report` is called while it waits.

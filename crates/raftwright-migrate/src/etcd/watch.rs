@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
+use raftwright_etcd::Method;
+use raftwright_etcd::messages::watch_request::RequestUnion;
+use raftwright_etcd::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use raftwright_store::Record;
-use raftwright_store::standby::{Error, Records, Source};
 
 use super::calls::{LONG_TIMEOUT, ZERO, record_of};
 use super::connection::{Connection, Responses};
-use crate::messages::watch_request::RequestUnion;
-use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::method::Method;
+use crate::{Error, Records, Source};
 
 /// Bytes of events from which on no more are taken for the next log entry.
 const BATCH_BYTES: usize = 1 << 20;

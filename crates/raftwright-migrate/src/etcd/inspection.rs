@@ -13,6 +13,8 @@ use std::{io, thread};
 use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::frontend::Frontend;
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::client::channel::{Failure, dial};
 use raftwright_store::Store;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,8 +24,6 @@ use super::answers::find_scheme;
 use super::connection::{TIMEOUT, within};
 use super::reception::{Difference, Reception};
 use super::{Connector, SourceAnswer, SourceConfig};
-use crate::client::ClientUrl;
-use crate::client::channel::{Failure, dial};
 
 /// Maximum number of requests that wait. Further ones get no answer.
 const WAITING_MAX: usize = 8;
@@ -101,7 +101,8 @@ impl Inspector {
         thread::Builder::new().name("inspector".into()).spawn(run).map(|_| Self(asked))
     }
 
-    pub(crate) fn ask(&self, done: Done) {
+    /// Queues an inspection, and passes its result to `done`.
+    pub fn ask(&self, done: Done) {
         // If too many wait, the asker times out.
         let _queued = self.0.try_send(done);
     }

@@ -9,19 +9,16 @@ use std::convert::Infallible;
 use std::pin::pin;
 
 use futures_util::future::{Either, select, try_join5};
+use raftwright_store::standby::{LEASES_MAX, Phase, Reimport, Standby, Step, WAYS_ON};
+use raftwright_store::{Answer, Query};
 
-use super::backoff::Backoff;
-use super::continuity::{check_continuity, look, users_version};
-use super::step::LEASES_MAX;
-use super::upload::Upload;
-use super::{
-    Cluster, Error, Phase, Records, Reimport, Snapshot, Source, Standby, Step, WAYS_ON, apply_step,
-    decode, read_state,
-};
-use crate::{Answer, Query};
+use crate::backoff::Backoff;
+use crate::continuity::{check_continuity, look, users_version};
+use crate::upload::Upload;
+use crate::{Cluster, Error, Records, Snapshot, Source, apply_step, decode, read_state};
 
 /// Interval of the looks at the source from which the lag follows, and shortest pause after a failure.
-pub(super) const LOOK_MS: u64 = 250;
+pub(crate) const LOOK_MS: u64 = 250;
 
 /// Number of looks with progress that make up for one failure.
 const GOOD_LOOKS: u64 = 4;
@@ -405,7 +402,7 @@ async fn show_life_patiently(
 }
 
 /// Returns the state of a standby that can still follow, or is to import again.
-pub(super) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Error> {
+pub(crate) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Error> {
     match read_state(cluster).await? {
         Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
         Standby { has_diverged: true, reimport: Reimport::No, problem, .. } => {
@@ -416,7 +413,7 @@ pub(super) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Er
 }
 
 /// Checks that nobody has disarmed the fence of a take-over, or has changed what it does not protect.
-pub(super) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
+pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
     if state.source_has_passed_fence() || !source.fences().await?.contains(&state.epoch) {
         return Err(Error::FenceLifted);
     }
@@ -514,7 +511,7 @@ async fn copy_leases_and_compactions(
 
 /// Gives the standby the leases of the source, which makes no events for them. Returns their number. The id of a known
 /// lease may have been granted again with another time, so that of the `rechecked` shortest ones is read, too.
-pub(super) async fn copy_leases(
+pub(crate) async fn copy_leases(
     cluster: &impl Cluster,
     source: &impl Source,
     epoch: u64,

@@ -3,8 +3,11 @@
 //! It goes on with any server, so its connection must carry no password and no token.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::client::channel::{Failure, Stream, dial};
+use raftwright_etcd::client::tls::{accept_any_server, client_config};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -16,10 +19,6 @@ use webpki::EndEntityCert;
 
 use super::SourceConfig;
 use super::connection::{TIMEOUT, within};
-use crate::client::ClientUrl;
-use crate::client::channel::{Failure, Stream, dial};
-use crate::client::tls::{accept_any_server, client_config};
-use crate::locked;
 
 /// What a server has shown in a handshake. Names of issuers are in the format DER.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,7 +60,7 @@ pub(super) async fn shake_hands<S: Stream>(
     );
     let name = ServerName::try_from(host.to_owned())?;
     let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
-    shown.clone_from(&locked(&recorder.shown));
+    shown.clone_from(&recorder.shown());
     Ok(stream?)
 }
 
@@ -77,7 +76,7 @@ pub(super) async fn lacks_certificate(config: &SourceConfig, url: &ClientUrl) ->
 
 impl ResolvesClientCert for Recorder {
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        locked(&self.shown).client_issuers = Some(issuers.iter().map(|it| it.to_vec()).collect());
+        self.shown().client_issuers = Some(issuers.iter().map(|it| it.to_vec()).collect());
         self.own.resolve(issuers, schemes)
     }
 
@@ -87,13 +86,17 @@ impl ResolvesClientCert for Recorder {
 }
 
 impl Recorder {
+    fn shown(&self) -> MutexGuard<'_, Shown> {
+        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn record_certificate(
         &self,
         certificate: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
     ) {
-        let mut shown = locked(&self.shown);
+        let mut shown = self.shown();
         let issuer = EndEntityCert::try_from(certificate).map(|it| it.issuer().to_vec());
         shown.issuer = Some(issuer.unwrap_or_default());
         shown.distrust = match &self.verifier {

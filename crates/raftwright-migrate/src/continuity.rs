@@ -5,16 +5,17 @@
 //! standby's revision: then each later change fits the copy.
 
 use bytes::Bytes;
+use raftwright_store::standby::{Phase, Standby};
+use raftwright_store::{Answer, Keys, Query, Range, Record};
 
-use super::follow::read_following;
-use super::{Cluster, Error, Phase, Source, Standby, decode};
-use crate::{Answer, Keys, Query, Range, Record};
+use crate::follow::read_following;
+use crate::{Cluster, Error, Source, decode};
 
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;
 
 /// Checks that the source has all that the standby has.
-pub(super) async fn check_continuity(
+pub(crate) async fn check_continuity(
     cluster: &impl Cluster,
     source: &impl Source,
 ) -> Result<(), Error> {
@@ -26,13 +27,13 @@ pub(super) async fn check_continuity(
 
 /// Fails if the leader has recorded an [`Error::Gap`]. That is no divergence: the source may be sound, and must not be given
 /// up for it.
-pub(super) fn check_no_gap(state: &Standby) -> Result<(), Error> {
+pub(crate) fn check_no_gap(state: &Standby) -> Result<(), Error> {
     let gap = Error::Gap(state.revision);
     if state.problem.starts_with(&gap.to_string()) { Err(gap) } else { Ok(()) }
 }
 
 /// Returns the id and the revision of the source, unless they contradict a state from before.
-pub(super) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
+pub(crate) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
     let (id, revision) = source.revision().await?;
     if before.phase == Phase::Importing {
         return Ok((id, revision));
@@ -51,7 +52,7 @@ pub(super) async fn look(source: &impl Source, before: &Standby) -> Result<(u64,
 
 /// Returns the version of the source's users, unless it is below that of a state from before. Changes of users make no
 /// revisions, so a backup can have the newest keys, and yet need no login.
-pub(super) async fn users_version(
+pub(crate) async fn users_version(
     source: &impl Source,
     before: &Standby,
 ) -> Result<Option<u64>, Error> {
@@ -65,7 +66,7 @@ pub(super) async fn users_version(
 
 /// Compares all keys at a revision, page by page, and returns their number. With 0, each page is compared at the revision
 /// that the standby has then. `report` gets the numbers of the compared keys, and of all.
-pub(super) async fn compare_keys<C: Cluster>(
+pub(crate) async fn compare_keys<C: Cluster>(
     cluster: &C,
     source: &impl Source,
     revision: u64,

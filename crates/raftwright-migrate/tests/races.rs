@@ -7,15 +7,17 @@ use std::future::pending;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use raftwright_server::Queries;
-use raftwright_store::standby::{
-    self, Cluster, Error, Operator, Phase, Probe, Progress, Records, Snapshot, Source, Step,
+use raftwright_migrate::{
+    self as migrate, Cluster, Error, Operator, Probe, Progress, Records, Snapshot, Source,
     StopCommand,
 };
+use raftwright_server::{Entry, LogId, Output, Queries, StateMachine};
+use raftwright_store::standby::{Phase, Step, stage_record};
 use raftwright_store::{Command, Keys, Record, Store};
 
-use crate::standby::{FENCE, FENCED, SOURCE, after, following, import, run, state};
-use crate::support::apply;
+/// Id of the source, and the epoch of the first fence at the date 0.
+const SOURCE: u64 = 7;
+const FENCED: u64 = 2;
 
 /// A standby, and an idle source at revision 2. Time does not pass.
 struct Pair {
@@ -27,51 +29,70 @@ struct Pair {
 struct NoRecords;
 
 impl Pair {
-    fn new(standby: Store, source_id: u64) -> Self {
-        Self { standby: standby.into(), source_id, fences: RefCell::default() }
+    fn new(source_id: u64) -> Self {
+        let pair = Self { standby: RefCell::default(), source_id, fences: RefCell::default() };
+        pair.apply(Step::Begin);
+        pair
+    }
+
+    /// Returns a standby whose take-over has begun.
+    fn fencing() -> Self {
+        let pair = Self::new(SOURCE);
+        pair.import();
+        pair.apply(Step::Users(Ok(1)));
+        pair.apply(Step::Fence { epoch: FENCED - 1 });
+        pair
+    }
+
+    fn import(&self) {
+        let mut bytes = Vec::new();
+        stage_record(&mut bytes, &Record::checked(b"a", b"", [2, 2, 1, 0]).expect("a record"));
+        self.apply(Step::Import { after: 0, source: SOURCE, compacted: 1, bytes: bytes.into() });
     }
 
     fn apply(&self, step: Step) {
-        run(&mut self.standby.borrow_mut(), Command::Standby(step));
+        self.write(Command::Standby(step).encode()).now_or_never();
     }
 }
 
 #[test]
 fn each_attempt_has_a_fence_of_its_own() {
     // The first command may still run, and set its fence again after somebody has disarmed it.
-    let pair = &Pair::new(following(&[FENCE]), SOURCE);
-    let waits = standby::take_over(pair, async || Ok(pair), pair).now_or_never().is_none();
-    assert!(waits && state(&pair.standby.borrow()).phase == Phase::Stopping);
+    let pair = &Pair::fencing();
+    let waits = migrate::take_over(pair, async || Ok(pair), pair).now_or_never().is_none();
+    assert!(waits && pair.standby.borrow().standby().expect("a standby").phase == Phase::Stopping);
     assert_eq!(pair.fences.take(), [FENCED + 3].into());
 }
 
 #[test]
 fn an_abort_leaves_the_fence_of_a_later_take_over() {
-    let pair = &Pair::new(following(&[FENCE]), SOURCE);
+    let pair = &Pair::fencing();
     let connect = async || {
         pair.apply(Step::Fence { epoch: FENCED + 1 });
         pair.fences.replace([FENCED, FENCED + 2].into());
         Ok(pair)
     };
-    assert_eq!(standby::abort(pair, connect).now_or_never(), Some(Ok(1)));
+    assert_eq!(migrate::abort(pair, connect).now_or_never(), Some(Ok(1)));
     assert_eq!(pair.fences.take(), [FENCED + 2].into());
 }
 
 #[test]
 fn a_source_that_is_replaced_right_after_the_first_import_is_not_read() {
-    let (pair, logged) = (&Pair::new(after(&[]), SOURCE + 1), RefCell::new(None));
+    let (pair, logged) = (&Pair::new(SOURCE + 1), RefCell::new(None));
     let connect = async || {
-        pair.apply(import(SOURCE, 1, &[("a", [2, 2, 1, 0])]));
+        pair.import();
         Ok(pair)
     };
-    standby::follow(pair, connect, |error| *logged.borrow_mut() = Some(error.clone()))
+    migrate::follow(pair, connect, |error| *logged.borrow_mut() = Some(error.clone()))
         .now_or_never();
     assert_eq!(logged.take(), Some(Error::OtherSource { found: SOURCE + 1, wanted: SOURCE }));
 }
 
 impl Cluster for Pair {
     async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
-        Ok(apply(&mut self.standby.borrow_mut(), &command))
+        let output = &mut Output::default();
+        let entry = Entry::new(LogId::new(1, 1), command, output);
+        Ok(self.standby.borrow_mut().apply(entry).expect("no error"))
     }
 
     async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
@@ -97,7 +118,7 @@ impl Operator for Pair {
     }
 
     fn max_pause_ms(&self) -> u64 {
-        standby::MAX_PAUSE_MS
+        migrate::MAX_PAUSE_MS
     }
 
     async fn check_servers(&self) -> Result<(), Error> {

@@ -1,5 +1,5 @@
-//! The input and output of a [standby]: a client of its source, and the thread on which its
-//! leader follows. The decisions are in the store.
+//! The input and output of a standby: a client of its source, and the thread on which its
+//! leader follows.
 
 mod answers;
 mod calls;
@@ -20,17 +20,18 @@ use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright::state_machine::Queries;
 use raftwright::{Leadership, Node};
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::date_ms;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Consistency, Reason};
 use raftwright_store::Store;
-use raftwright_store::standby::{self, Cluster, Error, Source};
 use tokio::time::sleep;
 use tracing::{Dispatch, dispatcher};
 
-use crate::client::ClientUrl;
-use crate::date_ms;
 pub use answers::SourceAnswer;
 use connection::Connection;
+
+use crate::{Cluster, Error, Source};
 pub use inspection::{ClientListener, Inspection, Inspector, covers};
 
 /// Time limit of the leader's own requests. To publish an import takes seconds for each gigabyte.
@@ -210,6 +211,6 @@ async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {
         }
         _ => tracing::warn!(target: "raft", "{error}"),
     };
-    standby::follow(&StandbyCluster::Node(node.clone()), async || connector.connect().await, log)
+    crate::follow(&StandbyCluster::Node(node.clone()), async || connector.connect().await, log)
         .await;
 }

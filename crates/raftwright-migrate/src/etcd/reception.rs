@@ -1,15 +1,15 @@
 //! What a client meets at an address, and how two addresses differ in that.
 
-use raftwright_store::standby::Error;
+use raftwright_etcd::Method;
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::client::channel::{NO_GRPC, Stream};
+use raftwright_etcd::messages::{RangeRequest, RangeResponse};
 
 use super::SourceConfig;
 use super::calls::ZERO;
 use super::connection::{Connection, NEEDS_LOGIN, TIMEOUT, says, within};
 use super::handshake::{Shown, shake_hands};
-use crate::client::ClientUrl;
-use crate::client::channel::{NO_GRPC, Stream};
-use crate::messages::{RangeRequest, RangeResponse};
-use crate::method::Method;
+use crate::Error;
 
 /// How a server receives a client that has the standby's CA and certificate for the source, but no password.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raftwright_store::standby::{Error, Records, Snapshot, Source};
+use raftwright_etcd::Method;
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::messages::alarm_request::AlarmAction;
+use raftwright_etcd::messages::{
+    AlarmRequest, AlarmResponse, AlarmType, AuthStatusResponse, KeyValue, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, RangeRequest,
+    RangeResponse, StatusResponse,
+};
 use raftwright_store::{Keys, Record};
 
 use super::connection::{Connection, says};
 use super::snapshot;
 use super::watch::{Changes, Watch};
-use crate::client::ClientUrl;
-use crate::messages::alarm_request::AlarmAction;
-use crate::messages::{
-    AlarmRequest, AlarmResponse, AlarmType, AuthStatusResponse, KeyValue, LeaseLeasesResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, RangeRequest,
-    RangeResponse, StatusResponse,
-};
-use crate::method::Method;
+use crate::{Error, Records, Snapshot, Source};
 
 /// Time limit for a response that takes much work.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);

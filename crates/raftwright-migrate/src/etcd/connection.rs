@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use prost::Message;
 use raftwright::Node;
+use raftwright_etcd::Method;
+use raftwright_etcd::client::ClientUrl;
+use raftwright_etcd::client::channel::{Channel, Failure, Messages, Metadata, Stream};
+use raftwright_etcd::client::tls::{certificates, client_config, in_file};
+use raftwright_etcd::messages::{AuthPasswordRequest, AuthenticateResponse};
 use raftwright_store::Store;
-use raftwright_store::standby::Error;
 use rustls::RootCertStore;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::SourceConfig;
-use crate::client::ClientUrl;
-use crate::client::channel::{Channel, Failure, Messages, Metadata, Stream};
-use crate::client::tls::{certificates, client_config, in_file};
-use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
-use crate::method::Method;
+use crate::Error;
 
 /// Time limit for a connection, and for a short call.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);

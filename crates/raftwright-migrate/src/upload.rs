@@ -6,12 +6,12 @@
 use std::mem;
 
 use bytes::Bytes;
+use raftwright_store::Record;
+use raftwright_store::standby::{Standby, Step, stage_record};
 
-use super::{Cluster, Error, Standby, Step, apply_step};
-use crate::Record;
-use crate::command::codec::put_piece;
+use crate::{Cluster, Error, apply_step};
 
-pub(super) struct Upload<'a, C> {
+pub(crate) struct Upload<'a, C> {
     cluster: &'a C,
     /// Number of the last step of the chain.
     after: u64,
@@ -21,15 +21,15 @@ pub(super) struct Upload<'a, C> {
 
 impl<'a, C: Cluster> Upload<'a, C> {
     /// Ends all other uploads. Returns the state at that moment.
-    pub(super) async fn begin(cluster: &'a C) -> Result<(Self, Standby), Error> {
+    pub(crate) async fn begin(cluster: &'a C) -> Result<(Self, Standby), Error> {
         let state = apply_step(cluster, Step::Stage { after: 0, bytes: Bytes::new() }).await?;
         Ok((Self { cluster, after: state.piece, rest: Vec::new() }, state))
     }
 
     /// Adds records, and stages all but the last piece.
-    pub(super) async fn add(&mut self, records: Vec<Record>) -> Result<(), Error> {
+    pub(crate) async fn add(&mut self, records: Vec<Record>) -> Result<(), Error> {
         for record in records {
-            put_piece(&mut self.rest, record.as_bytes());
+            stage_record(&mut self.rest, record);
             while self.rest.len() > C::PIECE_BYTES {
                 let rest = self.rest.split_off(C::PIECE_BYTES);
                 self.send(|after, bytes| Step::Stage { after, bytes }).await?;
@@ -40,7 +40,7 @@ impl<'a, C: Cluster> Upload<'a, C> {
     }
 
     /// Applies a step with the bytes that are not staged yet.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &mut self,
         step: impl FnOnce(u64, Bytes) -> Step,
     ) -> Result<Standby, Error> {
