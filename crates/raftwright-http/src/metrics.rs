@@ -7,10 +7,12 @@ use raftwright::budget::Budget;
 use raftwright_etcd::{Counts, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_store::Store;
+use raftwright_store::StoreStatus;
 
 /// Returns the metrics of a node. Those of the store's map have etcd's names.
 pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String {
-    let map = status.stats.usage.extract_if(.., |usage| usage.what == Store::MAP).next();
+    let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
+    status.stats.usage.retain(|row| Some(row) != map.as_ref());
     let mut page = metrics_page().with_node(&status, budget);
     if let Some(map) = map {
         page.gauge(
@@ -87,8 +89,8 @@ mod tests {
         let mut status = NodeStatus::default();
         status.stats.probes.insert(1, Default::default());
         status.stats.certificate_seconds = Some(1);
-        let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9 };
-        status.stats.usage = vec![usage("text log"), usage(Store::MAP)];
+        let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false };
+        status.stats.usage = vec![usage("text log"), usage("map")];
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
             + &render_backup_age(None)
             + &render_counts(Counts {

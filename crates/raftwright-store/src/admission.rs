@@ -12,6 +12,7 @@ use crate::map::cost::{scanning_txn, txn_in};
 use crate::standby::{STANDBY_FORMAT, Step};
 use crate::{
     Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store, TXN_FORMAT,
+    status,
 };
 
 /// Upper bound for the bytes of stored records, as a multiple of the bytes of their command. The
@@ -83,12 +84,12 @@ impl Admission for Store {
     fn usage(&self) -> Vec<Usage> {
         let history = self.map.history.bytes();
         let fences = Quota {
-            what: Self::FENCES,
+            what: status::FENCES,
             bytes: 8 * self.fences.0.len() as u64,
             bytes_max: 8 * ALARMS_MAX as u64,
         };
         let staged = Quota {
-            what: Self::STAGED,
+            what: status::STAGED,
             bytes: self.staged.bytes,
             bytes_max: self.limits.map_bytes_max,
         };
@@ -99,6 +100,7 @@ impl Admission for Store {
             .chain(Some(fences).filter(|fences| fences.bytes > 0))
             .map(|Quota { what, bytes, bytes_max }| Usage {
                 what: what.to_owned(),
+                evicts: what == status::HISTORY,
                 bytes,
                 bytes_max,
             })
@@ -202,7 +204,7 @@ impl Store {
 
     const fn text_log_quota(&self) -> Quota {
         let bytes = self.messages.bytes() + self.messages.count() * MESSAGE_BYTES;
-        Quota { what: Self::TEXT_LOG, bytes, bytes_max: self.limits.text_bytes_max }
+        Quota { what: status::TEXT_LOG, bytes, bytes_max: self.limits.text_bytes_max }
     }
 
     /// Returns the bytes that count for the quota of the map.
@@ -214,13 +216,13 @@ impl Store {
     fn map_quota(&self, history_bytes: u64) -> Quota {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES;
         let bytes = self.map.bytes + history_bytes + lease_bytes;
-        Quota { what: Self::MAP, bytes, bytes_max: self.limits.map_bytes_max }
+        Quota { what: status::MAP, bytes, bytes_max: self.limits.map_bytes_max }
     }
 
     /// Returns the quota of text log and map together, if there is one.
     fn memory_quota(&self, history_bytes: u64) -> Option<Quota> {
         let bytes = self.text_log_quota().bytes + self.map_quota(history_bytes).bytes;
-        Some(Quota { what: "memory", bytes, bytes_max: self.limits.memory_bytes_max? })
+        Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
 
     /// Returns the quota of an area, or that of the memory if it has less room.
@@ -234,7 +236,7 @@ impl Store {
 
     fn history_quota(&self) -> Quota {
         Quota {
-            what: Usage::HISTORY,
+            what: status::HISTORY,
             bytes: self.map.history.bytes(),
             bytes_max: self.history_bytes_max(),
         }

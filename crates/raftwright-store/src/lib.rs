@@ -38,6 +38,7 @@ mod permissions;
 mod retention;
 mod snapshot;
 pub mod standby;
+mod status;
 mod text_log;
 mod watch;
 
@@ -74,6 +75,7 @@ pub use command::{
 pub use map::{KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadView, Record};
 pub use permissions::permits_txn;
 pub use retention::Retention;
+pub use status::StoreStatus;
 pub use text_log::{Messages, View};
 pub use watch::{Watch, watcher};
 
@@ -138,18 +140,6 @@ impl Default for Limits {
 }
 
 impl Store {
-    /// Name of the map in the [`Usage`](raftwright_server::Usage) that the store reports.
-    pub const MAP: &str = "map";
-
-    /// Name of the text log in the [`Usage`](raftwright_server::Usage).
-    pub const TEXT_LOG: &str = "text log";
-
-    /// Name of the staged bytes in the [`Usage`](raftwright_server::Usage). Only a standby reports them.
-    pub const STAGED: &str = "staged";
-
-    /// Name of the ids of the fences in the [`Usage`](raftwright_server::Usage). Only a fenced store reports them.
-    pub const FENCES: &str = "fences";
-
     /// Creates an empty store.
     #[must_use]
     pub fn new(limits: Limits) -> Self {

@@ -254,7 +254,12 @@ fn commands_without_space_are_refused() {
     apply(&mut store, &put(63));
     assert!(full(&store, put(0)).contains("it has 100 bytes of at most 100"));
     assert_eq!(full(&store, Command::from(Txn::delete(Keys::prefix(""))).encode()), "");
-    let fill = |what: &str, bytes, bytes_max| Usage { what: what.into(), bytes, bytes_max };
+    let fill = |what: &str, bytes, bytes_max| Usage {
+        what: what.into(),
+        bytes,
+        bytes_max,
+        evicts: what == "history",
+    };
     assert_eq!(
         store.usage(),
         [fill("text log", 12, 20), fill("map", 100, 100), fill("history", 0, 0)]

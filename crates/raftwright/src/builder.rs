@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftwright_log::is_data_dir;
 use raftwright_log::{
     DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_state_machine_name,
 };
@@ -458,7 +459,7 @@ impl Builder {
 
         let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(address))
             && self.cluster_state != Some(ClusterState::Existing);
-        let is_new = !self.dir.join("NODE").exists();
+        let is_new = !is_data_dir(&self.dir);
         prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
 
         let lacks_secret =

@@ -25,6 +25,7 @@ use raftwright::{
 };
 use raftwright_etcd::top::Collector;
 use raftwright_http::{self as http, HttpAddress, HttpListeners, HttpServer};
+use raftwright_log::is_data_dir;
 use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
 use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
@@ -109,7 +110,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     )?;
     check_data_dir(config, &dir, selection.address(), notices)?;
     let faults = config.until_stdin_closes.then(stdin::follow_parent).transpose()?;
-    let is_new = !dir.join("NODE").exists();
+    let is_new = !is_data_dir(&dir);
     let peers = config.options.peers.trust(selection.address())?;
     let peers = secret::PEERS.get_or_init(|| peers).clone();
     let secret_file = joining::load_secret(config, context.secret_file.as_deref(), is_new)?;

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use raftwright_log::is_data_dir;
 use raftwright_protocol::Address;
 
 use crate::errors::Problem;
@@ -29,7 +30,7 @@ pub(crate) fn choose_data_dir(
     };
     let all = home.join(".goraft");
     let ours = all.join(format!("{hostname}_{port}"));
-    if ours.join("NODE").exists() {
+    if is_data_dir(&ours) {
         return Ok(ours);
     }
     let Some(theirs) = find_data_dir_of_old_hostname(&all, &ours, port) else { return Ok(ours) };
@@ -92,7 +93,7 @@ pub(crate) fn make_private(dir: &Path) {
             entry.metadata().iter().for_each(|found| restrict(&entry.path(), found, depth - 1));
         }
     }
-    if let Some(found) = fs::metadata(dir).ok().filter(|_| dir.join("NODE").exists()) {
+    if let Some(found) = fs::metadata(dir).ok().filter(|_| is_data_dir(dir)) {
         restrict(dir, &found, 2);
     }
 }

@@ -6,6 +6,7 @@ use std::{fmt, fs, io};
 
 use bytes::Bytes;
 use raftwright::{Failure, FailureClass};
+use raftwright_log::is_data_dir;
 use raftwright_log::{
     Disk, InspectError, Inspection, OtherStateMachine, RealDisk, SnapshotError, SnapshotReader,
     Snapshots, inspect, snapshots_of,
@@ -56,7 +57,7 @@ pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
 
 /// Says where a data directory may be, if `dir` was not found to be one.
 pub(crate) fn with_data_dirs(problem: Problem, dir: &Path) -> Problem {
-    if problem.exit != Exit::NotFound || dir.join("NODE").exists() {
+    if problem.exit != Exit::NotFound || is_data_dir(dir) {
         return problem;
     }
     match data_dirs_in(dir) {
@@ -71,7 +72,7 @@ fn data_dirs_in(dir: &Path) -> Option<String> {
     let mut found: Vec<String> = fs::read_dir(dir)
         .ok()?
         .flatten()
-        .filter(|entry| entry.path().join("NODE").exists())
+        .filter(|entry| is_data_dir(&entry.path()))
         .map(|entry| entry.path().display().to_string())
         .collect();
     found.sort();

@@ -4,6 +4,7 @@ pub(crate) mod damaged;
 pub(crate) mod node_file;
 pub(crate) mod shown;
 
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -267,6 +268,12 @@ impl DataDir {
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
+}
+
+/// Returns `true` if a server has used this directory.
+#[must_use]
+pub fn is_data_dir(dir: &Path) -> bool {
+    dir.join(NODE_NAME).exists()
 }
 
 fn has_node(disk: &dyn Disk) -> Result<bool, OpenError> {

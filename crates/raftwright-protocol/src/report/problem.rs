@@ -110,14 +110,16 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         let details = format!("{} MiB left", stats.disk_free >> 20);
         add(ProblemKind::DiskNearlyFull, "disk nearly full", &details);
     }
-    for Usage { what, bytes, bytes_max } in stats.usage.iter().filter(|usage| usage.is_high()) {
+    for Usage { what, bytes, bytes_max, evicts } in
+        stats.usage.iter().filter(|usage| usage.is_high())
+    {
         let details = format!("it has {bytes} bytes of at most {bytes_max}");
-        if what != Usage::HISTORY {
+        if !evicts {
             add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
         } else if *bytes > 0 {
             let cause = "its limit leaves it no more room, so its oldest part is removed";
             let details = format!("{details}: {cause}; to keep that, raise the quota");
-            add(ProblemKind::HistoryShortened, "history shortened", &details);
+            add(ProblemKind::HistoryShortened, &format!("{what} shortened"), &details);
         }
     }
     match stats.certificate_seconds {

@@ -194,12 +194,12 @@ pub struct Usage {
     pub bytes: u64,
     /// Maximum size in bytes, as configured on this member.
     pub bytes_max: u64,
+    /// The part is never full: its oldest contents make way. Only the member itself judges that, so it is not sent.
+    #[serde(skip)]
+    pub evicts: bool,
 }
 
 impl Usage {
-    /// Name of a part that is never full: its oldest contents make way.
-    pub const HISTORY: &str = "history";
-
     /// Returns `true` if a part of the state machine uses at least nine tenths of its limit.
     #[must_use]
     pub const fn is_high(&self) -> bool {

@@ -500,7 +500,8 @@ fn replies() -> Vec<(&'static str, Frame)> {
     });
     let status = status();
     let mut filled = status.clone();
-    filled.stats.usage = vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }];
+    filled.stats.usage =
+        vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9, evicts: false }];
     filled.stats.problems = vec![MemberProblem::new(ProblemKind::NoLeader, "no leader", "")];
     let (id, address) = (NodeId(9), String::from(":9993"));
     let response = Bytes::from_static(b"three");

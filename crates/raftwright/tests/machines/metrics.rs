@@ -43,7 +43,7 @@ fn example_status() -> NodeStatus {
             probes: [(26, fill!(Probes { failures: 3 }))].into(),
             counters: fill!(Counters { refused: 5 }),
             usage: ["text log", "map"]
-                .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9 })
+                .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false })
                 .into(),
             certificate_seconds: Some(86_400)
         })),

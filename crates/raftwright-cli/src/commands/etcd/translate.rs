@@ -9,6 +9,7 @@ use std::{fs, io};
 use clap::ValueEnum;
 use raftwright::ClusterState;
 use raftwright_http::{HttpAddress, ListenUrl};
+use raftwright_log::is_data_dir;
 use raftwright_protocol::Address;
 use raftwright_store::Retention;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -38,7 +39,7 @@ struct PeerUrl {
 pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
-    let is_new = !PathBuf::from(&dir).join("NODE").exists();
+    let is_new = !is_data_dir(dir.as_ref());
     let (own, cluster) = members(&settings, &name, is_new)?;
     let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
     let milliseconds = |text: &str| {

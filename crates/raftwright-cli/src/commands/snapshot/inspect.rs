@@ -11,6 +11,7 @@ use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
 use raftwright_server::replica::Machine;
 use raftwright_store::Store;
+use raftwright_store::StoreStatus;
 use serde_json::{Value, json};
 
 use crate::errors::Problem;
@@ -107,8 +108,7 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
     let leases = store.lease_count();
     let revision = store.revision();
     let oldest = store.oldest_revision();
-    let bytes =
-        store.usage().iter().find(|part| part.what == Store::MAP).map_or(0, |map| map.bytes);
+    let bytes = StoreStatus::decode(&store.usage()).map_or(0, |store| store.map.bytes);
     let UsersView { users, roles, token_key, .. } = users.whole_view();
     let object = json!({
         "path": path.display().to_string(),

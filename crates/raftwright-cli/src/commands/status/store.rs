@@ -3,6 +3,7 @@
 use raftwright_etcd::date_ms;
 use raftwright_protocol::{Consistency, NodeStatus};
 use raftwright_store::Store;
+use raftwright_store::StoreStatus;
 use raftwright_store::standby::{Phase, Standby};
 use serde_json::{Value, json};
 
@@ -25,19 +26,20 @@ impl StoreState {
         config: &ClientConfig,
         output: &Printer,
     ) -> Self {
-        let has = |status: &NodeStatus, what| status.stats.usage.iter().any(|it| it.what == what);
-        let answers = report.rows.iter().filter_map(|row| Some((row, row.status()?)));
-        let stores = answers.filter(|(_, status)| has(status, Store::MAP));
-        let Some((row, status)) = stores.max_by_key(|(_, status)| status.applied_index) else {
+        let stores = report.rows.iter().filter_map(|row| {
+            let status = row.status()?;
+            Some((status.applied_index, row, StoreStatus::decode(&status.stats.usage)?))
+        });
+        let Some((_, row, store)) = stores.max_by_key(|(applied, ..)| *applied) else {
             return Self::default();
         };
         let config =
             ClientConfig { endpoints: row.address.parse().into_iter().collect(), ..*config };
         let read = || read_standby(&config, output, Consistency::Local).ok().flatten();
-        let standby = has(status, Store::STAGED).then(read).flatten();
+        let standby = store.is_standby.then(read).flatten();
         Self {
             standby: standby.filter(|it| it.phase != Phase::Promoted),
-            is_fenced: has(status, Store::FENCES),
+            is_fenced: store.is_fenced,
         }
     }
 

@@ -5,6 +5,7 @@ use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::{ProblemKind, Reason, ServerReport};
 use raftwright_server::Usage;
 use raftwright_store::Store;
+use raftwright_store::StoreStatus;
 
 use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT};
 use super::wording::format_size;
@@ -21,8 +22,8 @@ pub(super) fn is_full_of_keys(said: &ServerReport) -> bool {
     let is_short = [ProblemKind::StateNearlyFull, ProblemKind::HistoryShortened]
         .into_iter()
         .any(|kind| stats.problem(kind).is_some());
-    let bytes = |what| stats.usage.iter().find(|it| it.what == what).map(|it: &Usage| it.bytes);
-    (is_refused || is_short) && bytes(Store::MAP) >= bytes(Store::TEXT_LOG)
+    let store = StoreStatus::decode(&stats.usage);
+    (is_refused || is_short) && store.is_none_or(|store| store.map.bytes >= store.text_log_bytes)
 }
 
 impl ClusterAnswers<'_> {

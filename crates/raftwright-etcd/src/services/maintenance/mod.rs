@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::Consistency;
+use raftwright_store::StoreStatus;
 use raftwright_store::{Command, Keys, Record, Store};
 use tokio::time::timeout;
 
@@ -126,7 +127,7 @@ impl MaintenanceService<'_> {
 
     async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.etcd.node.status().await?;
-        let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
+        let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.known_alarms(true).await?;

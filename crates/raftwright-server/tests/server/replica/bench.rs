@@ -69,7 +69,7 @@ impl Admission for Counter {
     }
 
     fn usage(&self) -> Vec<Usage> {
-        vec![Usage { what: "counter".into(), bytes: self.0, bytes_max: 9 }]
+        vec![Usage { what: "counter".into(), bytes: self.0, bytes_max: 9, evicts: false }]
     }
 }
 

@@ -122,7 +122,7 @@ fn the_status_says_how_full_the_state_machine_is() {
     bench.ask(write(session, 1, b"a"));
     bench.persisted();
     bench.matched(N2, 3);
-    let fill = |bytes| vec![Usage { what: "counter".into(), bytes, bytes_max: 9 }];
+    let fill = |bytes| vec![Usage { what: "counter".into(), bytes, bytes_max: 9, evicts: false }];
     let mut status = bench.replica.status();
     assert_eq!(status.stats.usage, fill(1));
     complete_status(&mut status, fill!(Stats { syncs: 7 }), 1000);
