@@ -19,8 +19,7 @@ use crate::host::select::CLASSIC;
 use crate::usage::{CLASSIC_COMMANDS, closest_classic_command};
 use crate::values::{address, addresses, duration, named};
 
-/// The flags of the original program, and the options that go with them. Environment variables
-/// are looked up later: a variable must not count as a classic flag.
+/// The flags of the original program, and the options that go with them.
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Classic flags")]
 pub(crate) struct Classic {
@@ -52,6 +51,10 @@ pub(crate) struct Classic {
 }
 
 impl Classic {
+    pub(crate) const fn starts_server(&self) -> bool {
+        self.listen.is_some()
+    }
+
     /// Returns the command that these flags ask for.
     pub(crate) fn into_command<More: MoreCommands>(self) -> Result<Command<More>, Problem> {
         match (&self.command, &self.listen, &self.cluster) {

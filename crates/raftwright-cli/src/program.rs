@@ -16,7 +16,7 @@ use crate::commands::{Command, MoreCommands};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::environment::or_variable;
+use crate::host::environment::{or_variable, without_empty_variables};
 use crate::output::{Format, Printer};
 use crate::overview::with_overview;
 use crate::usage;
@@ -72,6 +72,17 @@ pub struct Cli<More: MoreCommands> {
 }
 
 impl<More: MoreCommands> Cli<More> {
+    /// The variables of a server must not count as classic flags, so they are read only if the line starts one.
+    fn parse_with_variables(
+        definition: clap::Command,
+        args: &[OsString],
+    ) -> Result<Self, clap::Error> {
+        let parse = |with: clap::Command| Self::from_arg_matches(&with.try_get_matches_from(args)?);
+        let definition = without_empty_variables(definition);
+        let cli = parse(definition.clone().mut_args(|arg| arg.env(None)))?;
+        if cli.classic.starts_server() { parse(definition) } else { Ok(cli) }
+    }
+
     /// Replaces classic flags by the subcommand that they mean. Both at once are an error, because
     /// their meaning would be a guess.
     pub fn without_classic_flags(mut self) -> Result<Self, Problem> {
@@ -108,8 +119,7 @@ pub fn main<More: MoreCommands>() -> ExitCode {
     if !args.iter().any(|arg| arg == "--help") {
         definition = with_overview(definition);
     }
-    let matches = definition.try_get_matches_from(args);
-    let cli = match matches.and_then(|matches| Cli::<More>::from_arg_matches(&matches)) {
+    let cli = match Cli::<More>::parse_with_variables(definition, &args) {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&error, &Cli::<More>::command()),
     };

@@ -8,30 +8,29 @@ use raftwright_http::HttpAddress;
 use raftwright_migrate::etcd::SourceConfig;
 
 use crate::errors::Problem;
-use crate::host::environment::or_variable;
 use crate::host::machine::{HostLocation, locate_host};
 
 type SourceUrls = Vec<ClientUrl>;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct SourceArgs {
-    /// Client URLs of the etcd, or the other cluster, of which this cluster is a standby [env: RAFT_SOURCE=]
-    #[arg(long, value_name = "URLS", value_parser = urls)]
+    /// Client URLs of the etcd, or the other cluster, of which this cluster is a standby
+    #[arg(long, env = "RAFT_SOURCE", value_name = "URLS", value_parser = urls)]
     source: Option<SourceUrls>,
-    /// Certificates of the issuers of the source's certificates (PEM) [env: RAFT_SOURCE_CA=]
-    #[arg(long, value_name = "FILE")]
+    /// Certificates of the issuers of the source's certificates (PEM)
+    #[arg(long, env = "RAFT_SOURCE_CA", value_name = "FILE")]
     source_ca: Option<PathBuf>,
-    /// Client certificate for the source (PEM) [env: RAFT_SOURCE_CERT=]
-    #[arg(long, value_name = "FILE")]
+    /// Client certificate for the source (PEM)
+    #[arg(long, env = "RAFT_SOURCE_CERT", value_name = "FILE")]
     source_cert: Option<PathBuf>,
-    /// Private key of --source-cert [env: RAFT_SOURCE_KEY=]
-    #[arg(long, value_name = "FILE")]
+    /// Private key of --source-cert
+    #[arg(long, env = "RAFT_SOURCE_KEY", value_name = "FILE")]
     source_key: Option<PathBuf>,
-    /// User at the source, with the role root [env: RAFT_SOURCE_USER=]
-    #[arg(long, value_name = "NAME")]
+    /// User at the source, with the role root
+    #[arg(long, env = "RAFT_SOURCE_USER", value_name = "NAME")]
     source_user: Option<String>,
-    /// File with the password of --source-user [env: RAFT_SOURCE_PASSWORD_FILE=]
-    #[arg(long, value_name = "FILE")]
+    /// File with the password of --source-user
+    #[arg(long, env = "RAFT_SOURCE_PASSWORD_FILE", value_name = "FILE")]
     source_password_file: Option<PathBuf>,
 }
 
@@ -50,13 +49,10 @@ fn both<A, B>(pair: (Option<A>, Option<B>), names: &str) -> Result<Option<(A, B)
 impl SourceArgs {
     /// Returns the source, if there is one, and checks its files.
     pub(crate) fn load(self) -> Result<Option<SourceConfig>, Problem> {
-        let file = |given, name| or_variable(given, name, |text| Ok(PathBuf::from(text)));
-        let ca = file(self.source_ca, "RAFT_SOURCE_CA")?;
-        let cert = file(self.source_cert, "RAFT_SOURCE_CERT")?;
-        let key = file(self.source_key, "RAFT_SOURCE_KEY")?;
-        let certificate = both((cert, key), "--source-cert and --source-key")?;
-        let user = or_variable(self.source_user, "RAFT_SOURCE_USER", |text| Ok(text.into()))?;
-        let password = file(self.source_password_file, "RAFT_SOURCE_PASSWORD_FILE")?;
+        let ca = self.source_ca;
+        let certificate =
+            both((self.source_cert, self.source_key), "--source-cert and --source-key")?;
+        let password = self.source_password_file;
         if let Some(pipe) =
             password.as_ref().filter(|path| path.metadata().is_ok_and(|it| !it.is_file()))
         {
@@ -64,8 +60,8 @@ impl SourceArgs {
             return Err(Problem::usage(what)
                 .hint("it is read at each login, so write the password to a file"));
         }
-        let login = both((user, password), "--source-user and --source-password-file")?;
-        let Some(urls) = or_variable(self.source, "RAFT_SOURCE", urls)? else { return Ok(None) };
+        let login = both((self.source_user, password), "--source-user and --source-password-file")?;
+        let Some(urls) = self.source else { return Ok(None) };
         if (ca.is_some() || certificate.is_some()) && urls.iter().any(|url| !url.is_tls) {
             let what = "certificates for the source protect nothing at a URL without https";
             return Err(Problem::usage(what).hint("begin each URL in --source with https://"));

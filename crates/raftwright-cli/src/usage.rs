@@ -40,6 +40,9 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
     }
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let (command, path) = find_verb(root, &args);
+    if let Some(what) = describe_invalid_variable(error, command) {
+        return Problem::usage(what);
+    }
     let hint = hint_quotes(error, &args)
         .or_else(|| hint_other_syntax(error, &path, &args))
         .or_else(|| hint_two_dashes(error, command, &args))
@@ -48,6 +51,20 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
         .or_else(|| hint_similar_name(error))
         .unwrap_or_else(|| format!("for the usage: {path} -h"));
     Problem::usage(parser_message(error)).hint(hint)
+}
+
+/// Names the variable that an invalid value is from. The parser would name a flag that nobody has typed.
+fn describe_invalid_variable(error: &Error, command: &Command) -> Option<String> {
+    let usage = error.get(ContextKind::InvalidArg)?.to_string();
+    let flag = usage.trim_start_matches('-').split(' ').next();
+    let name = command.get_arguments().find(|arg| arg.get_long() == flag)?.get_env()?.to_str()?;
+    let value = error.get(ContextKind::InvalidValue)?.to_string();
+    let why = match error.source() {
+        Some(why) => why.to_string(),
+        None => format!("expected one of {}", error.get(ContextKind::ValidValue)?),
+    };
+    (std::env::var(name).ok()? == value)
+        .then(|| format!("{name}='{value}' in the environment: {why}"))
 }
 
 /// Returns the valid value of the classic flag `-C` that is closest to `text`.

@@ -65,8 +65,7 @@ type Running = (Node<Store>, Option<HttpServer>);
 
 impl ServerConfig {
     /// Runs a server until it is stopped, or must stop.
-    pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
-        self.options = self.options.or_variables()?;
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let log = Log::new(&self, context.output);
         let notices = Notices::start(log)?;
         self.notes.iter().for_each(|line| notices.note(line));

@@ -1,13 +1,11 @@
-//! Environment variables for options that both syntaxes share.
-//!
-//! The parser does not read them, because it would treat a variable as a classic flag, and classic
-//! flags are not allowed together with a subcommand.
+//! Environment variables. The parser reads most of them. Those that count only in some cases, such as `ETCDCTL_*`, are
+//! read where that is known.
 
 use std::collections::BTreeSet;
 use std::env;
 use std::path::PathBuf;
 
-use clap::Command;
+use clap::{Arg, Command};
 use strsim::levenshtein;
 
 use crate::errors::Problem;
@@ -47,6 +45,14 @@ fn variables_of(command: &Command) -> BTreeSet<String> {
         }
     });
     own.chain(command.get_subcommands().flat_map(variables_of)).collect()
+}
+
+/// Makes the parser take empty variables for unset ones, as files of settings often have them.
+pub(crate) fn without_empty_variables(command: Command) -> Command {
+    let is_empty = |arg: &Arg| arg.get_env().and_then(env::var_os).is_some_and(|it| it.is_empty());
+    command
+        .mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg })
+        .mut_subcommands(without_empty_variables)
 }
 
 /// Returns `true` if a variable that replaces a flag without a value is set to true.

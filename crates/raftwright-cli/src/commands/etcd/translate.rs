@@ -46,23 +46,38 @@ pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem>
         election_timeout(&format!("{text}ms"))
             .map_err(|_| "must be a number of milliseconds from 50 to 60000".into())
     };
+    // The variables of `raft server` set what etcd's flags leave open.
+    let variables = ServerOptions::from_variables()?;
+    if variables.peers != PeerArgs::default() {
+        let what = "the variables RAFT_PEER_* cannot be used with etcd's flags";
+        return Err(Problem::usage(what).hint("use the peer URL's scheme and --peer-cert-file"));
+    }
     let mut options = ServerOptions {
         name: Some(name),
         data_dir: Some(dir.into()),
-        bind: peer_bind(&settings, &own)?,
-        election_timeout: settings.parse("election-timeout", milliseconds)?,
+        bind: peer_bind(&settings, &own)?.or(variables.bind),
+        election_timeout: settings
+            .parse("election-timeout", milliseconds)?
+            .or(variables.election_timeout),
         // Below zero etcd has no quota, so the memory is the limit.
-        quota: if quota == 0 { Some(QUOTA) } else { quota.try_into().ok() },
-        client_url: settings.text("advertise-client-urls").map(|urls| urls.replace(' ', "")),
+        quota: if quota == 0 { Some(QUOTA) } else { quota.try_into().ok().or(variables.quota) },
+        client_url: settings
+            .text("advertise-client-urls")
+            .map(|urls| urls.replace(' ', ""))
+            .or(variables.client_url),
         history: Some(history(&settings)?),
         watch_progress_interval: settings
             .parse("watch-progress-notify-interval", interval)?
-            .flatten(),
-        verify_interval: settings.parse("corrupt-check-time", interval)?.flatten(),
+            .flatten()
+            .or(variables.watch_progress_interval),
+        verify_interval: settings
+            .parse("corrupt-check-time", interval)?
+            .flatten()
+            .or(variables.verify_interval),
         peers: peer_args(&settings, &own, cluster.is_some())?,
-        log_level: settings.parse("log-level", log_level)?,
-        log_format: settings.parse("log-format", log_format)?,
-        ..ServerOptions::default()
+        log_level: settings.parse("log-level", log_level)?.or(variables.log_level),
+        log_format: settings.parse("log-format", log_format)?.or(variables.log_format),
+        ..variables
     };
     let client_urls = client_urls(&settings)?;
     let tls12_suites = tls12_suites(&settings)?;
@@ -323,9 +338,9 @@ fn client_tls(settings: &Settings, options: &mut ServerOptions) -> Result<(), Pr
     };
     options.cert = Some(cert);
     options.key = Some(key);
-    options.client_ca = path("trusted-ca-file");
-    options.client_crl = path("client-crl-file");
-    options.common_name_users = settings.is_on("client-cert-auth");
+    options.client_ca = path("trusted-ca-file").or(options.client_ca.take());
+    options.client_crl = path("client-crl-file").or(options.client_crl.take());
+    options.common_name_users |= settings.is_on("client-cert-auth");
     Ok(())
 }
 

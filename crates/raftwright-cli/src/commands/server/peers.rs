@@ -9,19 +9,19 @@ use raftwright::{
 use raftwright_protocol::fill;
 
 use crate::errors::Problem;
-use crate::host::environment::{is_on, or_path_variable};
+use crate::values::parse_boolean_variable;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct PeerArgs {
     /// Certificate of this server for the other members (PEM). It takes the place of the secret, but only between
-    /// members [env: RAFT_PEER_CERT=]
-    #[arg(long, value_name = "FILE")]
+    /// members
+    #[arg(long, env = "RAFT_PEER_CERT", value_name = "FILE")]
     pub(crate) peer_cert: Option<PathBuf>,
-    /// Private key of --peer-cert [env: RAFT_PEER_KEY=]
-    #[arg(long, value_name = "FILE")]
+    /// Private key of --peer-cert
+    #[arg(long, env = "RAFT_PEER_KEY", value_name = "FILE")]
     pub(crate) peer_key: Option<PathBuf>,
-    /// Certificates of the issuers of the members' certificates [env: RAFT_PEER_CA=]
-    #[arg(long, value_name = "FILE")]
+    /// Certificates of the issuers of the members' certificates
+    #[arg(long, env = "RAFT_PEER_CA", value_name = "FILE")]
     pub(crate) peer_ca: Option<PathBuf>,
     /// Accept only members whose certificate has one of these common names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
@@ -30,8 +30,7 @@ pub(crate) struct PeerArgs {
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) peer_allowed_host: Vec<String>,
     /// Let everybody who reaches the server act as a member, as etcd does with http:// peer URLs (insecure)
-    /// [env: RAFT_PEER_PLAINTEXT=]
-    #[arg(long)]
+    #[arg(long, env = "RAFT_PEER_PLAINTEXT", value_parser = parse_boolean_variable)]
     pub(crate) peer_plaintext: bool,
     /// For an empty data directory: new creates a cluster without `raft init`, even if --cluster names only this
     /// server; existing joins the other servers of --cluster, after `etcdctl member add`
@@ -50,12 +49,8 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
 impl PeerArgs {
     /// Returns how the server at `own` recognises the other members.
     pub(super) fn trust(&self, own: &Address) -> Result<PeerTrust, Problem> {
-        let files = (
-            or_path_variable(self.peer_cert.clone(), "RAFT_PEER_CERT"),
-            or_path_variable(self.peer_key.clone(), "RAFT_PEER_KEY"),
-            or_path_variable(self.peer_ca.clone(), "RAFT_PEER_CA"),
-        );
-        let is_plaintext = self.peer_plaintext || is_on("RAFT_PEER_PLAINTEXT")?;
+        let files = (self.peer_cert.clone(), self.peer_key.clone(), self.peer_ca.clone());
+        let is_plaintext = self.peer_plaintext;
         let common_names = self.peer_allowed_name.clone();
         let hosts = self.peer_allowed_host.clone();
         match files {
