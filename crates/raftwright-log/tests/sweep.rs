@@ -14,10 +14,10 @@ use raftwright_core::HardState;
 use raftwright_log::{
     DataDir, Disk, InspectError, Log, OpenError, PeerBoot, RecoveredLog, Shown, inspect,
 };
+use raftwright_testkit::log::MemDisk;
 
 use raftwright_testkit::is_long;
 use raftwright_testkit::log::damage::change::{Change, file_changes, page_changes};
-use raftwright_testkit::log::damage::image::Image;
 use raftwright_testkit::log::damage::layout::{Expected, shown};
 use raftwright_testkit::log::damage::scene::{Scene, options, scenes};
 use raftwright_testkit::log::format::PAGE;
@@ -73,14 +73,14 @@ impl Drop for Case<'_> {
     }
 }
 
-fn open(image: &Image) -> Result<(DataDir, Log), OpenError> {
+fn open(image: &MemDisk) -> Result<(DataDir, Log), OpenError> {
     let mut dir = DataDir::open_seeded(Arc::new(image.clone()), holder(), Some(1))?;
     let log = dir.open_log(options(99))?;
     Ok((dir, log))
 }
 
 /// The result of an inspection: the recovered state, or the first error.
-fn look(image: &Image) -> Result<(RecoveredLog, Shown), String> {
+fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
     let disk: Arc<dyn Disk> = Arc::new(image.clone());
     match inspect(&disk, &mut |_| {}) {
         Ok(found) if found.damages.is_empty() => {
@@ -94,7 +94,7 @@ fn look(image: &Image) -> Result<(RecoveredLog, Shown), String> {
 }
 
 /// Inspects the directory and starts in it. Returns the result.
-fn try_case(scene: &Scene, change: &Change, image: &Image) -> &'static str {
+fn try_case(scene: &Scene, change: &Change, image: &MemDisk) -> &'static str {
     let _case = Case(scene, change);
     let before = image.fork();
     let expected = scene.layout.expected(image);
@@ -143,7 +143,7 @@ fn check_refusal(refusal: &OpenError, expected: &Expected) {
 }
 
 /// Checks the snapshots: a start checks their ends, and a reader checks the rest.
-fn check_snapshots(scene: &Scene, log: &Log, image: &Image) -> (usize, &'static str) {
+fn check_snapshots(scene: &Scene, log: &Log, image: &MemDisk) -> (usize, &'static str) {
     let (layout, recovered) = (&scene.layout, &log.recovered);
     let usable = layout.usable(image);
     let found: Vec<_> = recovered.snapshot.iter().chain(&recovered.older_snapshots).collect();
@@ -162,7 +162,7 @@ fn check_snapshots(scene: &Scene, log: &Log, image: &Image) -> (usize, &'static 
     (named, outcome)
 }
 
-fn check_log(scene: &Scene, log: &Log, (expected, image): (&Expected, &Image)) -> &'static str {
+fn check_log(scene: &Scene, log: &Log, (expected, image): (&Expected, &MemDisk)) -> &'static str {
     let (named, snapshots) = check_snapshots(scene, log, image);
     let recovered = &log.recovered;
     let Expected::Opened { blocks, ambiguous, hard_state } = *expected else {
@@ -266,7 +266,7 @@ fn byte_changes(scene: &Scene) -> Vec<Change> {
     let mut changes = Vec::new();
     let newest_only = scene.name != "fresh" && !is_long();
     for name in scene.image.names() {
-        let bytes = scene.image.read(&name).unwrap();
+        let bytes = scene.image.contents(&name).unwrap();
         let segment = scene.layout.chain.iter().find(|segment| segment.name == name);
         let is_snapshot = name.starts_with("snap/");
         if newest_only && name != scene.layout.newest().name && !is_snapshot {

@@ -18,7 +18,6 @@ use raftwright_log::{
 
 use raftwright_testkit::is_long;
 use raftwright_testkit::log::damage::change::samples;
-use raftwright_testkit::log::damage::image::Image;
 use raftwright_testkit::log::damage::scene::scenes;
 use raftwright_testkit::log::model::Model;
 use raftwright_testkit::log::{Crash, MemDisk, Random, open};
@@ -167,10 +166,10 @@ fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
     false
 }
 
-fn write_out(image: &Image, dir: &Path) {
+fn write_out(image: &MemDisk, dir: &Path) {
     fs::create_dir_all(dir.join("wal")).unwrap();
     for name in image.names() {
-        fs::write(dir.join(&name), &**image.read(&name).unwrap()).unwrap();
+        fs::write(dir.join(&name), &**image.contents(&name).unwrap()).unwrap();
     }
 }
 
@@ -191,7 +190,7 @@ fn both_readers_agree_on_stored_directories() {
 }
 
 /// A directory after random writes, several starts, a crash, and sometimes damage.
-fn random_directory(seed: u64) -> Image {
+fn random_directory(seed: u64) -> MemDisk {
     let mut random = Random(seed);
     let (disk, mut model) = (MemDisk::default(), Model::default());
     for start in 0..1 + random.below(4) {
@@ -202,11 +201,11 @@ fn random_directory(seed: u64) -> Image {
         }
     }
     let crash = if random.chance(2) { Crash::Process } else { Crash::PowerTorn(512) };
-    let image = Image::of(&disk.crash(crash, &mut random));
+    let image = disk.crash(crash, &mut random);
     if random.chance(2) {
         let names = image.names();
         let name = &names[usize::try_from(random.below(names.len() as u64)).unwrap()];
-        let mut bytes = image.read(name).unwrap().to_vec();
+        let mut bytes = image.contents(name).unwrap().to_vec();
         // Only the first part of the file, because the rest is mostly zeros.
         let at = random.below(bytes.len().min(30_000) as u64);
         // LOCK and SHOWN are not synced, so a crash may leave them empty.
@@ -220,7 +219,7 @@ fn random_directory(seed: u64) -> Image {
 
 /// Compares many directories on two threads. Returns how many were refused and how many were read,
 /// or `None` without Python.
-fn compare_all(count: usize, make: impl Fn(usize) -> Option<(Image, String)> + Sync) -> [u32; 2] {
+fn compare_all(count: usize, make: impl Fn(usize) -> Option<(MemDisk, String)> + Sync) -> [u32; 2] {
     let half = |parity: usize| {
         let (mut script, mut read) = (Script::start(), [0; 2]);
         for (image, case) in (parity..count).step_by(2).filter_map(&make) {

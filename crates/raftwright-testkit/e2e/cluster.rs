@@ -62,6 +62,22 @@ impl Cluster {
         self.servers.iter_mut().map(add).collect()
     }
 
+    /// Starts a server that has an HTTP address, and waits until it listens there.
+    pub fn start_with_console(&mut self, position: usize) {
+        self.servers[position].start(&self.scene).wait_err("the console is ");
+    }
+
+    /// Waits until each server has learned of a leader.
+    pub fn wait_until_all_know_a_leader(&self) {
+        for server in &self.servers {
+            server.process().wait_err(" leads in term ");
+        }
+    }
+
+    pub fn position_of(&self, address: &str) -> usize {
+        self.servers.iter().position(|server| server.address() == address).expect("a server")
+    }
+
     /// Starts all stopped servers.
     pub fn start_all(&mut self) {
         for server in self.servers.iter_mut().filter(|server| !server.is_running()) {

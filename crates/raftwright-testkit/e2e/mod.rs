@@ -18,7 +18,6 @@ pub mod leases;
 mod load;
 pub mod logins;
 mod machines;
-pub mod pages;
 pub mod peers;
 mod ports;
 mod process;

@@ -4,7 +4,7 @@ pub mod damage;
 pub mod format;
 pub mod model;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -52,8 +52,9 @@ impl Random {
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    cached: Vec<u8>,
-    durable: Vec<u8>,
+    /// Forks share the contents until they change them.
+    cached: Arc<Vec<u8>>,
+    durable: Arc<Vec<u8>>,
     pending: Vec<(usize, Vec<u8>)>,
     /// The sector that contains this byte cannot be read.
     unreadable: Option<usize>,
@@ -102,7 +103,8 @@ fn directory_of(name: &str) -> &str {
     name.rsplit_once('/').map_or(".", |(dir, _)| dir)
 }
 
-fn write_into(bytes: &mut Vec<u8>, offset: usize, part: &[u8]) {
+fn write_into(bytes: &mut Arc<Vec<u8>>, offset: usize, part: &[u8]) {
+    let bytes = Arc::make_mut(bytes);
     if bytes.len() < offset + part.len() {
         let grown = vec![0; offset + part.len() - bytes.len()];
         bytes.extend_from_slice(&grown);
@@ -211,8 +213,19 @@ impl MemDisk {
     }
 
     pub fn read(&self, name: &str) -> Vec<u8> {
+        self.contents(name).expect("a file").to_vec()
+    }
+
+    /// The contents of a file without a copy, or `None` if it does not exist.
+    pub fn contents(&self, name: &str) -> Option<Arc<Vec<u8>>> {
         let inner = self.inner();
-        inner.inodes[inner.names[name]].cached.clone()
+        Some(Arc::clone(&inner.inodes[*inner.names.get(name)?].cached))
+    }
+
+    /// The names of all files that differ.
+    pub fn differing(&self, other: &Self) -> Vec<String> {
+        let names: BTreeSet<String> = self.names().into_iter().chain(other.names()).collect();
+        names.into_iter().filter(|name| self.contents(name) != other.contents(name)).collect()
     }
 
     /// Replaces the contents of a file, to simulate damage.
@@ -227,6 +240,7 @@ impl MemDisk {
             inner.durable_names.insert(name.into(), at);
             at
         };
+        let bytes = Arc::new(bytes);
         inner.inodes[at] = Inode { cached: bytes.clone(), durable: bytes, ..Inode::default() };
     }
 

@@ -1,13 +1,15 @@
 //! Tests of the HTTP interface: metrics, health, status, and requests of other sites.
 
+use raftwright_testkit::e2e::Cluster;
 use raftwright_testkit::e2e::http;
-use raftwright_testkit::e2e::pages::Cluster;
 
 #[test]
 fn metrics_health_and_status_are_available() {
-    let mut cluster = Cluster::new();
-    cluster.start(0);
-    let first = cluster.page(0);
+    let mut cluster = Cluster::new(3);
+    let pages = cluster.add_http_addresses();
+    cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
+    cluster.start_with_console(0);
+    let first = pages[0];
     // The cluster needs all its initial members, so the server runs but is not ready.
     assert_eq!(http::get(first, "/livez").status, 200);
     let early = http::get(first, "/readyz");
@@ -27,8 +29,8 @@ fn metrics_health_and_status_are_available() {
     assert!(http::get(first, "/metrics").body.contains("\netcd_server_has_leader 0\n"));
     assert_eq!(http::get(first, "/v1/status").json()["membership_state"], "new");
 
-    (1..3).for_each(|place| cluster.start(place));
-    (0..3).for_each(|place| cluster.wait_for_leader(place));
+    (1..3).for_each(|place| cluster.start_with_console(place));
+    cluster.wait_until_all_know_a_leader();
     let answer = http::append(first, "I like beer.");
     let answer = answer.json();
     let (index, term) = (answer["index"].as_u64(), answer["term"].as_u64());
@@ -36,12 +38,12 @@ fn metrics_health_and_status_are_available() {
     for place in 0..3 {
         // A server is ready if it has applied all entries that are committed now, including the
         // message.
-        let ready = http::get(cluster.page(place), "/readyz");
+        let ready = http::get(pages[place], "/readyz");
         assert_eq!(ready.status, 200, "{}", ready.body);
-        let status = http::get(cluster.page(place), "/v1/status").json();
+        let status = http::get(pages[place], "/v1/status").json();
         assert!(status["applied_index"].as_u64() >= index, "{status}");
         assert_eq!(status["v"], 1, "{status}");
-        let figures = http::get(cluster.page(place), "/metrics").body;
+        let figures = http::get(pages[place], "/metrics").body;
         let applied = figures
             .lines()
             .find_map(|line| line.strip_prefix("etcd_server_proposals_applied_total "));
@@ -53,9 +55,11 @@ fn metrics_health_and_status_are_available() {
 
 #[test]
 fn requests_from_other_sites_cannot_write() {
-    let mut cluster = Cluster::new();
-    cluster.start(0);
-    let page = cluster.page(0);
+    let mut cluster = Cluster::new(3);
+    let pages = cluster.add_http_addresses();
+    cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
+    cluster.start_with_console(0);
+    let page = pages[0];
     let form = "POST /v1/log HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n";
     assert_eq!(http::send(page, form, "x").status, 415);
     let ours =

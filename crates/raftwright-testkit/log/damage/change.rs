@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::image::Image;
 use super::scene::Scene;
+use crate::log::MemDisk;
 use crate::log::format::PAGE;
 
 #[derive(Clone, Debug)]
@@ -18,13 +18,13 @@ pub enum Change {
 
 impl Change {
     /// The damaged directory, or `None` if nothing changed.
-    pub fn of(&self, whole: &Image) -> Option<Image> {
+    pub fn of(&self, whole: &MemDisk) -> Option<MemDisk> {
         let image = whole.fork();
-        let bytes = |file: &str| whole.read(file).unwrap().to_vec();
+        let bytes = |file: &str| whole.contents(file).unwrap().to_vec();
         let page =
             |(file, page): &(String, usize)| bytes(file).chunks(PAGE).nth(*page).unwrap().to_vec();
         let put = |(file, page): &(String, usize), part: &[u8]| {
-            let mut now = image.read(file).unwrap().to_vec();
+            let mut now = image.contents(file).unwrap().to_vec();
             now[page * PAGE..page * PAGE + part.len()].copy_from_slice(part);
             image.put(file, now);
         };
@@ -81,7 +81,7 @@ fn segment_names(scene: &Scene) -> Vec<String> {
 pub fn page_changes(scene: &Scene) -> Vec<Change> {
     let (mut changes, mut pages) = (Vec::new(), Vec::new());
     for name in segment_names(scene) {
-        let count = scene.image.read(&name).unwrap().len() / PAGE;
+        let count = scene.image.contents(&name).unwrap().len() / PAGE;
         pages.extend((0..count).map(|page| (name.clone(), page)));
     }
     for (at, (file, page)) in pages.iter().enumerate() {
@@ -106,7 +106,7 @@ pub fn page_changes(scene: &Scene) -> Vec<Change> {
 pub fn file_changes(scene: &Scene) -> Vec<Change> {
     let mut changes = Vec::new();
     for file in scene.image.names() {
-        let length = scene.image.read(&file).unwrap().len();
+        let length = scene.image.contents(&file).unwrap().len();
         let step = if file == "NODE" || file.starts_with("snap/") { 1 } else { PAGE };
         let lengths = (0..length).step_by(step).chain([length - 1, length + PAGE, 2 * length]);
         changes.extend(lengths.map(|bytes| Change::Length { file: file.clone(), bytes }));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, LogId, NodeId, Term};
 use raftwright_log::{Kind, decode_entries};
 
-use super::image::Image;
+use crate::log::MemDisk;
 use crate::log::format::{DATA, PAGE, u32_at, u64_at};
 
 pub const HEAD: usize = 128;
@@ -74,7 +74,7 @@ pub struct Layout {
     /// The log before each block of the newest segment, and after the last one: the entries, and
     /// the body of the last PEERS block.
     pub states: Vec<(Entries, Vec<u8>)>,
-    image: Image,
+    image: MemDisk,
     /// Earlier contents of NODE.
     nodes: Vec<Vec<u8>>,
 }
@@ -169,10 +169,10 @@ impl Segment {
 }
 
 impl Layout {
-    pub fn of(image: &Image, nodes: Vec<Vec<u8>>) -> Self {
+    pub fn of(image: &MemDisk, nodes: Vec<Vec<u8>>) -> Self {
         let mut by_order = BTreeMap::new();
         for name in image.names().iter().filter(|name| name.ends_with(".seg")) {
-            let bytes = image.read(name).unwrap();
+            let bytes = image.contents(name).unwrap();
             by_order.insert(u64_at(&bytes, 64), (name.clone(), bytes));
         }
         let mut chain = Vec::new();
@@ -186,7 +186,7 @@ impl Layout {
         }
         for at in 1..chain.len() {
             let base = chain[at].base;
-            let header = image.read(&chain[at].name).unwrap();
+            let header = image.contents(&chain[at].name).unwrap();
             chain[at - 1].last_certified = Some(u64_at(&header, 184));
             chain[at - 1].counted = usize::try_from(base - chain[at - 1].base).unwrap();
         }
@@ -201,7 +201,7 @@ impl Layout {
         let (mut entries, mut peers) = (Entries::new(), Vec::new());
         let (newest, start) = (self.chain.len() - 1, self.start.index.0);
         for (place, segment) in self.chain.iter_mut().enumerate() {
-            let bytes = self.image.read(&segment.name).unwrap();
+            let bytes = self.image.contents(&segment.name).unwrap();
             let counted = segment.counted;
             for (at, block) in segment.blocks.iter_mut().enumerate() {
                 block.last_before = start + entries.len() as u64;
@@ -232,7 +232,7 @@ impl Layout {
     }
 
     /// The expected result for a damaged directory.
-    pub fn expected(&self, image: &Image) -> Expected {
+    pub fn expected(&self, image: &MemDisk) -> Expected {
         if let Some(refused) = self.judge_node(image).or_else(|| self.judge_headers(image)) {
             return refused;
         }
@@ -251,9 +251,9 @@ impl Layout {
     }
 
     /// The snapshots that a start accepts. It checks only their ends.
-    pub fn usable(&self, image: &Image) -> Vec<LogId> {
+    pub fn usable(&self, image: &MemDisk) -> Vec<LogId> {
         let is_same = |(name, length, table): &(String, usize, usize)| {
-            let (now, whole) = (image.read(name), self.image.read(name).unwrap());
+            let (now, whole) = (image.contents(name), self.image.contents(name).unwrap());
             now.is_some_and(|now| {
                 now.len() == *length
                     && now[..HEAD] == whole[..HEAD]
@@ -265,23 +265,23 @@ impl Layout {
     }
 
     /// Returns true if no file of the snapshot changed.
-    pub fn is_kept(&self, image: &Image, id: LogId) -> bool {
+    pub fn is_kept(&self, image: &MemDisk, id: LogId) -> bool {
         let stored = self.snapshots.iter().find(|stored| stored.id == id).unwrap();
-        stored.files.iter().all(|(name, ..)| image.read(name) == self.image.read(name))
+        stored.files.iter().all(|(name, ..)| image.contents(name) == self.image.contents(name))
     }
 
-    fn judge_node(&self, image: &Image) -> Option<Expected> {
-        let (node, whole) = (image.read("NODE"), self.image.read("NODE"));
+    fn judge_node(&self, image: &MemDisk) -> Option<Expected> {
+        let (node, whole) = (image.contents("NODE"), self.image.contents("NODE"));
         let older = node.as_ref().is_some_and(|node| self.nodes.contains(node));
         let new =
             node.as_ref().is_some_and(|node| node.windows(10).any(|words| words == b"state new\n"));
         (node != whole && (!older || new)).then(|| refused(vec!["NODE".into()]))
     }
 
-    fn judge_headers(&self, image: &Image) -> Option<Expected> {
+    fn judge_headers(&self, image: &MemDisk) -> Option<Expected> {
         let mut found = Vec::new();
         for name in image.names().iter().filter(|name| name.ends_with(".seg")) {
-            let bytes = image.read(name).unwrap();
+            let bytes = image.contents(name).unwrap();
             if !bytes.len().is_power_of_two() || bytes.len() < 32 << 10 {
                 return Some(refused(vec![name.clone()]));
             }
@@ -307,9 +307,9 @@ impl Layout {
         Some(refused(vec!["wal".into(), segment.name.clone()]))
     }
 
-    fn judge_tail(&self, image: &Image) -> Expected {
+    fn judge_tail(&self, image: &MemDisk) -> Expected {
         let segment = self.newest();
-        let bytes = image.read(&segment.name).unwrap();
+        let bytes = image.contents(&segment.name).unwrap();
         let damaged = |block: &Block| !self.is_whole(image, segment, block);
         let cut = segment.blocks.iter().position(damaged).unwrap_or(segment.blocks.len());
         let legible =
@@ -340,7 +340,7 @@ impl Layout {
         }
     }
 
-    fn refused_block(&self, image: &Image, segment: &Segment, block: &Block) -> Expected {
+    fn refused_block(&self, image: &MemDisk, segment: &Segment, block: &Block) -> Expected {
         let next = block.last_before + 1;
         let mut later = segment.blocks.iter().filter(|later| later.at > block.at);
         let range = if self.is_legible(image, segment, block) {
@@ -364,23 +364,23 @@ impl Layout {
     }
 
     /// Returns true if the header of the block did not change.
-    fn is_legible(&self, image: &Image, segment: &Segment, block: &Block) -> bool {
+    fn is_legible(&self, image: &MemDisk, segment: &Segment, block: &Block) -> bool {
         self.is_same(image, segment, block.at, block.at + HEAD)
     }
 
-    fn is_whole(&self, image: &Image, segment: &Segment, block: &Block) -> bool {
+    fn is_whole(&self, image: &MemDisk, segment: &Segment, block: &Block) -> bool {
         self.is_same(image, segment, block.at, block.end)
     }
 
-    fn is_same(&self, image: &Image, segment: &Segment, from: usize, to: usize) -> bool {
+    fn is_same(&self, image: &MemDisk, segment: &Segment, from: usize, to: usize) -> bool {
         let (now, whole) =
-            (image.read(&segment.name).unwrap(), self.image.read(&segment.name).unwrap());
+            (image.contents(&segment.name).unwrap(), self.image.contents(&segment.name).unwrap());
         Arc::ptr_eq(&now, &whole) || now[from..to] == whole[from..to]
     }
 }
 
 /// The snapshots with their files, including shared parts.
-fn stored(image: &Image) -> Vec<Stored> {
+fn stored(image: &MemDisk) -> Vec<Stored> {
     const END: usize = 72;
     let id = |name: &str| {
         let (index, term) = name.strip_prefix("snap/")?.split_once('-')?;
@@ -389,13 +389,13 @@ fn stored(image: &Image) -> Vec<Stored> {
     let mut found = Vec::new();
     for name in image.names() {
         let Some(id) = id(&name) else { continue };
-        let file = image.read(&name).unwrap();
+        let file = image.contents(&name).unwrap();
         let rows = usize::try_from(u64_at(&file, file.len() - 24)).unwrap();
         let table = file.len() - END - 24 * rows;
         let mut files = vec![(name, file.len(), table - 32)];
         for row in file[table..].chunks(24).take(rows).filter(|row| u32_at(row, 0) == 1) {
             let part = format!("snap/{:016x}.part", u64_at(row, 8));
-            let length = image.read(&part).unwrap().len();
+            let length = image.contents(&part).unwrap().len();
             files.push((part, length, length - END));
         }
         found.push(Stored { id, files });
@@ -409,8 +409,8 @@ fn refused(files: Vec<String>) -> Expected {
 }
 
 /// The highest index in SHOWN, or `None` if both copies are lost.
-pub fn shown(image: &Image) -> Option<u64> {
-    let bytes = image.read("SHOWN")?;
+pub fn shown(image: &MemDisk) -> Option<u64> {
+    let bytes = image.contents("SHOWN")?;
     let copies = [0, PAGE].into_iter().filter_map(|at| bytes.get(at..at + 64));
     let valid = |copy: &&[u8]| {
         copy.starts_with(b"RAFTSHOW")

@@ -6,7 +6,6 @@ use raftwright_log::{
     encode_entry,
 };
 
-use super::image::Image;
 use super::layout::Layout;
 use crate::log::format::{self, PAGE};
 use crate::log::model::{Model, entries, vote};
@@ -14,7 +13,7 @@ use crate::log::{CloneDisk, MemDisk, holder, identity};
 
 pub struct Scene {
     pub name: &'static str,
-    pub image: Image,
+    pub image: MemDisk,
     pub layout: Layout,
     /// The state that a start recovers.
     pub recovered: RecoveredLog,
@@ -22,12 +21,6 @@ pub struct Scene {
     pub unproven: usize,
     /// Earlier contents of pages: file, page, bytes.
     pub older: Vec<(String, usize, Vec<u8>)>,
-}
-
-impl CloneDisk for Image {
-    fn shared(&self) -> std::sync::Arc<dyn raftwright_log::Disk> {
-        std::sync::Arc::new(self.clone())
-    }
 }
 
 pub fn options(seed: u64) -> Options {
@@ -48,7 +41,7 @@ struct History {
     disk: MemDisk,
     log: Option<(DataDir, Log)>,
     acked: Model,
-    past: Vec<Image>,
+    past: Vec<MemDisk>,
 }
 
 impl History {
@@ -64,7 +57,7 @@ impl History {
     }
 
     fn remember(&mut self) {
-        self.past.push(Image::of(&self.disk));
+        self.past.push(self.disk.fork());
     }
 
     fn start(&mut self, seed: u64) {
@@ -182,12 +175,12 @@ impl History {
     fn scene(mut self, name: &'static str, unproven: usize) -> Scene {
         // A spare segment that was never used.
         self.log.take().unwrap().1.spares.make(32 << 10).unwrap();
-        let image = Image::of(&self.disk);
+        let image = self.disk.fork();
         let mut older: Vec<(String, usize, Vec<u8>)> = Vec::new();
         let mut nodes = Vec::new();
         for past in &self.past {
             for name in past.names().iter().filter(|name| !name.ends_with(".tmp")) {
-                let (then, now) = (past.read(name).unwrap(), image.read(name).unwrap());
+                let (then, now) = (past.contents(name).unwrap(), image.contents(name).unwrap());
                 if name == "NODE" && then != now && !nodes.contains(&*then) {
                     nodes.push(then.to_vec());
                 }
@@ -227,7 +220,7 @@ pub fn scenes() -> Vec<Scene> {
         }
         // The last commit consists of two votes, peers, and entries.
         let scene = history.scene(name, if attested { 1 } else { 4 });
-        let used = scene.image.read(&scene.layout.newest().name).unwrap()[92] != 0;
+        let used = scene.image.contents(&scene.layout.newest().name).unwrap()[92] != 0;
         assert_eq!(used, name.starts_with("recycled"), "{name}");
         scene
     };

@@ -6,31 +6,33 @@ mod dev;
 mod keys;
 mod learn;
 
+use raftwright_testkit::e2e::Cluster;
 use raftwright_testkit::e2e::http;
-use raftwright_testkit::e2e::pages::Cluster;
 
 use browser::Browser;
 
 #[test]
 fn the_live_page_shows_an_election() {
     let browser = Browser::open();
-    let mut cluster = Cluster::new();
-    (0..3).for_each(|place| cluster.start(place));
-    (0..3).for_each(|place| cluster.wait_for_leader(place));
+    let mut cluster = Cluster::new(3);
+    let pages = cluster.add_http_addresses();
+    cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
+    (0..3).for_each(|place| cluster.start_with_console(place));
+    cluster.wait_until_all_know_a_leader();
 
-    browser.go(&cluster.url(0));
+    browser.go(&format!("http://localhost:{}/", pages[0]));
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
-    let leader = cluster.place_of(&leader_on(&browser));
+    let leader = cluster.position_of(&leader_on(&browser));
     // A server that will not be killed next.
     let own = (0..3).find(|place| *place != leader).expect("a follower");
-    browser.go(&cluster.url(own));
+    browser.go(&format!("http://localhost:{}/", pages[own]));
     browser.until("document.querySelector('#link').dataset.state === 'live'");
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
-    let leader = cluster.place_of(&leader_on(&browser));
+    let leader = cluster.position_of(&leader_on(&browser));
     assert_ne!(leader, own);
 
     append(&browser, "I like beer.");
-    let forwarded = format!("forwarded to {}", cluster.address(leader));
+    let forwarded = format!("forwarded to {}", cluster.servers[leader].address());
     browser.until(&format!("{ANSWER}?.dataset.outcome === 'applied'"));
     browser.until(&format!("{ANSWER}.textContent.includes('{forwarded}')"));
     browser.until(
@@ -38,20 +40,22 @@ fn the_live_page_shows_an_election() {
              .filter((entry) => entry.textContent === 'I like beer.').length === 3",
     );
     let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\n";
-    assert_eq!(http::send(cluster.page(own), put, r#"{"key":"YQ=="}"#).status, 200);
+    assert_eq!(http::send(pages[own], put, r#"{"key":"YQ=="}"#).status, 200);
     let counts =
         "[...document.querySelectorAll('.counts div')].map((count) => count.textContent).join()";
     browser.until(&format!("{counts} === 'key1,leases0,watchers0'"));
     assert_eq!(browser.complaints(), Vec::<String>::new());
 
-    cluster.kill(leader);
-    let gone =
-        format!("#members tr[data-address=\"{}\"][data-role=silent]", cluster.address(leader));
+    cluster.servers[leader].kill();
+    let gone = format!(
+        "#members tr[data-address=\"{}\"][data-role=silent]",
+        cluster.servers[leader].address()
+    );
     browser.until(&format!("document.querySelector('{gone}')"));
     browser.until("document.querySelector('#members tr[data-role=leader]')");
-    let next = cluster.place_of(&leader_on(&browser));
+    let next = cluster.position_of(&leader_on(&browser));
     assert_ne!(next, leader);
-    let said = format!("({}) leads in term", cluster.address(next));
+    let said = format!("({}) leads in term", cluster.servers[next].address());
     browser.until(&format!("document.querySelector('#events').textContent.includes('{said}')"));
     browser.until("document.querySelector('#ring .node[data-role=silent]')");
     append(&browser, "I like wine.");
@@ -60,15 +64,15 @@ fn the_live_page_shows_an_election() {
 
     // The server of the page is killed. The browser opens the page of the last running server.
     let last = (0..3).find(|place| ![leader, own].contains(place)).expect("the third server");
-    cluster.kill(own);
-    browser.until(&format!("location.port === '{}'", cluster.page(last)));
+    cluster.servers[own].kill();
+    browser.until(&format!("location.port === '{}'", pages[last]));
     browser.until("document.querySelector('#link').dataset.state === 'live'");
     // The last server is killed too. The page shows a warning, which disappears when servers run
     // again.
-    cluster.kill(last);
+    cluster.servers[last].kill();
     browser.until("!document.querySelector('#banner').hidden");
-    cluster.start(last);
-    cluster.start(own);
+    cluster.start_with_console(last);
+    cluster.start_with_console(own);
     browser.until("document.querySelector('#banner').hidden");
     browser.until("document.querySelector('#members tr[data-role=leader]')");
 }
