@@ -135,29 +135,20 @@ class Cluster:
         self.log.close()
 
     def start(self, member):
-        # Under this name, raft takes etcd's flags.
-        return self.spawn(member, ["etcd", *self.etcd_flags(member)], ETCD_INITIAL_CLUSTER=self.initial_cluster())
+        return subprocess.Popen(["launch", json.dumps(self.server(member))],
+                                stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
 
     def peer_urls(self):
         return [f"http://127.0.0.1:{port + 1}" for port in self.ports]
 
-    def initial_cluster(self):
-        return ",".join(f"pifpaf{member}={url}" for member, url in enumerate(self.peer_urls()))
-
-    def etcd_flags(self, member):
-        url, peer = self.urls[member], self.peer_urls()[member]
-        return ["--listen-client-urls", url, "--advertise-client-urls", url,
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-
-    def spawn(self, member, command, **variables):
-        # The Python suites find the members that they pause by "--name pifpaf1" in the command line. So the names
-        # of the other members must not be there.
-        return subprocess.Popen([*command, *self.identity(member)],
-                                executable="etcd" if self.kind == "etcd" else RAFT, env=os.environ | variables,
-                                stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
-
-    def identity(self, member):
-        return ["--name", f"pifpaf{member}", "--data-dir", f"{self.data.name}/{member}"]
+    def server(self, member):
+        """Returns a Server of internal/cluster. The Python suites expect its name."""
+        return {
+            "Program": "etcd" if self.kind == "etcd" else str(RAFT), "IsEtcd": self.kind == "etcd",
+            "Name": f"pifpaf{member}", "DataDir": f"{self.data.name}/{member}",
+            "ClientURL": self.urls[member], "PeerURL": self.peer_urls()[member],
+            "InitialCluster": [f"pifpaf{other}={url}" for other, url in enumerate(self.peer_urls())],
+        }
 
     def kill(self, member):
         self.processes[member].kill()

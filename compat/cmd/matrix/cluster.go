@@ -74,9 +74,8 @@ func (c *cluster) start(member int, logPath string) error {
 		return err
 	}
 	defer log.Close()
-	command := c.command(member)
-	name := fmt.Sprint("n", member)
-	command.Args = append(command.Args, "--name", name, "--data-dir", filepath.Join(c.data, name))
+	line := c.server(member).Command()
+	command := exec.Command(line[0], line[1:]...)
 	command.Stdout, command.Stderr = log, log
 	if err := command.Start(); err != nil {
 		return err
@@ -85,27 +84,26 @@ func (c *cluster) start(member int, logPath string) error {
 	return nil
 }
 
-// command returns the command line of a member. Both kinds get the same flags.
-func (c *cluster) command(member int) *exec.Cmd {
-	command := exec.Command(c.site.etcd)
-	if c.kind == raft {
-		command = exec.Command(c.site.raft, "etcd")
+func (c *cluster) server(member int) namespaces.Server {
+	name := fmt.Sprint("n", member)
+	server := namespaces.Server{
+		Program: c.site.raft, IsEtcd: c.kind == etcd, Name: name, DataDir: filepath.Join(c.data, name),
+		ClientURL: c.url(member), PeerURL: "http://" + c.peer(member),
+		Flags: []string{
+			"--election-timeout", fmt.Sprint(electionTimeout.Milliseconds()), "--quota-backend-bytes", fmt.Sprint(quotaBytes),
+		},
 	}
-	var peers []string
+	if server.IsEtcd {
+		server.Program = c.site.etcd
+	}
 	for other := range size {
-		peers = append(peers, fmt.Sprintf("n%d=http://%s", other, c.peer(other)))
+		server.InitialCluster = append(server.InitialCluster, fmt.Sprintf("n%d=http://%s", other, c.peer(other)))
 	}
-	url, peer := c.url(member), "http://"+c.peer(member)
-	command.Args = append(command.Args, "--initial-cluster", strings.Join(peers, ","),
-		"--listen-client-urls", url, "--advertise-client-urls", url,
-		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-		"--election-timeout", fmt.Sprint(electionTimeout.Milliseconds()),
-		"--quota-backend-bytes", fmt.Sprint(quotaBytes))
 	if c.access == certificate {
-		command.Args = append(command.Args, "--cert-file", c.site.file("server.pem"), "--key-file", c.site.file("server.key"),
+		server.Flags = append(server.Flags, "--cert-file", c.site.file("server.pem"), "--key-file", c.site.file("server.key"),
 			"--trusted-ca-file", c.site.file("issuer.pem"), "--client-cert-auth")
 	}
-	return command
+	return server
 }
 
 func (c *cluster) peer(member int) string {

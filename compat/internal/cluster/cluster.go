@@ -280,17 +280,23 @@ func (c *Cluster) withAccess(command []string) []string {
 
 // command returns the command line of a server.
 func (c *Cluster) command(m *Member) []string {
-	program := slices.Concat([]string{"env"}, c.options.Variables, []string{cmp.Or(m.Program, c.options.Program)})
-	own := c.etcdArguments
-	switch {
-	case c.source != nil:
-		program = c.standbyProgram(m)
-	case c.options.IsNative:
-		own = c.raftArguments
-	case !c.options.IsEtcd:
-		program = append(program, "etcd")
+	program := cmp.Or(m.Program, c.options.Program)
+	if c.options.IsNative {
+		own := []string{program, "--name", m.Name, "--data-dir", m.DataDir()}
+		return slices.Concat(own, c.options.Flags, c.raftArguments(m))
 	}
-	return slices.Concat(program, []string{"--name", m.Name, "--data-dir", m.DataDir()}, c.options.Flags, own(m))
+	server := Server{
+		Program: program, IsEtcd: c.options.IsEtcd, Name: m.Name, DataDir: m.DataDir(),
+		ClientURL: c.host().Members[m.index].URL(), PeerURL: c.scheme() + m.peerAddress(),
+		Flags: slices.Concat(c.options.Flags, c.tlsFlags(m)), Variables: c.options.Variables,
+	}
+	for _, other := range c.Members {
+		server.InitialCluster = append(server.InitialCluster, other.Name+"="+c.scheme()+other.peerAddress())
+	}
+	if c.source != nil {
+		server.Variables = append(c.standbyVariables(), "RAFT_HTTP="+m.ClientAddress())
+	}
+	return server.Command()
 }
 
 func (c *Cluster) raftArguments(m *Member) []string {
@@ -308,21 +314,14 @@ func (c *Cluster) raftArguments(m *Member) []string {
 	return append(arguments, "--client-ca", c.path("ca.pem"), "--common-name-users")
 }
 
-func (c *Cluster) etcdArguments(m *Member) []string {
-	peerURL := func(m *Member) string { return c.scheme() + m.peerAddress() }
-	host := c.host()
-	clientURL := host.Members[m.index].URL()
-	arguments := []string{
-		"--initial-cluster", c.list(func(m *Member) string { return m.Name + "=" + peerURL(m) }),
-		"--listen-peer-urls", peerURL(m), "--initial-advertise-peer-urls", peerURL(m),
-		"--listen-client-urls", clientURL, "--advertise-client-urls", clientURL,
-	}
+func (c *Cluster) tlsFlags(m *Member) []string {
 	if c.options.Access == Plain {
-		return arguments
+		return nil
 	}
+	host := c.host()
 	cert, key, ca := host.path(m.Name+".pem"), host.path(m.Name+".key"), host.path("ca.pem")
-	arguments = append(arguments, "--cert-file", cert, "--key-file", key,
-		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth")
+	arguments := []string{"--cert-file", cert, "--key-file", key,
+		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth"}
 	if c.options.Access == Password {
 		return arguments
 	}

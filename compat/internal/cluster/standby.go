@@ -217,12 +217,6 @@ func (s Standby) raft(ctx context.Context, name string, options ...string) *exec
 	return command
 }
 
-// standbyProgram returns what takes the place of the word etcd in the command line of a server.
-func (c *Cluster) standbyProgram(m *Member) []string {
-	return slices.Concat([]string{"env", "RAFT_HTTP=" + m.ClientAddress()}, c.standbyVariables(),
-		[]string{c.options.Program, "etcd"})
-}
-
 // standbyVariables returns the variables that the servers and the commands of a standby need.
 func (c *Cluster) standbyVariables() []string {
 	variables := []string{"RAFT_SECRET_FILE=" + c.path("secret"), "RAFT_SOURCE=" + c.source.list((*Member).URL)}
