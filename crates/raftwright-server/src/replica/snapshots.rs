@@ -8,7 +8,7 @@ use raftwright_core::{
 };
 use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Reason, Refusal};
+use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
 
 use super::commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
@@ -209,6 +209,13 @@ impl Replica {
     /// Queues a client's request for a snapshot of the applied state.
     pub(super) fn queue_snapshot_request(&mut self, origin: Origin) {
         self.snapshots.asked.push(origin);
+    }
+
+    /// Refuses the requests for a snapshot that has not begun.
+    pub(super) fn refuse_snapshot_requests(&mut self, reason: &Reason) {
+        for origin in self.snapshots.asked.drain(..) {
+            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
+        }
     }
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.
