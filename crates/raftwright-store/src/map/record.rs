@@ -73,7 +73,7 @@ impl Record {
         let modified = self.mod_revision();
         match self.version() {
             _ if self.key().is_empty() => false,
-            0 => created == 0 && self.value().is_empty(),
+            0 => created == 0 && self.lease() == 0 && self.value().is_empty(),
             // Each put after the first takes a revision.
             version => (1..=modified).contains(&created) && version - 1 <= modified - created,
         }
