@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use crate::{Options, Result};
 
 const READ_BYTES: usize = 256 << 10;
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Socket {
     tcp: TcpStream,
@@ -84,13 +84,13 @@ pub fn wait(sockets: &mut [&mut Socket], until: Option<Instant>) -> Result<()> {
         revents: 0,
     };
     let mut polled: Vec<_> = sockets.iter().map(interest).collect();
-    let left = until.map_or(PATIENCE, |until| until.saturating_duration_since(Instant::now()));
+    let left = until.map_or(STALL_TIMEOUT, |until| until.saturating_duration_since(Instant::now()));
     let left = libc::timespec { tv_sec: left.as_secs() as _, tv_nsec: left.subsec_nanos().into() };
     let count = polled.len() as libc::nfds_t;
     // SAFETY: the vector has this length, it and the time outlive the call, and no mask is needed.
     match unsafe { libc::ppoll(polled.as_mut_ptr(), count, &raw const left, std::ptr::null()) } {
         0 if until.is_none() => {
-            return Err(format!("the server sent nothing for {PATIENCE:?}").into());
+            return Err(format!("the server sent nothing for {STALL_TIMEOUT:?}").into());
         }
         ..0 => return Err(io::Error::last_os_error().into()),
         _ => {}

@@ -188,7 +188,7 @@ pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
 impl From<OverBudget> for Status {
     fn from(error: OverBudget) -> Self {
         // etcd's Go client logs in for each stream that it opens, and repeats that only after this code.
-        if error.is_for_stranger() {
+        if error.is_unauthenticated() {
             return Self::refusal(
                 Code::Unavailable,
                 format_args!("not applied: {error}; log in first"),

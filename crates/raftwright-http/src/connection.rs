@@ -28,8 +28,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::access::{AccessPolicy, Proof};
+use crate::endpoint::Endpoint;
 use crate::listen::Accepted;
-use crate::site::Site;
 
 pub use tls::Tls;
 
@@ -55,21 +55,21 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// An open HTTP connection.
 pub(crate) struct Connection {
-    site: Arc<Site>,
-    pub(crate) place: ConnectionPermit,
+    endpoint: Arc<Endpoint>,
+    pub(crate) permit: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
     /// `None` at an address without etcd's API.
     pub(crate) api: Option<Api>,
-    /// No later request can succeed, so the connection only takes a place.
+    /// No later request can succeed, so the connection only takes a permit.
     is_unwanted: AtomicBool,
 }
 
 /// Serves a connection until it ends. `etcd` is the service for this thread.
 pub(crate) async fn serve(
     socket: Accepted,
-    place: ConnectionPermit,
-    site: Arc<Site>,
+    permit: ConnectionPermit,
+    endpoint: Arc<Endpoint>,
     etcd: Option<Arc<Etcd>>,
 ) {
     let peer = socket.peer();
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
     let begin = async {
         let is_open = etcd.is_none_or(|etcd| etcd.phase() == Phase::Open);
         let (stream, proof) =
-            timeout(HANDSHAKE_TIMEOUT, open(socket, &site, is_open)).await.ok()??;
+            timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open)).await.ok()??;
         let is_http2 = stream.buffer().starts_with(b"PR");
         if let Some(etcd) = etcd.filter(|_| is_http2) {
             // Without settings, a gRPC client takes the server as down. After a GOAWAY it would be back at once.
@@ -88,20 +88,20 @@ pub(crate) async fn serve(
     };
     let begun = tokio::select! {
         begun = Box::pin(begin) => begun,
-        () = place.displaced() => None,
+        () = permit.displaced() => None,
         () = reach_phase(etcd, |phase| phase == Phase::Stopping) => None,
     };
     let Some((stream, proof, is_http2)) = begun else { return };
     // Many connections of a gRPC client carry no call for a long time.
     if etcd
-        .zip(site.policy.client(&proof).ok())
+        .zip(endpoint.policy.client(&proof).ok())
         .is_some_and(|(etcd, client)| etcd.user_of(&client).is_ok())
     {
         // If it is crowded, the first call learns that.
-        let _authenticated = place.authenticate();
+        let _authenticated = permit.authenticate();
     }
-    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(place.account()), peer));
-    let connection = Connection { site, place, peer, proof, api, is_unwanted: false.into() };
+    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(permit.account()), peer));
+    let connection = Connection { endpoint, permit, peer, proof, api, is_unwanted: false.into() };
     // A removed server still answers its operator.
     let closing = match etcd.map(Etcd::phase) {
         Some(Phase::Removed) if !is_http2 => reach_phase(etcd, |phase| phase == Phase::Stopping),
@@ -133,11 +133,11 @@ async fn wait_for_catch_up(etcd: &Etcd) {
 /// Does the TLS handshake if there is one, and waits for the first bytes of HTTP.
 async fn open(
     socket: Accepted,
-    site: &Site,
+    endpoint: &Endpoint,
     offers_http2: bool,
 ) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
     let peer = socket.peer();
-    let users = match &site.policy {
+    let users = match &endpoint.policy {
         AccessPolicy::LocalUsers(users) => Some(users.clone()),
         _ => None,
     };
@@ -160,7 +160,7 @@ async fn open(
     let mut proof = Proof::default();
     if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
         let (encrypted, proved) =
-            tls::accept(site.tls.as_ref(), stream, peer, offers_http2).await?;
+            tls::accept(endpoint.tls.as_ref(), stream, peer, offers_http2).await?;
         // The session has a buffer of its own. This one only shows the first bytes.
         stream = BufReader::with_capacity(2, encrypted);
         proof = proved;
@@ -179,7 +179,7 @@ async fn serve_http1(
 ) {
     let answer = async |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
-        let mut response = connection.site.answer(connection, head, Body::new(body)).await;
+        let mut response = connection.endpoint.answer(connection, head, Body::new(body)).await;
         if connection.is_unwanted() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -191,7 +191,7 @@ async fn serve_http1(
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(&answer)));
     tokio::select! {
         _ = &mut served => return,
-        () = connection.place.displaced() => return,
+        () = connection.permit.displaced() => return,
         () = closing => served.as_mut().graceful_shutdown(),
     }
     let _ended = timeout(http2::CLOSE_TIMEOUT, served).await;

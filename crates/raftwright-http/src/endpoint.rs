@@ -27,11 +27,11 @@ use crate::listen::{Content, HttpListeners};
 use crate::page::is_page_path;
 use crate::routes::{self, App, is_health_path};
 
-/// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of a stranger.
+/// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of an unauthenticated client.
 const ROOM_BYTES: usize = 1024;
 
 /// Everything that one HTTP address serves.
-pub(crate) struct Site {
+pub(crate) struct Endpoint {
     /// Host of an address for this machine only.
     own_host: Option<String>,
     pub(crate) policy: AccessPolicy,
@@ -47,7 +47,7 @@ enum Admitted<'a> {
     Other(UserId, Client),
 }
 
-impl Site {
+impl Endpoint {
     pub(crate) fn new(app: &Arc<App>, address: &HttpListeners, tls: Option<Tls>) -> Self {
         Self {
             own_host: address.own_host().map(Into::into),
@@ -71,7 +71,7 @@ impl Site {
                 let response = api.answer(call, &head, body).await;
                 if call.is_login() && response.extensions().get::<Status>().is_none() {
                     // If it is crowded, the next call learns that.
-                    let _authenticated = connection.place.authenticate();
+                    let _authenticated = connection.permit.authenticate();
                 }
                 response
             }
@@ -111,7 +111,7 @@ impl Site {
             (Some(api), Protocol::Grpc | Protocol::Json) => {
                 let call = api.find_call(head, &client).await?;
                 if call.is_authenticated
-                    && let Err(crowded) = connection.place.authenticate()
+                    && let Err(crowded) = connection.permit.authenticate()
                 {
                     connection.close_soon();
                     return Err(Status::refusal(
@@ -132,8 +132,8 @@ impl Site {
                     Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.policy, &client, head))
                         .await?;
                 if etcd.is_some() && user != UserId::ANONYMOUS {
-                    // If it is crowded, the page works as well as it can for a stranger.
-                    let _authenticated = connection.place.authenticate();
+                    // If it is crowded, the page works as well as it can for an unauthenticated client.
+                    let _authenticated = connection.permit.authenticate();
                 }
                 Ok(Admitted::Other(user, client))
             }
@@ -171,7 +171,7 @@ impl Site {
         if let Some(etcd) = &self.etcd {
             response = end_when_denied(response, Arc::clone(etcd), head.headers.clone(), client);
         }
-        let account = Arc::clone(connection.place.account());
+        let account = Arc::clone(connection.permit.account());
         let version = head.version;
         // All connections share the bytes of the page itself.
         let is_shared = is_page_path(head.uri.path());

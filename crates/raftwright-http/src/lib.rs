@@ -9,13 +9,13 @@
 mod access;
 mod backups;
 mod connection;
+mod endpoint;
 mod host_check;
 mod listen;
 mod metrics;
 mod page;
 mod routes;
 mod server;
-mod site;
 mod source;
 mod waiting;
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Counts, metrics_page};
 use raftwright_protocol::NodeStatus;
-use raftwright_store::Store;
 use raftwright_store::StoreStatus;
 
 /// Returns the metrics of a node. Those of the store's map have etcd's names.

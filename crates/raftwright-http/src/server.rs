@@ -26,9 +26,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{Dispatch, dispatcher};
 
 use crate::connection::{self, CONNECTION_BYTES};
+use crate::endpoint::Endpoint;
 use crate::listen::{Accepted, Content, HttpListeners, Listener};
 use crate::routes::App;
-use crate::site::Site;
 use crate::source::{HttpSource, OwnServer, TIMEOUT};
 use crate::waiting::open_when_promoted;
 
@@ -60,7 +60,7 @@ struct Worker {
 
 /// Accepts the connections of one address.
 struct Acceptor {
-    site: Arc<Site>,
+    endpoint: Arc<Endpoint>,
     budget: Arc<Budget>,
     workers: Vec<Worker>,
     /// Each open connection has a clone.
@@ -145,10 +145,11 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
     let mut listeners = Vec::new();
     let entered = runtime.enter();
     for address in addresses {
-        let site = Arc::new(Site::new(&app, &address, source.tls.clone()));
+        let endpoint = Arc::new(Endpoint::new(&app, &address, source.tls.clone()));
         let is_own = workers.is_empty() || address.content() == Content::Health;
         let workers = if is_own { vec![own.clone()] } else { workers.clone() };
-        let acceptor = Acceptor { site, budget: Arc::clone(&budget), workers, open: open.clone() };
+        let acceptor =
+            Acceptor { endpoint, budget: Arc::clone(&budget), workers, open: open.clone() };
         listeners.extend(acceptor.client_listener(&address));
         match node.clone().filter(|_| !address.is_open()) {
             None => acceptors.spawn(acceptor.run(address.register()?)),
@@ -197,16 +198,16 @@ impl Acceptor {
     fn client_listener(&self, address: &HttpListeners) -> Option<ClientListener> {
         let tcp = address.address().tcp().filter(|_| address.content() == Content::Everything)?;
         let worker = self.workers.first()?.clone();
-        let site = Arc::clone(&self.site);
+        let endpoint = Arc::clone(&self.endpoint);
         let budget = Arc::clone(&self.budget);
         let serve = move |stream: UnixStream| {
-            let site = Arc::clone(&site);
+            let endpoint = Arc::clone(&endpoint);
             let budget = Arc::clone(&budget);
             let etcd = worker.etcd.clone();
             worker.runtime.spawn(async move {
                 let socket = Accepted::Unix(stream);
-                if let Some(place) = budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await {
-                    connection::serve(socket, place, site, etcd).await;
+                if let Some(permit) = budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await {
+                    connection::serve(socket, permit, endpoint, etcd).await;
                 }
             });
         };
@@ -228,7 +229,7 @@ impl Acceptor {
                 sleep(PAUSE).await;
                 continue;
             };
-            let Some(place) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
+            let Some(permit) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
             else {
                 log_refusal(
                     "a connection",
@@ -236,11 +237,11 @@ impl Acceptor {
                 );
                 continue;
             };
-            let site = Arc::clone(&self.site);
+            let endpoint = Arc::clone(&self.endpoint);
             let etcd = worker.etcd.clone();
             let open = self.open.clone();
             worker.runtime.spawn(async move {
-                connection::serve(socket, place, site, etcd).await;
+                connection::serve(socket, permit, endpoint, etcd).await;
                 drop(open);
             });
         }

@@ -14,14 +14,13 @@ use raftwright_core::HardState;
 use raftwright_log::{
     DataDir, Disk, InspectError, Log, OpenError, PeerBoot, RecoveredLog, Shown, inspect,
 };
-use raftwright_testkit::log::MemDisk;
+use raftwright_testkit::log::{MemDisk, holder};
 
 use raftwright_testkit::is_long;
 use raftwright_testkit::log::damage::change::{Change, file_changes, page_changes};
+use raftwright_testkit::log::damage::fixture::{Fixture, fixtures, options};
 use raftwright_testkit::log::damage::layout::{Expected, shown};
-use raftwright_testkit::log::damage::scene::{Scene, options, scenes};
 use raftwright_testkit::log::format::PAGE;
-use raftwright_testkit::log::holder;
 use raftwright_testkit::log::model::Model;
 
 /// Number of cases for each result.
@@ -62,7 +61,7 @@ const LOSSES: [(&str, &str, u64); 14] = [
 ];
 
 /// Prints the case if the test panics.
-struct Case<'a>(&'a Scene, &'a Change);
+struct Case<'a>(&'a Fixture, &'a Change);
 
 impl Drop for Case<'_> {
     fn drop(&mut self) {
@@ -94,10 +93,10 @@ fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
 }
 
 /// Inspects the directory and starts in it. Returns the result.
-fn try_case(scene: &Scene, change: &Change, image: &MemDisk) -> &'static str {
-    let _case = Case(scene, change);
+fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str {
+    let _case = Case(fixture, change);
     let before = image.fork();
-    let expected = scene.layout.expected(image);
+    let expected = fixture.layout.expected(image);
     let looked = look(image);
     assert_eq!(image.differing(&before), [""; 0], "the inspection changed a file");
     match open(image) {
@@ -122,7 +121,7 @@ fn try_case(scene: &Scene, change: &Change, image: &MemDisk) -> &'static str {
             assert_eq!(recovered, started, "the inspection and the start find different states");
             let index = |mark| if let Shown::At(index) = mark { Some(index.0) } else { None };
             assert_eq!(index(mark), shown(&before), "the index of the last shown line");
-            check_log(scene, &log, (&expected, &before))
+            check_log(fixture, &log, (&expected, &before))
         }
     }
 }
@@ -143,8 +142,8 @@ fn check_refusal(refusal: &OpenError, expected: &Expected) {
 }
 
 /// Checks the snapshots: a start checks their ends, and a reader checks the rest.
-fn check_snapshots(scene: &Scene, log: &Log, image: &MemDisk) -> (usize, &'static str) {
-    let (layout, recovered) = (&scene.layout, &log.recovered);
+fn check_snapshots(fixture: &Fixture, log: &Log, image: &MemDisk) -> (usize, &'static str) {
+    let (layout, recovered) = (&fixture.layout, &log.recovered);
     let usable = layout.usable(image);
     let found: Vec<_> = recovered.snapshot.iter().chain(&recovered.older_snapshots).collect();
     assert_eq!(found, usable.iter().collect::<Vec<_>>());
@@ -162,15 +161,19 @@ fn check_snapshots(scene: &Scene, log: &Log, image: &MemDisk) -> (usize, &'stati
     (named, outcome)
 }
 
-fn check_log(scene: &Scene, log: &Log, (expected, image): (&Expected, &MemDisk)) -> &'static str {
-    let (named, snapshots) = check_snapshots(scene, log, image);
+fn check_log(
+    fixture: &Fixture,
+    log: &Log,
+    (expected, image): (&Expected, &MemDisk),
+) -> &'static str {
+    let (named, snapshots) = check_snapshots(fixture, log, image);
     let recovered = &log.recovered;
     let Expected::Opened { blocks, ambiguous, hard_state } = *expected else {
         panic!("opened with {recovered:?}; expected {expected:?}");
     };
-    let whole = scene.layout.states.last().unwrap();
-    let (entries, peers) = &scene.layout.states[blocks];
-    let (start, entries) = (scene.layout.start, entries.clone());
+    let whole = fixture.layout.states.last().unwrap();
+    let (entries, peers) = &fixture.layout.states[blocks];
+    let (start, entries) = (fixture.layout.start, entries.clone());
     let model = Model { start, entries, commit: u64::MAX, ..Model::default() };
     model.check_recovered(recovered);
     model.check_read(log);
@@ -179,31 +182,31 @@ fn check_log(scene: &Scene, log: &Log, (expected, image): (&Expected, &MemDisk))
     assert_eq!(recovered.is_tail_cut, ambiguous, "{:?}", recovered.notes);
     let notes = recovered.notes.iter().filter(|note| !note.contains("STARTS")).count();
     assert_eq!(notes, usize::from(ambiguous) + named);
-    let lost = scene.layout.states[blocks] != *whole;
-    let hint = scene.recovered.commit_hint;
+    let lost = fixture.layout.states[blocks] != *whole;
+    let hint = fixture.recovered.commit_hint;
     assert!(if lost { recovered.commit_hint <= hint } else { recovered.commit_hint == hint });
-    match judge_loss(scene, blocks, ambiguous, hard_state, lost) {
+    match judge_loss(fixture, blocks, ambiguous, hard_state, lost) {
         WHOLE => snapshots,
         loss => loss,
     }
 }
 
 fn judge_loss(
-    scene: &Scene,
+    fixture: &Fixture,
     blocks: usize,
     ambiguous: bool,
     hard_state: HardState,
     lost: bool,
 ) -> &'static str {
-    let vote_lost = hard_state != scene.recovered.hard_state;
+    let vote_lost = hard_state != fixture.recovered.hard_state;
     match (lost || vote_lost, ambiguous) {
         (false, false) => WHOLE,
         (false, true) => DOUBTED,
-        (true, true) if blocks < scene.unproven => PROOF_CUT,
+        (true, true) if blocks < fixture.unproven => PROOF_CUT,
         (true, true) if vote_lost => VOTE_CUT,
         (true, true) => CUT,
         (true, false) => {
-            assert!(blocks >= scene.unproven && !vote_lost, "data was lost without an error");
+            assert!(blocks >= fixture.unproven && !vote_lost, "data was lost without an error");
             GONE
         }
     }
@@ -219,17 +222,17 @@ fn rows(peers: &[PeerBoot]) -> Vec<u8> {
 }
 
 /// Tries all changes on two threads.
-fn run(scene: &Scene, changes: &[Change]) -> Outcomes {
+fn run(fixture: &Fixture, changes: &[Change]) -> Outcomes {
     let wanted = std::env::var("RAFT_LOG_CASE").ok();
     let half = |parity: usize| {
         let mut outcomes = Outcomes::new();
         for change in changes.iter().skip(parity).step_by(2) {
-            let other = |name: &String| *name != format!("{}: {change}", scene.name);
+            let other = |name: &String| *name != format!("{}: {change}", fixture.name);
             if wanted.as_ref().is_some_and(other) {
                 continue;
             }
-            if let Some(image) = change.of(&scene.image) {
-                *outcomes.entry(try_case(scene, change, &image)).or_default() += 1;
+            if let Some(image) = change.of(&fixture.image) {
+                *outcomes.entry(try_case(fixture, change, &image)).or_default() += 1;
             }
         }
         outcomes
@@ -240,7 +243,7 @@ fn run(scene: &Scene, changes: &[Change]) -> Outcomes {
     });
     odd.into_iter().for_each(|(outcome, count)| *all.entry(outcome).or_default() += count);
     for (outcome, count) in &all {
-        println!("{:18} {count:7} {outcome}", scene.name);
+        println!("{:18} {count:7} {outcome}", fixture.name);
     }
     all
 }
@@ -262,14 +265,14 @@ fn bytes_at(file: &str, at: usize, old: u8, changes: &mut Vec<Change>) {
 }
 
 /// Changes of all bytes that are in use, and of some others.
-fn byte_changes(scene: &Scene) -> Vec<Change> {
+fn byte_changes(fixture: &Fixture) -> Vec<Change> {
     let mut changes = Vec::new();
-    let newest_only = scene.name != "fresh" && !is_long();
-    for name in scene.image.names() {
-        let bytes = scene.image.contents(&name).unwrap();
-        let segment = scene.layout.chain.iter().find(|segment| segment.name == name);
+    let newest_only = fixture.name != "fresh" && !is_long();
+    for name in fixture.image.names() {
+        let bytes = fixture.image.contents(&name).unwrap();
+        let segment = fixture.layout.chain.iter().find(|segment| segment.name == name);
         let is_snapshot = name.starts_with("snap/");
-        if newest_only && name != scene.layout.newest().name && !is_snapshot {
+        if newest_only && name != fixture.layout.newest().name && !is_snapshot {
             continue;
         }
         for (at, old) in bytes.iter().enumerate() {
@@ -290,25 +293,25 @@ fn byte_changes(scene: &Scene) -> Vec<Change> {
 }
 
 /// The results with a loss of data.
-fn losses(scene: &Scene, outcomes: &Outcomes) -> Vec<(&'static str, &'static str, u64)> {
+fn losses(fixture: &Fixture, outcomes: &Outcomes) -> Vec<(&'static str, &'static str, u64)> {
     let lost = outcomes
         .iter()
         .filter(|(name, _)| ![REFUSED, WHOLE, DOUBTED, SPARED, UNREAD].contains(name));
-    lost.map(|(outcome, count)| (scene.name, *outcome, *count)).collect()
+    lost.map(|(outcome, count)| (fixture.name, *outcome, *count)).collect()
 }
 
 /// A single damaged byte loses at most the last commit, never a vote, and the start reports it.
 #[test]
 fn every_byte() {
-    for scene in scenes() {
-        let mut changes = byte_changes(&scene);
+    for fixture in fixtures() {
+        let mut changes = byte_changes(&fixture);
         if !is_long() && std::env::var_os("RAFT_LOG_CASE").is_none() {
             // A prime, so that the samples meet every offset in headers and pages.
             changes = changes.into_iter().step_by(37).collect();
         }
-        let outcomes = run(&scene, &changes);
-        let allowed = |outcome| outcome == CUT && !scene.name.ends_with("attested");
-        let losses = losses(&scene, &outcomes);
+        let outcomes = run(&fixture, &changes);
+        let allowed = |outcome| outcome == CUT && !fixture.name.ends_with("attested");
+        let losses = losses(&fixture, &outcomes);
         assert!(losses.iter().all(|(_, outcome, _)| allowed(*outcome)), "{losses:?}");
     }
 }
@@ -316,8 +319,8 @@ fn every_byte() {
 #[test]
 fn every_page() {
     let mut found = Vec::new();
-    for scene in scenes() {
-        found.extend(losses(&scene, &run(&scene, &page_changes(&scene))));
+    for fixture in fixtures() {
+        found.extend(losses(&fixture, &run(&fixture, &page_changes(&fixture))));
     }
     if std::env::var_os("RAFT_LOG_CASE").is_none() {
         found.sort_unstable();
@@ -331,7 +334,7 @@ fn every_page() {
 /// refused.
 #[test]
 fn every_file() {
-    for scene in scenes() {
-        assert_eq!(losses(&scene, &run(&scene, &file_changes(&scene))), []);
+    for fixture in fixtures() {
+        assert_eq!(losses(&fixture, &run(&fixture, &file_changes(&fixture))), []);
     }
 }

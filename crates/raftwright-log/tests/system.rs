@@ -18,7 +18,7 @@ use raftwright_log::{
 
 use raftwright_testkit::is_long;
 use raftwright_testkit::log::damage::change::samples;
-use raftwright_testkit::log::damage::scene::scenes;
+use raftwright_testkit::log::damage::fixture::fixtures;
 use raftwright_testkit::log::model::Model;
 use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 use raftwright_testkit::system::require;
@@ -248,11 +248,11 @@ fn both_readers_agree_on_random_directories() {
 
 #[test]
 fn both_readers_refuse_damaged_directories() {
-    for scene in scenes().iter().step_by(2) {
-        let changes = samples(scene, if is_long() { 2 } else { 18 });
+    for fixture in fixtures().iter().step_by(2) {
+        let changes = samples(fixture, if is_long() { 2 } else { 18 });
         let make = |at: usize| {
-            let name = format!("{}: {}", scene.name, changes[at]);
-            Some((changes[at].of(&scene.image)?, name))
+            let name = format!("{}: {}", fixture.name, changes[at]);
+            Some((changes[at].of(&fixture.image)?, name))
         };
         let [refused, _] = compare_all(changes.len(), make);
         assert!(refused > 10, "{refused} refused");

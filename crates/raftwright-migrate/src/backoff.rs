@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::follow::LOOK_MS;
+use crate::follow::POLL_MS;
 
 pub(crate) struct Backoff {
     pause_ms: Cell<u64>,
@@ -18,7 +18,7 @@ impl Backoff {
 
     /// Begins the pause after a failure, and returns its length.
     pub(crate) fn fail(&self) -> u64 {
-        self.pause_ms.set((2 * self.pause_ms.get()).clamp(LOOK_MS, self.max_ms));
+        self.pause_ms.set((2 * self.pause_ms.get()).clamp(POLL_MS, self.max_ms));
         self.left_ms.set(self.pause_ms.get());
         self.pause_ms.get()
     }
@@ -29,9 +29,9 @@ impl Backoff {
         self.left_ms.set(self.max_ms);
     }
 
-    /// Lets the interval of one look pass. Returns `true` if the pause is over then.
+    /// Lets the interval of one poll pass. Returns `true` if the pause is over then.
     pub(crate) fn tick(&self) -> bool {
-        self.left_ms.set(self.left_ms.get().saturating_sub(LOOK_MS));
+        self.left_ms.set(self.left_ms.get().saturating_sub(POLL_MS));
         self.left_ms.get() == 0
     }
 
@@ -48,6 +48,6 @@ impl Backoff {
 
     /// Returns `true` if three or more failures are not forgotten.
     pub(crate) const fn is_repeated(&self) -> bool {
-        self.pause_ms.get() >= 4 * LOOK_MS
+        self.pause_ms.get() >= 4 * POLL_MS
     }
 }

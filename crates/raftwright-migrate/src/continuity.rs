@@ -20,7 +20,7 @@ pub(crate) async fn check_continuity(
     source: &impl Source,
 ) -> Result<(), Error> {
     let state = read_following(cluster).await?;
-    look(source, &state).await?;
+    poll_source(source, &state).await?;
     compare_keys(cluster, source, 0, |_, _| {}).await?;
     users_version(source, &state).await.map(drop)
 }
@@ -33,7 +33,10 @@ pub(crate) fn check_no_gap(state: &Standby) -> Result<(), Error> {
 }
 
 /// Returns the id and the revision of the source, unless they contradict a state from before.
-pub(crate) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
+pub(crate) async fn poll_source(
+    source: &impl Source,
+    before: &Standby,
+) -> Result<(u64, u64), Error> {
     let (id, revision) = source.revision().await?;
     if before.phase == Phase::Importing {
         return Ok((id, revision));

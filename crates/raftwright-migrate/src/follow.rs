@@ -13,15 +13,15 @@ use raftwright_store::standby::{LEASES_MAX, Phase, Reimport, Standby, Step, WAYS
 use raftwright_store::{Answer, Query};
 
 use crate::backoff::Backoff;
-use crate::continuity::{check_continuity, look, users_version};
+use crate::continuity::{check_continuity, poll_source, users_version};
 use crate::upload::Upload;
 use crate::{Cluster, Error, Records, Snapshot, Source, apply_step, decode, read_state};
 
-/// Interval of the looks at the source from which the lag follows, and shortest pause after a failure.
-pub(crate) const LOOK_MS: u64 = 250;
+/// Interval of the polls of the source from which the lag follows, and shortest pause after a failure.
+pub(crate) const POLL_MS: u64 = 250;
 
-/// Number of looks with progress that make up for one failure.
-const GOOD_LOOKS: u64 = 4;
+/// Number of polls with progress that make up for one failure.
+const GOOD_POLLS: u64 = 4;
 
 /// Longest pause before the next connection.
 const CONNECT_PAUSE_MS: u64 = 4000;
@@ -151,7 +151,7 @@ impl<C: Cluster> Follower<'_, C> {
         loop {
             let state = read_following(self.cluster).await?;
             match state.reimport {
-                Reimport::No => _ = look(source, &state).await?,
+                Reimport::No => _ = poll_source(source, &state).await?,
                 Reimport::Requested { .. } => self.starts.reset(),
                 Reimport::Running => return Err(Error::Cluster("the leader has changed".into())),
             }
@@ -159,7 +159,7 @@ impl<C: Cluster> Follower<'_, C> {
                 return Ok(());
             }
             record_answer(self.cluster).await?;
-            self.cluster.sleep(LOOK_MS).await;
+            self.cluster.sleep(POLL_MS).await;
         }
     }
 
@@ -231,13 +231,13 @@ impl<C: Cluster> Follower<'_, C> {
         Ok(state)
     }
 
-    /// Records the source's revision at each look. Only progress ends a problem; answers alone do not.
+    /// Records the source's revision at each poll. Only progress ends a problem; answers alone do not.
     async fn measure_lag(&self, source: &impl Source) -> Result<Infallible, Error> {
         let mut before = read_following(self.cluster).await?;
-        let mut good_looks = 0;
+        let mut good_polls = 0;
         loop {
             let date_ms = self.cluster.date_ms();
-            let (_, revision) = look(source, &before).await?;
+            let (_, revision) = poll_source(source, &before).await?;
             let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
             if state.reimport != Reimport::No {
                 // An import needs a new connection.
@@ -245,10 +245,10 @@ impl<C: Cluster> Follower<'_, C> {
             }
 
             if state.revision > before.revision || state.revision >= revision {
-                good_looks += 1;
+                good_polls += 1;
             }
-            if good_looks == GOOD_LOOKS {
-                good_looks = 0;
+            if good_polls == GOOD_POLLS {
+                good_polls = 0;
                 self.starts.relax();
                 let problem =
                     self.users.problem().or(self.comparison.problem()).unwrap_or_default();
@@ -257,7 +257,7 @@ impl<C: Cluster> Follower<'_, C> {
                 }
             }
             before = state;
-            self.cluster.sleep(LOOK_MS).await;
+            self.cluster.sleep(POLL_MS).await;
         }
     }
 
@@ -267,7 +267,7 @@ impl<C: Cluster> Follower<'_, C> {
         let mut checked_ms = cluster.date_ms();
         let mut copied_ms = checked_ms;
         loop {
-            cluster.sleep(LOOK_MS).await;
+            cluster.sleep(POLL_MS).await;
             let state = read_following(cluster).await?;
             let now = cluster.date_ms();
             if state.phase == Phase::Stopping {
@@ -310,7 +310,7 @@ impl<C: Cluster> Follower<'_, C> {
             cluster.sleep(pause_ms.clamp(shortest, longest)).await;
             let mut is_done = false;
             while !is_done {
-                cluster.sleep(LOOK_MS).await;
+                cluster.sleep(POLL_MS).await;
                 // A take-over needs the link for itself.
                 if self.comparison.backoff.tick()
                     && read_following(cluster).await?.phase == Phase::Following
@@ -381,7 +381,7 @@ async fn record_answer(cluster: &impl Cluster) -> Result<(), Error> {
 
 async fn show_life(cluster: &impl Cluster, source: &impl Source) -> Result<Infallible, Error> {
     loop {
-        cluster.sleep(LOOK_MS).await;
+        cluster.sleep(POLL_MS).await;
         source.revision().await?;
         record_answer(cluster).await?;
     }

@@ -2,7 +2,7 @@
 
 use raftwright_store::standby::{REQUEST_MS, Reimport, Standby, Step};
 
-use crate::follow::LOOK_MS;
+use crate::follow::POLL_MS;
 use crate::{Cluster, Error, apply_step, read_state};
 
 /// Has the leader import the source again, and returns the state with the new copy. `before` is the state that the
@@ -20,9 +20,9 @@ pub async fn reimport(
     }
     let begun = cluster.date_ms();
     loop {
-        cluster.sleep(LOOK_MS).await;
+        cluster.sleep(POLL_MS).await;
         let state = read_state(cluster).await?;
-        // The leader looks at the source all through an import.
+        // The leader polls the source all through an import.
         let is_idle = cluster.date_ms().saturating_sub(begun.max(state.seen_ms)) > REQUEST_MS;
         if state.replaced_revisions != before.replaced_revisions {
             // The users follow the keys.

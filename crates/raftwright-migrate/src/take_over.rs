@@ -10,8 +10,8 @@ use raftwright_store::standby::{Phase, Standby, Step};
 use raftwright_store::{Answer, Query};
 
 use crate::backoff::Backoff;
-use crate::continuity::{check_no_gap, compare_keys, look, users_version};
-use crate::follow::{LOOK_MS, check_intact, copy_leases, read_following};
+use crate::continuity::{check_no_gap, compare_keys, poll_source, users_version};
+use crate::follow::{POLL_MS, check_intact, copy_leases, read_following};
 use crate::{Cluster, Error, Source, apply_step, decode, read_state};
 
 /// Default of [`Operator::max_pause_ms`].
@@ -20,7 +20,7 @@ pub const MAX_PAUSE_MS: u64 = 5000;
 /// The lag at the fence may be the maximum pause divided by this. The rest is for a rising load, and for the leases.
 const LAG_SHARE: u64 = 5;
 
-/// Time for which a standby may have a problem, not look at its source, or get no closer to it, before a take-over gives up.
+/// Time for which a standby may have a problem, not poll its source, or get no closer to it, before a take-over gives up.
 const STALL_TIMEOUT_MS: u64 = 15_000;
 
 /// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
@@ -29,8 +29,8 @@ const STOP_MS: u64 = 30_000;
 /// Time for which that command may run while the source does.
 const STOP_COMMAND_MS: u64 = 60_000;
 
-/// Time without a look at the source after which it can be declared lost.
-const SILENCE_MS: u64 = 8 * LOOK_MS;
+/// Time without a poll of the source after which it can be declared lost.
+const SILENCE_MS: u64 = 8 * POLL_MS;
 
 /// Number of known leases whose time is read again while writes pause.
 const RECHECKED_LEASES: usize = 1000;
@@ -128,7 +128,7 @@ pub async fn check(
     }
     let state = wait(cluster, |state| state.phase != Phase::Importing).await?;
 
-    look(source, &state).await?;
+    poll_source(source, &state).await?;
     own_fences(source, &state).await?;
     let addresses = live_addresses(source, operator).await?;
 
@@ -245,22 +245,22 @@ pub async fn check_lost(
     operator: &impl Operator,
 ) -> Result<Standby, Error> {
     let mut state = read_state(cluster).await?;
-    let mut looks = 0;
-    for _ in 0..SILENCE_MS / LOOK_MS {
+    let mut polls = 0;
+    for _ in 0..SILENCE_MS / POLL_MS {
         match state.phase {
             Phase::Promoted => return Err(Error::Promoted),
             Phase::Importing => return Err(Error::Stalled("it has no data yet".into())),
-            _ => cluster.sleep(LOOK_MS).await,
+            _ => cluster.sleep(POLL_MS).await,
         }
 
-        // Silence proves something only if a look could have been committed.
+        // Silence proves something only if a poll could have been committed.
         let seen_before_ms = state.seen_ms;
         state = apply_step(cluster, Step::NO_OP).await?;
         if state.seen_ms != seen_before_ms {
-            looks += 1;
+            polls += 1;
         }
-        // One look from before the loss may have been on its way into the log.
-        if looks > 1 {
+        // One poll from before the loss may have been on its way into the log.
+        if polls > 1 {
             return Err(Error::NotLost("it still answers the standby".into()));
         }
     }
@@ -379,7 +379,7 @@ async fn lift_fences(
     source: &impl Source,
     state: &Standby,
 ) -> Result<usize, Error> {
-    look(source, state).await?;
+    poll_source(source, state).await?;
     let mut fences = source.fences().await?;
     fences.retain(|id| (state.first_epoch..state.epoch).contains(id));
     for id in &fences {
@@ -418,7 +418,7 @@ async fn stop_and_promote(
 
         // An operator who sees the alarm may disarm it. A source that is stopping gives no answer, and the promotion
         // must not wait for one.
-        let limit_ms = if last_stop.is_some() { LOOK_MS } else { STALL_TIMEOUT_MS };
+        let limit_ms = if last_stop.is_some() { POLL_MS } else { STALL_TIMEOUT_MS };
         if open.len() == state.addresses.len()
             && let Some(source) = source
             && let Some(Err(error @ (Error::FenceLifted | Error::UsersChanged))) =
@@ -507,13 +507,13 @@ async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, E
 /// Waits until the standby has the revision that the source has now, and returns it.
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
     let before = read_following(cluster).await?;
-    let (_, revision) = look(source, &before).await?;
+    let (_, revision) = poll_source(source, &before).await?;
     wait(cluster, |state| state.revision >= revision).await?;
     Ok(revision)
 }
 
 /// Waits until the standby catches up in a small part of the maximum pause. It then lacks only the writes of that time.
-/// The lag in its state would not do: that is as old as its last look, and by the clock of another machine.
+/// The lag in its state would not do: that is as old as its last poll, and by the clock of another machine.
 async fn await_small_lag(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -584,7 +584,7 @@ async fn wait(
         }
         check_no_gap(&state)?;
 
-        // If it lacks revisions, or writes may pause, it is not enough that the standby looks at the source.
+        // If it lacks revisions, or writes may pause, it is not enough that the standby polls the source.
         let must_copy = state.phase == Phase::Fencing || state.lag_revisions() > 0;
         let progress = if must_copy { state.revision + state.piece } else { state.seen_ms };
         let has_progressed = last_progress != Some(progress);
@@ -607,7 +607,7 @@ async fn within<T>(cluster: &impl Cluster, ms: u64, work: impl Future<Output = T
     }
 }
 
-/// Returns the pause between two looks. It adds at most a tenth to a wait.
+/// Returns the pause between two polls. It adds at most a tenth to a wait.
 fn pause_ms(cluster: &impl Cluster, begun: u64) -> u64 {
-    (cluster.date_ms().abs_diff(begun) / 10).clamp(2, LOOK_MS)
+    (cluster.date_ms().abs_diff(begun) / 10).clamp(2, POLL_MS)
 }

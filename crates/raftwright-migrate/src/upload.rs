@@ -29,7 +29,7 @@ impl<'a, C: Cluster> Upload<'a, C> {
     /// Adds records, and stages all but the last piece.
     pub(crate) async fn add(&mut self, records: Vec<Record>) -> Result<(), Error> {
         for record in records {
-            stage_record(&mut self.rest, record);
+            stage_record(&mut self.rest, &record);
             while self.rest.len() > C::PIECE_BYTES {
                 let rest = self.rest.split_off(C::PIECE_BYTES);
                 self.send(|after, bytes| Step::Stage { after, bytes }).await?;

@@ -187,8 +187,8 @@ probes! {
     MessageLost "messages lost" "one message was lost on a connection that stayed open",
     MessageDuplicated "messages duplicated" "one message arrived twice",
     MessageReordered "messages reordered" "one message arrived after the next one",
-    NonsenseSaid "nonsense said" "a member sent a message that no correct member sends",
-    NonsenseRefused "nonsense refused" "its connection was closed",
+    ProtocolErrorSent "protocol error sent" "a member sent a message that no correct member sends",
+    ProtocolErrorRefused "protocol error refused" "its connection was closed",
     Alarm "alarm" "the core received a message that no correct member sends",
     // Clients.
     Registered "session opened" "a client registered for many requests",

@@ -33,9 +33,9 @@ pub fn agree(cluster: &Cluster, report: &Report) {
 /// All messages, as printed by every running server. The servers must agree.
 pub fn messages_at_the_end(cluster: &Cluster) -> Vec<String> {
     let port = cluster.running()[0];
-    let mark = format!("end-{}", append(&cluster.scene, "so-far", port).index());
-    append(&cluster.scene, &mark, port);
-    append(&cluster.scene, "print", port);
+    let mark = format!("end-{}", append(&cluster.test_dir, "so-far", port).index());
+    append(&cluster.test_dir, &mark, port);
+    append(&cluster.test_dir, "print", port);
     let end = format!(" {mark} print]");
     let mut printed: Option<(u16, String)> = None;
     for server in cluster.servers.iter().filter(|server| server.is_running()) {

@@ -4,26 +4,26 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::Scene;
+use super::TestDir;
 
-/// Certificates of a company, made with `openssl`.
-pub struct Company<'a> {
-    scene: &'a Scene,
+/// A certificate authority, made with `openssl`.
+pub struct Ca<'a> {
+    test_dir: &'a TestDir,
 }
 
-impl<'a> Company<'a> {
-    pub fn create(scene: &'a Scene) -> Self {
+impl<'a> Ca<'a> {
+    pub fn create(test_dir: &'a TestDir) -> Self {
         super::require(&["openssl"]);
-        let company = Self { scene };
-        company.openssl("req -x509 -nodes -days 9 -subj /CN=Company -keyout ca.key -out ca.pem");
-        company
+        let ca = Self { test_dir };
+        ca.openssl("req -x509 -nodes -days 9 -subj /CN=Company -keyout ca.key -out ca.pem");
+        ca
     }
 
     pub fn openssl(&self, args: &str) {
         let new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
         let args = if args.starts_with("req") { format!("{args} {new_key}") } else { args.into() };
         let mut command = Command::new("openssl");
-        let made = command.args(args.split(' ')).current_dir(self.scene.path()).output();
+        let made = command.args(args.split(' ')).current_dir(self.test_dir.path()).output();
         let made = made.expect("openssl starts");
         assert!(made.status.success(), "{args}: {}", String::from_utf8_lossy(&made.stderr));
     }
@@ -31,17 +31,17 @@ impl<'a> Company<'a> {
     /// Creates `NAME.pem` and `NAME.key`, and returns the path of a file with both and the issuer.
     pub fn issue(&self, name: &str, alternative_name: &str, days: u32) -> PathBuf {
         let extensions = format!("subjectAltName={alternative_name}\n");
-        fs::write(self.scene.join("extensions"), extensions).expect("written");
+        fs::write(self.test_dir.join("extensions"), extensions).expect("written");
         self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
         self.openssl(&format!(
             "x509 -req -in {name}.csr -CA ca.pem -CAkey ca.key -days {days} -extfile extensions \
              -out {name}.pem"
         ));
-        let read = |file: String| fs::read(self.scene.join(file)).expect("it exists");
+        let read = |file: String| fs::read(self.test_dir.join(file)).expect("it exists");
         let all = [read(format!("{name}.pem")), read("ca.pem".into()), read(format!("{name}.key"))];
-        let login = self.scene.join(format!("{name}.login"));
+        let login = self.test_dir.join(format!("{name}.login"));
         // The key was created readable for its owner only; this file is made like it.
-        fs::copy(self.scene.join(format!("{name}.key")), &login).expect("copied");
+        fs::copy(self.test_dir.join(format!("{name}.key")), &login).expect("copied");
         fs::write(&login, all.concat()).expect("written");
         login
     }

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::process::Command;
 
 use super::process::{Process, Seen, clean};
-use super::{Scene, TIMEOUT, appended_at, binary};
+use super::{TIMEOUT, TestDir, appended_at, binary};
 
 /// The result of a command.
 #[derive(Debug)]
@@ -32,9 +32,9 @@ pub fn shell(line: &str) -> Command {
 }
 
 /// Runs a command to its end.
-pub fn run(scene: &Scene, command: Command) -> Ended {
+pub fn run(test_dir: &TestDir, command: Command) -> Ended {
     let shown = format!("{command:?}");
-    let process = Process::spawn(command, "the command", &scene.record("client"));
+    let process = Process::spawn(command, "the command", &test_dir.record("client"));
     let seen = process
         .ends_within(TIMEOUT)
         .unwrap_or_else(|| panic!("{shown} does not end; {}", process.seen().story()));
@@ -42,22 +42,22 @@ pub fn run(scene: &Scene, command: Command) -> Ended {
 }
 
 /// Runs `raft -C clientcommand -m MESSAGE -S :PORT`, which must succeed.
-pub fn append(scene: &Scene, message: impl AsRef<OsStr>, port: u16) -> Ended {
+pub fn append(test_dir: &TestDir, message: impl AsRef<OsStr>, port: u16) -> Ended {
     let mut command = raft(["-C", "clientcommand", "-m"]);
     command.arg(message).arg("-S").arg(format!(":{port}"));
-    let ended = run(scene, command).exits(0);
+    let ended = run(test_dir, command).exits(0);
     assert!(appended_at(ended.out.trim_end()).is_some(), "the output contains no index: {ended:?}");
     ended
 }
 
 /// Runs `raft -C addserver -m :SERVER -S :PORT`.
-pub fn add(scene: &Scene, server: u16, port: u16) -> Ended {
-    run(scene, change("addserver", server, &[port]))
+pub fn add(test_dir: &TestDir, server: u16, port: u16) -> Ended {
+    run(test_dir, change("addserver", server, &[port]))
 }
 
 /// Runs `raft -C removeserver -m :SERVER -S :PORT`.
-pub fn remove(scene: &Scene, server: u16, port: u16) -> Ended {
-    run(scene, change("removeserver", server, &[port]))
+pub fn remove(test_dir: &TestDir, server: u16, port: u16) -> Ended {
+    run(test_dir, change("removeserver", server, &[port]))
 }
 
 /// A command that adds or removes a server, with several endpoints.

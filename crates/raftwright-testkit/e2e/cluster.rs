@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::ports::free_port;
-use super::{Image, Scene, Server, TIMEOUT, raft, run};
+use super::{Image, Server, TIMEOUT, TestDir, raft, run};
 
 /// The servers of a test. Most of them are members of one cluster.
 pub struct Cluster {
@@ -14,29 +14,29 @@ pub struct Cluster {
     /// The disks of the servers, if each has its own.
     pub images: Vec<Image>,
     // This is the last field, so that the servers end before their folder is removed.
-    pub scene: Scene,
+    pub test_dir: TestDir,
 }
 
 impl Cluster {
     /// Creates servers without starting them.
     pub fn new(size: usize) -> Self {
-        Self::in_scene(Scene::new(), size)
+        Self::in_dir(TestDir::new(), size)
     }
 
-    /// Creates servers in an existing scene.
-    pub fn in_scene(scene: Scene, size: usize) -> Self {
+    /// Creates servers in an existing directory.
+    pub fn in_dir(test_dir: TestDir, size: usize) -> Self {
         let ports: Vec<u16> = (0..size).map(|_| free_port()).collect();
         let list = address_list(&ports);
-        let servers = ports.iter().map(|&port| Server::new(&scene, &list, port)).collect();
-        Self { servers, list, images: Vec::new(), scene }
+        let servers = ports.iter().map(|&port| Server::new(&test_dir, &list, port)).collect();
+        Self { servers, list, images: Vec::new(), test_dir }
     }
 
     /// Creates servers with separate disks whose power can be cut, without starting them.
-    pub fn on_images(scene: Scene, size: usize) -> Self {
-        let mut cluster = Self::in_scene(scene, size);
+    pub fn on_images(test_dir: TestDir, size: usize) -> Self {
+        let mut cluster = Self::in_dir(test_dir, size);
         for at in 0..size {
             let port = cluster.port(at);
-            let image = Image::new(&cluster.scene, &format!("disk-{port}"), 512);
+            let image = Image::new(&cluster.test_dir, &format!("disk-{port}"), 512);
             let dir = image.path().join("data");
             cluster.servers[at] = Server::with_dir(&cluster.list, port, &dir);
             cluster.images.push(image);
@@ -64,7 +64,7 @@ impl Cluster {
 
     /// Starts a server that has an HTTP address, and waits until it listens there.
     pub fn start_with_console(&mut self, position: usize) {
-        self.servers[position].start(&self.scene).wait_err("the console is ");
+        self.servers[position].start(&self.test_dir).wait_err("the console is ");
     }
 
     /// Waits until each server has learned of a leader.
@@ -81,7 +81,7 @@ impl Cluster {
     /// Starts all stopped servers.
     pub fn start_all(&mut self) {
         for server in self.servers.iter_mut().filter(|server| !server.is_running()) {
-            server.start(&self.scene);
+            server.start(&self.test_dir);
         }
     }
 
@@ -133,7 +133,8 @@ impl Cluster {
     /// The output of `raft member list -o json`.
     pub fn members(&self, ports: &[u16]) -> Value {
         let list = address_list(ports);
-        let listed = run(&self.scene, raft(["member", "list", "-o", "json", "--endpoints", &list]));
+        let listed =
+            run(&self.test_dir, raft(["member", "list", "-o", "json", "--endpoints", &list]));
         let listed = listed.exits(0);
         serde_json::from_str(&listed.out).unwrap_or_else(|error| panic!("{error}: {listed:?}"))
     }
@@ -150,7 +151,7 @@ impl Cluster {
     /// Creates another server that is not in the list of initial members. Returns its position.
     pub fn newcomer(&mut self) -> usize {
         let port = free_port();
-        self.servers.push(Server::new(&self.scene, &self.list, port));
+        self.servers.push(Server::new(&self.test_dir, &self.list, port));
         self.servers.len() - 1
     }
 }

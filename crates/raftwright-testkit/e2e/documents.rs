@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::leases::wait_until;
-use super::{Ended, Process, Scene, TIMEOUT, free_ports, run, search_path, shell, unstamped};
+use super::{Ended, Process, TIMEOUT, TestDir, free_ports, run, search_path, shell, unstamped};
 
 /// The ports that documents may use.
 const PORTS: [u16; 6] = [2379, 2380, 9990, 9991, 9992, 9993];
@@ -93,13 +93,13 @@ struct Terminals {
     ports: BTreeMap<u16, u16>,
     exported: Vec<(String, String)>,
     // This is the last field, so that the programs end before their folder is removed.
-    scene: Scene,
+    test_dir: TestDir,
 }
 
 impl Terminals {
     fn new() -> Self {
         Self {
-            scene: Scene::new(),
+            test_dir: TestDir::new(),
             servers: BTreeMap::new(),
             dev: None,
             jobs: BTreeMap::new(),
@@ -127,7 +127,7 @@ impl Terminals {
         let mut command = shell(&format!("exec env {line}"));
         let program = crate::profile_dir().display().to_string();
         let path = search_path();
-        let here = self.scene.path();
+        let here = self.test_dir.path();
         command.env("PATH", format!("{program}:{path}")).env("HOME", here).current_dir(here);
         command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);
         // `etcdctl` waits this long for a server that has just been started.
@@ -158,7 +158,7 @@ impl Terminals {
         } else if let Some((line, name)) =
             line.strip_suffix("=$!").and_then(|line| line.rsplit_once(" & "))
         {
-            let job = Process::spawn(self.command(line), line, &self.scene.record(name));
+            let job = Process::spawn(self.command(line), line, &self.test_dir.record(name));
             self.jobs.insert(name.to_owned(), job);
             if line.starts_with("etcd ") {
                 self.wait_for_etcd();
@@ -173,7 +173,8 @@ impl Terminals {
             self.start_dev();
         } else if shown == "raft learn" {
             // The tests of the page open it. It ends when it is dropped.
-            let process = Process::spawn(self.command(&line), &line, &self.scene.record("learn"));
+            let process =
+                Process::spawn(self.command(&line), &line, &self.test_dir.record("learn"));
             let first = process.wait("the address", |seen| seen.out.first().cloned());
             let first = String::from_utf8_lossy(&first);
             assert_eq!(
@@ -189,7 +190,7 @@ impl Terminals {
     }
 
     fn run(&mut self, place: &str, shown: &str, line: &str, expected: &str) {
-        let ended: Ended = run(&self.scene, self.command(line));
+        let ended: Ended = run(&self.test_dir, self.command(line));
         let is_status = shown.starts_with("raft status");
         // The ports, and with them the widths of the columns, are different.
         if is_status || shown == "raft member list" || shown.ends_with(" --dry-run") {
@@ -227,12 +228,12 @@ impl Terminals {
     fn wait_for_etcd(&self) {
         let probe = self.here("ETCDCTL_ENDPOINTS=127.0.0.1:2379 etcdctl snapshot save probe.db");
         wait_until("etcd has a storage version", || {
-            run(&self.scene, self.command(&probe)).out.contains("Server version")
+            run(&self.test_dir, self.command(&probe)).out.contains("Server version")
         });
     }
 
     fn start_dev(&mut self) {
-        let record = self.scene.record("dev");
+        let record = self.test_dir.record("dev");
         let process = Process::spawn(self.command("raft dev"), "raft dev", &record);
         let rows = process.wait("the table of servers", |seen| {
             let lines: Vec<String> =
@@ -251,7 +252,7 @@ impl Terminals {
         let port = port.and_then(|rest| rest.split(['\'', ' ']).next()?.parse().ok());
         let port = port.unwrap_or_else(|| panic!("{place}: unknown server: {line}"));
         let again = self.servers.remove(&port).inspect(|old| stopped(line, old)).is_some();
-        let record = self.scene.record(&format!("server-{port}"));
+        let record = self.test_dir.record(&format!("server-{port}"));
         let process = Process::spawn(self.command(line), line, &record);
         if again {
             process.wait_err("listening at ");

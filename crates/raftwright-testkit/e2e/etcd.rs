@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
-use super::{Scene, Server, TIMEOUT, clean, free_ports};
+use super::{Server, TIMEOUT, TestDir, clean, free_ports};
 
 /// Fields that contain bytes, which are base64 in JSON. The name is one only in locks and elections.
 pub const BYTES: [&str; 4] = ["name", "key", "range_end", "value"];
@@ -81,10 +81,10 @@ pub fn etcdctl(ports: &[u16], args: &str) -> Command {
 }
 
 /// A server with etcd's API, and its HTTP port.
-pub fn start_raft(scene: &Scene) -> (Server, u16) {
+pub fn start_raft(test_dir: &TestDir) -> (Server, u16) {
     let [port, http] = free_ports();
-    let mut server = Server::new(scene, &format!(":{port}"), port);
+    let mut server = Server::new(test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}")]);
-    server.start(scene).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server leads");
     (server, http)
 }

@@ -32,7 +32,7 @@ impl Watched {
     pub fn ask(&self, verb: &str) -> (Option<i32>, Value) {
         let address = self.cluster.servers[0].address();
         let asked = raft([verb, "-o", "json", "--endpoints", &address]);
-        let ended = run(&self.cluster.scene, asked);
+        let ended = run(&self.cluster.test_dir, asked);
         let document = serde_json::from_str(&ended.out);
         (ended.code, document.unwrap_or_else(|error| panic!("{error}: {ended:?}")))
     }

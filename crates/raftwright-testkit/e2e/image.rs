@@ -14,7 +14,7 @@ use std::time::Instant;
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{Scene, TIMEOUT, require, require_root};
+use super::{TIMEOUT, TestDir, require, require_root};
 
 /// From `linux/magic.h`.
 const TMPFS: i64 = 0x0102_1994;
@@ -39,16 +39,16 @@ pub struct Image {
 
 impl Image {
     /// Creates a disk of this size. Only written data uses space.
-    pub fn new(scene: &Scene, name: &str, mebibytes: u64) -> Self {
+    pub fn new(test_dir: &TestDir, name: &str, mebibytes: u64) -> Self {
         require_root();
         require(&PROGRAMS);
-        let kind = rustix::fs::statfs(scene.path()).expect("a file system").f_type;
+        let kind = rustix::fs::statfs(test_dir.path()).expect("a file system").f_type;
         assert!(
             ![TMPFS, RAMFS].contains(&kind),
             "the target directory must be on a disk, not in memory"
         );
         hide_mounts();
-        Self::make(scene.path(), name, mebibytes).expect("a disk")
+        Self::make(test_dir.path(), name, mebibytes).expect("a disk")
     }
 
     fn make(dir: &Path, name: &str, mebibytes: u64) -> Result<Self, String> {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::etcd::ask;
-use super::{ELECTION_TIMEOUT, Process, Scene, TIMEOUT, free_ports, raft};
+use super::{ELECTION_TIMEOUT, Process, TIMEOUT, TestDir, free_ports, raft};
 
 /// The ports of such a server on 127.0.0.1.
 #[derive(Clone, Copy)]
@@ -24,8 +24,8 @@ impl Peer {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Starts a server in the folder of the scene. Its name is also that of its data directory.
-    pub fn start(self, scene: &Scene, name: &str, list: &[Self], options: &str) -> Process {
+    /// Starts a server in the folder of the directory. Its name is also that of its data directory.
+    pub fn start(self, test_dir: &TestDir, name: &str, list: &[Self], options: &str) -> Process {
         let list = list.iter().map(|peer| peer.address()).collect::<Vec<_>>().join(",");
         let (own, http) = (self.address(), self.http);
         let args = format!(
@@ -33,8 +33,8 @@ impl Peer {
              --election-timeout {ELECTION_TIMEOUT} {options} --data-dir"
         );
         let mut command = raft(args.split(' '));
-        command.arg(scene.join(name)).current_dir(scene.path());
-        Process::spawn(command, name, &scene.record(name))
+        command.arg(test_dir.join(name)).current_dir(test_dir.path());
+        Process::spawn(command, name, &test_dir.record(name))
     }
 
     pub fn call(self, path: &str, request: Value) -> Value {

@@ -7,9 +7,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const SEED: &str = "RAFT_E2E_SEED";
 
 /// A random generator.
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Takes the seed from the environment, or from the clock.
     #[expect(clippy::new_without_default, reason = "it prints its seed")]
     pub fn new() -> Self {

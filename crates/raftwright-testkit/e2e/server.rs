@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::process::{Process, Seen, Signal};
-use super::{ELECTION_TIMEOUT, Scene, raft, unstamped};
+use super::{ELECTION_TIMEOUT, TestDir, raft, unstamped};
 
 /// A server. It is stopped when this value is dropped, and its directory remains.
 pub struct Server {
@@ -19,10 +19,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server for the cluster `list`, with its own directory in `scene`, without starting
+    /// Creates a server for the cluster `list`, with its own directory in `directory`, without starting
     /// it.
-    pub fn new(scene: &Scene, list: &str, port: u16) -> Self {
-        let dir = scene.join(format!("data-{port}"));
+    pub fn new(test_dir: &TestDir, list: &str, port: u16) -> Self {
+        let dir = test_dir.join(format!("data-{port}"));
         Self::with_dir(list, port, &dir)
     }
 
@@ -59,15 +59,15 @@ impl Server {
     }
 
     /// Starts the server. It may end with an error, or not be ready yet.
-    pub fn start(&mut self, scene: &Scene) -> &Process {
-        self.start_as(self.command(), scene)
+    pub fn start(&mut self, test_dir: &TestDir) -> &Process {
+        self.start_as(self.command(), test_dir)
     }
 
     /// Starts the server with a command that executes it.
-    pub fn start_as(&mut self, command: Command, scene: &Scene) -> &Process {
+    pub fn start_as(&mut self, command: Command, test_dir: &TestDir) -> &Process {
         assert!(self.process.is_none(), "{} is already running", self.address());
         let name = format!("server-{}", self.port);
-        self.process.insert(Process::spawn(command, &name, &scene.record(&name)))
+        self.process.insert(Process::spawn(command, &name, &test_dir.record(&name)))
     }
 
     pub const fn is_running(&self) -> bool {
@@ -131,9 +131,9 @@ fn shown(seen: &Seen) -> impl Iterator<Item = String> {
 }
 
 /// Starts a server that must end with an error.
-pub fn refused(scene: &Scene, server: &mut Server) -> super::Ended {
+pub fn refused(test_dir: &TestDir, server: &mut Server) -> super::Ended {
     let command = format!("{:?}", server.command());
-    let seen = server.start(scene).ends_within(super::TIMEOUT);
+    let seen = server.start(test_dir).ends_within(super::TIMEOUT);
     let seen = seen
         .unwrap_or_else(|| panic!("the server still runs; {}", server.process().seen().story()));
     server.ended(seen.clone());

@@ -15,12 +15,12 @@ static CLUSTER_ENDED: Condvar = Condvar::new();
 
 /// A folder on the same disk as the build, and a permit to run a cluster. The folder is removed at
 /// the end, unless the test failed.
-pub struct Scene {
+pub struct TestDir {
     dir: TempDir,
     records: AtomicU64,
 }
 
-impl Scene {
+impl TestDir {
     /// Waits for a permit.
     #[expect(clippy::new_without_default, reason = "it may wait for minutes")]
     pub fn new() -> Self {
@@ -48,7 +48,7 @@ impl Scene {
     }
 }
 
-impl Drop for Scene {
+impl Drop for TestDir {
     fn drop(&mut self) {
         *CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
         CLUSTER_ENDED.notify_all();

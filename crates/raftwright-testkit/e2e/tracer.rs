@@ -4,19 +4,19 @@ use std::path::Path;
 use std::process::Command;
 
 use super::process::{Process, Signal, clean};
-use super::{Scene, Server};
+use super::{Server, TestDir};
 
 /// Injects faults into the system calls of a running server until this value is dropped.
 pub struct Tracer(Process);
 
 impl Tracer {
     /// Injects `fault` from now on, in the syntax of `strace --inject`.
-    pub fn attach(scene: &Scene, server: &Server, fault: &str) -> Self {
+    pub fn attach(test_dir: &TestDir, server: &Server, fault: &str) -> Self {
         let mut command = clean("strace");
         command.args(["-f", "-e", &traced(fault), "-e", &format!("inject={fault}")]);
         command.args(["-o", "/dev/null", "-p", &server.process().pid().to_string()]);
         let name = format!("strace-{}", server.port);
-        let process = Process::spawn(command, &name, &scene.record(&name));
+        let process = Process::spawn(command, &name, &test_dir.record(&name));
         process.wait_err(" attached");
         Self(process)
     }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftwright_log::is_data_dir;
 use raftwright_log::{
-    DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_state_machine_name,
+    DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_data_dir,
+    is_state_machine_name,
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Instant;
 
-use raftwright_testkit::e2e::{Ended, Machines, Process, Scene, Signal, TIMEOUT, require, run};
+use raftwright_testkit::e2e::{Ended, Machines, Process, Signal, TIMEOUT, TestDir, require, run};
 use raftwright_testkit::{in_project, profile_dir};
 
 /// Names of the machines. The last one is that of the plain prompt.
@@ -25,7 +25,7 @@ struct Shell {
 struct Guide {
     shells: [Shell; NAMES.len()],
     machines: Machines,
-    scene: Scene,
+    test_dir: TestDir,
     join_token: String,
     cluster_id: String,
 }
@@ -51,12 +51,12 @@ fn the_commands_of_the_guide_work_as_shown() {
 
 impl Guide {
     fn new() -> Self {
-        let scene = Scene::new();
-        fs::write(scene.join("hosts"), Machines::hosts(&NAMES) + "127.0.0.1 localhost\n")
+        let test_dir = TestDir::new();
+        fs::write(test_dir.join("hosts"), Machines::hosts(&NAMES) + "127.0.0.1 localhost\n")
             .expect("written");
-        NAMES.iter().for_each(|name| fs::create_dir(scene.join(name)).expect("created"));
+        NAMES.iter().for_each(|name| fs::create_dir(test_dir.join(name)).expect("created"));
         let (shells, machines) = (Default::default(), Machines::new(NAMES.len()));
-        Self { shells, machines, scene, join_token: String::new(), cluster_id: String::new() }
+        Self { shells, machines, test_dir, join_token: String::new(), cluster_id: String::new() }
     }
 
     fn enter(&mut self, place: usize, line: &str, shown: &[&str]) {
@@ -70,7 +70,7 @@ impl Guide {
             ["export", ..] => self.shells[place].exports += &format!("{line}\n"),
             ["sqlite-service", address, .., "&"] => {
                 let command = self.command(place, &format!("exec {}", line.trim_end_matches('&')));
-                let job = Process::spawn(command, &line, &self.scene.record(NAMES[place]));
+                let job = Process::spawn(command, &line, &self.test_dir.record(NAMES[place]));
                 job.wait("that it serves", |seen| seen.out.first().map(drop));
                 self.shells[place].job = Some(job);
                 self.shells[place].starting = Some(address.to_owned());
@@ -133,11 +133,11 @@ impl Guide {
     }
 
     fn execute(&self, place: usize, line: &str) -> Ended {
-        run(&self.scene, self.command(place, line))
+        run(&self.test_dir, self.command(place, line))
     }
 
     fn command(&self, place: usize, line: &str) -> Command {
-        let (hosts, home) = (self.scene.join("hosts"), self.scene.join(NAMES[place]));
+        let (hosts, home) = (self.test_dir.join("hosts"), self.test_dir.join(NAMES[place]));
         let script = format!("PATH=$PROGRAMS:$PATH\n{}{line}", self.shells[place].exports);
         let mut command = self.machines.command_with_hosts(place + 1, &hosts, "sh");
         command.args(["-ec", &script]).current_dir(&home).env("HOME", &home);

@@ -14,7 +14,7 @@ fn empty(cluster: &mut Cluster, at: usize) {
         cluster.servers[at].kill();
     }
     fs::remove_dir_all(cluster.servers[at].dir()).expect("removed");
-    cluster.servers[at].start(&cluster.scene);
+    cluster.servers[at].start(&cluster.test_dir);
 }
 
 /// Repeats a command until its output contains this text, because servers need a moment to notice
@@ -22,7 +22,7 @@ fn empty(cluster: &mut Cluster, at: usize) {
 fn ask(cluster: &Cluster, verb: &str, endpoints: &str, wanted: &str) -> Ended {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let asked = run(&cluster.scene, raft([verb, "--endpoints", endpoints]));
+        let asked = run(&cluster.test_dir, raft([verb, "--endpoints", endpoints]));
         if asked.out.contains(wanted) || asked.err.contains(wanted) {
             return asked.exits(3);
         }
@@ -45,14 +45,14 @@ fn commands(text: &str) -> Vec<String> {
 /// Runs a printed command.
 fn follow(cluster: &Cluster, command: &str) -> Ended {
     let rest = command.strip_prefix("raft ").expect("a command of this program");
-    run(&cluster.scene, shell(&format!("$RAFT {rest}")))
+    run(&cluster.test_dir, shell(&format!("$RAFT {rest}")))
 }
 
 /// Waits until `raft status` reports no problem.
 fn wait_until_well(cluster: &Cluster) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = run(&cluster.scene, raft(["status", "--endpoints", &cluster.list]));
+        let status = run(&cluster.test_dir, raft(["status", "--endpoints", &cluster.list]));
         if status.code == Some(0) {
             return;
         }
@@ -63,7 +63,7 @@ fn wait_until_well(cluster: &Cluster) {
 #[test]
 fn the_hint_for_a_member_without_data_replaces_it() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     let emptied = cluster.follower();
     empty(&mut cluster, emptied);
     let status = ask(&cluster, "status", &cluster.list, "raft member replace ");
@@ -77,12 +77,12 @@ fn the_hint_for_a_member_without_data_replaces_it() {
 fn the_hint_of_a_waiting_server_adds_it() {
     let mut cluster = Cluster::start(3);
     let new = cluster.newcomer();
-    cluster.servers[new].start(&cluster.scene).wait_err("waiting to be added");
+    cluster.servers[new].start(&cluster.test_dir).wait_err("waiting to be added");
     let all = format!("{},{}", cluster.list, cluster.servers[new].address());
     let status = ask(&cluster, "status", &all, "raft -C addserver ");
     follow(&cluster, &last_command(&status.err, "raft -C addserver ")).exits(0);
     wait_until_well(&cluster);
-    append(&cluster.scene, "count", cluster.port(new));
+    append(&cluster.test_dir, "count", cluster.port(new));
     cluster.servers[new].wait_shown("Count 1");
 }
 
@@ -90,7 +90,7 @@ fn the_hint_of_a_waiting_server_adds_it() {
 fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
     let mut cluster = Cluster::start(3);
     let (removed, leader) = (cluster.follower(), cluster.leader());
-    remove(&cluster.scene, cluster.port(removed), cluster.port(leader)).exits(0);
+    remove(&cluster.test_dir, cluster.port(removed), cluster.port(leader)).exits(0);
     empty(&mut cluster, removed);
     let hint = cluster.servers[removed].process().wait_err("it waits to be added: ");
     follow(&cluster, &last_command(&hint, "raft ")).exits(0);
@@ -101,7 +101,7 @@ fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
 fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
     let mut cluster = Cluster::start(3);
     let (old, new) = (cluster.follower(), cluster.newcomer());
-    cluster.servers[new].start(&cluster.scene).wait_err("is no member of the cluster");
+    cluster.servers[new].start(&cluster.test_dir).wait_err("is no member of the cluster");
     let [old_address, new_address] = [old, new].map(|at| cluster.servers[at].address());
     let ask =
         |verb: &str| follow(&cluster, &format!("raft member {verb} --endpoints {}", cluster.list));
@@ -113,7 +113,7 @@ fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
 #[test]
 fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     // The log of the leader contains all acknowledged entries.
     let left = cluster.leader();
     let lost: Vec<usize> = (0..3).filter(|at| *at != left).collect();
@@ -133,7 +133,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     // Another command that cannot help prints the right hint too.
     let (address, others) = (cluster.servers[lost[0]].address(), cluster.servers[left].address());
     let args = ["member", "replace", &address, &address, "--endpoints", &others];
-    let replace = run(&cluster.scene, raft(args.iter().chain(&["--timeout", "2s"])));
+    let replace = run(&cluster.test_dir, raft(args.iter().chain(&["--timeout", "2s"])));
     replace.exits(4).says(["raft recover "]);
 
     let advice = commands(&status.err);
@@ -144,7 +144,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     // contains the option that skips the question.
     let unasked = follow(&cluster, recover).exits(2);
     follow(&cluster, &last_command(&unasked.err, "raft recover ")).exits(0);
-    cluster.servers[left].start(&cluster.scene);
+    cluster.servers[left].start(&cluster.test_dir);
     for command in add {
         follow(&cluster, command).exits(0);
     }

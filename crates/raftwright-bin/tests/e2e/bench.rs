@@ -14,7 +14,7 @@ fn a_stopped_member_does_not_distort_the_load_of_the_others() {
     cluster.servers[(leader + 1) % 3].kill();
     let load = ["bench", "get", "--keys", "10", "--clients", "1", "--duration", "1s"];
     let args = load.into_iter().chain(["-o", "json", "--endpoints", &cluster.list]);
-    let ended = run(&cluster.scene, raft(args)).exits(0);
+    let ended = run(&cluster.test_dir, raft(args)).exits(0);
     let report: Value = serde_json::from_str(&ended.out).expect("JSON");
     let servers = report["servers"].as_array().expect("a list");
     assert_eq!(servers.len(), 2, "{report}");

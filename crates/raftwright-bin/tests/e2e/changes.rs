@@ -12,7 +12,7 @@ use raftwright_testkit::e2e::{
 fn member(cluster: &Cluster, args: &[&str]) -> Ended {
     let endpoints = address_list(&cluster.running());
     let args = [&["member"], args, &["--endpoints", &endpoints]].concat();
-    run(&cluster.scene, raft(args))
+    run(&cluster.test_dir, raft(args))
 }
 
 /// The row of the member with this address.
@@ -31,7 +31,7 @@ fn votes(cluster: &Cluster, address: &str) -> bool {
 fn wipe(cluster: &mut Cluster, at: usize) {
     cluster.servers[at].kill();
     fs::remove_dir_all(cluster.servers[at].dir()).expect("removed");
-    cluster.servers[at].start(&cluster.scene);
+    cluster.servers[at].start(&cluster.test_dir);
 }
 
 #[test]
@@ -47,20 +47,20 @@ fn a_demoted_member_receives_entries_and_has_no_vote() {
     assert!(again.out.contains("already a learner"), "{again:?}");
 
     // Two voters are left, and both are needed. The learner does not count.
-    append(&cluster.scene, "count", cluster.port(demoted));
+    append(&cluster.test_dir, "count", cluster.port(demoted));
     cluster.servers[demoted].wait_shown("Count 1");
     let rest: Vec<usize> = (0..3).filter(|at| *at != demoted).collect();
     cluster.servers[rest[0]].kill();
     let asked = address_list(&cluster.running());
     let lost = ["-C", "clientcommand", "-m", "lost", "-S", &asked, "--timeout", "3s"];
-    run(&cluster.scene, raft(lost)).shows_nothing();
+    run(&cluster.test_dir, raft(lost)).shows_nothing();
     cluster.start_all();
 
     let added = member(&cluster, &["add", &address]).exits(0);
     assert_eq!(added.out, format!("added {address} as member {}\n", &name[1..]));
     assert!(votes(&cluster, &address));
     cluster.servers[rest[0]].kill();
-    append(&cluster.scene, "two-of-three", cluster.port(demoted));
+    append(&cluster.test_dir, "two-of-three", cluster.port(demoted));
     cluster.start_all();
     messages_at_the_end(&cluster);
 }
@@ -72,13 +72,13 @@ fn a_demoted_leader_transfers_leadership_first() {
     member(&cluster, &["demote", &leader]).exits(0);
     assert!(!votes(&cluster, &leader));
     assert_ne!(cluster.servers[cluster.leader()].address(), leader);
-    append(&cluster.scene, "on", cluster.port(0));
+    append(&cluster.test_dir, "on", cluster.port(0));
 }
 
 #[test]
 fn a_wiped_member_is_replaced_at_its_address() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     let wiped = cluster.follower();
     let (port, address) = (cluster.port(wiped), cluster.servers[wiped].address());
     let old = cluster.id_of(port).expect("a member");
@@ -101,7 +101,7 @@ fn a_wiped_member_is_replaced_at_its_address() {
     // The new member counts as a voter: with it, the cluster survives the loss of another member.
     let other = (0..3).find(|at| *at != wiped).expect("another");
     cluster.servers[other].kill();
-    append(&cluster.scene, "two-of-three", port);
+    append(&cluster.test_dir, "two-of-three", port);
     cluster.start_all();
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["precious", "two-of-three"], "{all:?}");
@@ -110,7 +110,7 @@ fn a_wiped_member_is_replaced_at_its_address() {
 #[test]
 fn a_dead_member_is_replaced_with_another_server() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     // The member may even be the leader.
     let dead = cluster.leader();
     let old = cluster.servers[dead].address();
@@ -119,11 +119,11 @@ fn a_dead_member_is_replaced_with_another_server() {
     let absent = member(&cluster, &["replace", &old, &new]).exits(1).shows_nothing();
     absent.says([new.clone(), format!("-p '{new}'")]);
 
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     cluster.servers[dead].kill();
     let rest: Vec<u16> = (0..3).filter(|at| *at != dead).map(|at| cluster.port(at)).collect();
     let asked = ["member", "replace", &old, &new, "--endpoints", &address_list(&rest)];
-    let replaced = run(&cluster.scene, raft(asked)).exits(0);
+    let replaced = run(&cluster.test_dir, raft(asked)).exits(0);
     assert!(
         replaced.out.starts_with(&format!("replaced {old}, which was member ")),
         "{replaced:?}"
@@ -138,8 +138,8 @@ fn a_dead_member_is_replaced_with_another_server() {
     }
 
     // When the replaced member returns, it learns about its removal and does not take part.
-    cluster.servers[dead].start(&cluster.scene).wait_err("removed");
-    append(&cluster.scene, "on", rest[0]);
+    cluster.servers[dead].start(&cluster.test_dir).wait_err("removed");
+    append(&cluster.test_dir, "on", rest[0]);
     cluster.servers[dead].kill();
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["precious", "on"], "{all:?}");
@@ -148,7 +148,7 @@ fn a_dead_member_is_replaced_with_another_server() {
 #[test]
 fn a_member_can_move_to_another_address() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     let moved = cluster.follower();
     let (old, dir) = (cluster.servers[moved].address(), cluster.servers[moved].dir().to_owned());
     let id = cluster.id_of(cluster.port(moved)).expect("a member");
@@ -158,18 +158,18 @@ fn a_member_can_move_to_another_address() {
     let new = format!(":{port}");
     // The other members do not know the new address yet.
     cluster.servers[moved].terminate();
-    let refused = run(&cluster.scene, there().command()).exits(10).shows_nothing();
+    let refused = run(&cluster.test_dir, there().command()).exits(10).shows_nothing();
     refused.says([&*old, &*new, "start it with --moved"]);
 
     cluster.start_all();
-    append(&cluster.scene, "connected", cluster.port(moved));
+    append(&cluster.test_dir, "connected", cluster.port(moved));
     let updated = member(&cluster, &["update", &old, &new]).exits(0).says([format!("-p '{new}'")]);
     assert_eq!(updated.out, format!("member {id} is at {new} now\n"));
     cluster.servers[moved].process().wait_err(&new);
     cluster.servers[moved].terminate();
     cluster.servers[moved] = there();
     cluster.start_all();
-    append(&cluster.scene, "count", port);
+    append(&cluster.test_dir, "count", port);
     cluster.servers[moved].wait_shown("Count 3");
     assert_eq!(cluster.id_of(port), Some(id));
     // From now on, the directory contains the new address.
@@ -178,8 +178,8 @@ fn a_member_can_move_to_another_address() {
     cluster.servers[moved].kill();
     let other = (0..3).find(|at| *at != moved).expect("another");
     cluster.servers[other].kill();
-    cluster.servers[moved].start(&cluster.scene);
-    append(&cluster.scene, "two-of-three", port);
+    cluster.servers[moved].start(&cluster.test_dir);
+    append(&cluster.test_dir, "two-of-three", port);
     cluster.start_all();
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..4], ["precious", "connected", "count", "two-of-three"], "{all:?}");
@@ -195,11 +195,11 @@ fn the_address_of_a_stopped_member_can_change() {
     let new = format!(":{port}");
     member(&cluster, &["update", &old, &new]).exits(0);
     let mut server = Server::with_dir(&cluster.list, port, &dir);
-    run(&cluster.scene, server.command()).exits(10).says(["--moved"]);
+    run(&cluster.test_dir, server.command()).exits(10).says(["--moved"]);
     server.add_arguments(&["--moved"]);
     cluster.servers[moved] = server;
     cluster.start_all();
-    append(&cluster.scene, "count", port);
+    append(&cluster.test_dir, "count", port);
     cluster.servers[moved].wait_shown("Count 1");
     messages_at_the_end(&cluster);
 }
@@ -225,7 +225,7 @@ fn a_dry_run_changes_nothing_and_shows_the_majorities() {
     let new = cluster.servers[newcomer].address();
     let absent = member(&cluster, &["replace", &follower, &new, "--dry-run"]);
     absent.exits(1).shows_nothing().says([&new]);
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     let rehearsed = member(&cluster, &["replace", &follower, &new, "--dry-run", "-o", "json"]);
     let rehearsed: Value = serde_json::from_str(&rehearsed.exits(0).out).expect("JSON");
     assert_eq!(rehearsed["dry_run"], true);

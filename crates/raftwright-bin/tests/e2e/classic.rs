@@ -12,10 +12,10 @@ const SHOWN: [&str; 3] = ["Count 2", "Logs [I like beer. count print]", "Count 4
 
 /// Appends messages at all servers, including `count` and `print`.
 fn walk(cluster: &Cluster) {
-    append(&cluster.scene, "I like beer.", cluster.port(0));
-    append(&cluster.scene, "count", cluster.port(1));
-    append(&cluster.scene, "print", cluster.port(2));
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "I like beer.", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(1));
+    append(&cluster.test_dir, "print", cluster.port(2));
+    append(&cluster.test_dir, "count", cluster.port(0));
     for server in &cluster.servers {
         server.wait_shown(SHOWN[2]);
         assert_eq!(server.shown(), SHOWN, "{}", server.address());
@@ -30,7 +30,7 @@ fn a_message_appended_anywhere_is_processed_by_every_server() {
 #[test]
 fn each_line_begins_with_its_time() {
     let cluster = Cluster::start(1);
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 1");
     let out = cluster.servers[0].process().seen().out;
     let line = String::from_utf8(out[0].clone()).expect("text");
@@ -45,13 +45,13 @@ fn the_time_is_local() {
     let mut command = server.command();
     // In POSIX, the sign is reversed: this means thirteen hours east of Greenwich.
     command.env("TZ", "EAST-13");
-    let record = cluster.scene.record("server");
+    let record = cluster.test_dir.record("server");
     let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
     let east = TimeZone::fixed(offset(13));
     let now =
         || Zoned::now().with_time_zone(east.clone()).strftime("%Y/%m/%d %H:%M:%S").to_string();
     let before = now();
-    append(&cluster.scene, "count", server.port);
+    append(&cluster.test_dir, "count", server.port);
     let line = process.wait("a line", |seen| seen.out.first().cloned());
     let after = now();
     let stamp = String::from_utf8(line[..19].to_vec()).expect("text");
@@ -64,8 +64,8 @@ fn the_client_names_the_leader_and_the_index() {
     // If the leader changes in between, both answers are checked again.
     loop {
         let (leader, follower) = (cluster.leader(), cluster.follower());
-        let forwarded = append(&cluster.scene, "I like beer.", cluster.port(follower));
-        let direct = append(&cluster.scene, "I like wine.", cluster.port(leader));
+        let forwarded = append(&cluster.test_dir, "I like beer.", cluster.port(follower));
+        let direct = append(&cluster.test_dir, "I like wine.", cluster.port(leader));
         let (first, second) = (place(&forwarded.out), place(&direct.out));
         assert!(second.0 > first.0, "{forwarded:?} {direct:?}");
         if cluster.leader() != leader || first.1 != second.1 {
@@ -91,9 +91,9 @@ fn a_server_is_added_and_removed() {
     let newcomer = cluster.newcomer();
     let (port, address) = (cluster.port(newcomer), cluster.servers[newcomer].address());
     let server = &mut cluster.servers[newcomer];
-    server.start(&cluster.scene).wait_err(" to be added");
+    server.start(&cluster.test_dir).wait_err(" to be added");
 
-    let added = add(&cluster.scene, port, cluster.port(0)).exits(0);
+    let added = add(&cluster.test_dir, port, cluster.port(0)).exits(0);
     assert!(added.out.starts_with(&format!("added {address}")), "{added:?}");
     let line = format!("Added new peer {address}");
     let expected = [SHOWN.as_slice(), &[&line]].concat();
@@ -101,10 +101,10 @@ fn a_server_is_added_and_removed() {
         server.wait_shown(&line);
         assert_eq!(server.shown(), expected, "{}", server.address());
     }
-    append(&cluster.scene, "count", port);
+    append(&cluster.test_dir, "count", port);
     cluster.servers.iter().for_each(|server| drop(server.wait_shown("Count 5")));
 
-    let removed = remove(&cluster.scene, port, cluster.port(1)).exits(0);
+    let removed = remove(&cluster.test_dir, port, cluster.port(1)).exits(0);
     assert!(removed.out.starts_with(&format!("removed {address}")), "{removed:?}");
     let gone = format!("Removed peer {address}");
     let expected = [expected.as_slice(), &["Count 5", &gone]].concat();
@@ -119,8 +119,8 @@ fn a_restart_shows_no_line_again() {
     let mut cluster = Cluster::start(3);
     walk(&cluster);
     let newcomer = cluster.newcomer();
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
-    add(&cluster.scene, cluster.port(newcomer), cluster.port(0)).exits(0);
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
+    add(&cluster.test_dir, cluster.port(newcomer), cluster.port(0)).exits(0);
     let line = format!("Added new peer {}", cluster.servers[newcomer].address());
     cluster.servers.iter().for_each(|server| drop(server.wait_shown(&line)));
 
@@ -129,7 +129,7 @@ fn a_restart_shows_no_line_again() {
         assert_eq!(seen.code(), Some(0), "{}", seen.story());
     }
     cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(newcomer));
+    append(&cluster.test_dir, "count", cluster.port(newcomer));
     cluster.servers.iter().for_each(|server| drop(server.wait_shown("Count 5")));
     let expected = [SHOWN.as_slice(), &[&line, "Count 5"]].concat();
     for server in &cluster.servers {
@@ -142,11 +142,11 @@ fn the_modern_commands_do_the_same() {
     let mut cluster = Cluster::start(1);
     let endpoints = cluster.servers[0].address();
     let newcomer = cluster.newcomer();
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     let address = cluster.servers[newcomer].address();
     let verb = |words: &[&str]| {
         let command = raft(words.iter().copied().chain(["--endpoints", &endpoints]));
-        run(&cluster.scene, command).exits(0)
+        run(&cluster.test_dir, command).exits(0)
     };
     for words in [&["append", "I like beer."][..], &["count"], &["print"]] {
         let out = verb(words).out;
@@ -169,12 +169,12 @@ fn the_modern_commands_do_the_same() {
 fn a_server_without_a_list_is_a_cluster_of_one() {
     let cluster = Cluster::new(1);
     let Server { port, .. } = cluster.servers[0];
-    let data = cluster.scene.join("alone");
+    let data = cluster.test_dir.join("alone");
     let mut command = raft(["-p", &port.to_string(), "--data-dir"]);
     command.arg(&data);
-    let record = cluster.scene.record("server");
+    let record = cluster.test_dir.record("server");
     let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
-    append(&cluster.scene, "count", port);
+    append(&cluster.test_dir, "count", port);
     process.wait("the line", |seen| seen.out.first()?.ends_with(b" Count 1").then_some(()));
     process.wait_err("a cluster of one");
     process.wait_err("this machine only");

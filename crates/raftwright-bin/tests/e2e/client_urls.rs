@@ -1,7 +1,7 @@
 //! The commands of `raft` through the client URLs of servers that have etcd's flags, and no secret.
 
 use raftwright_testkit::e2e::as_etcd::{self, READY};
-use raftwright_testkit::e2e::{Ended, Process, Scene, free_ports, logins, raft, run};
+use raftwright_testkit::e2e::{Ended, Process, TestDir, free_ports, logins, raft, run};
 use serde_json::Value;
 
 /// Three members, and the ports for a fourth.
@@ -9,7 +9,7 @@ struct Members {
     running: Vec<Process>,
     clients: [u16; 4],
     peers: [u16; 4],
-    scene: Scene,
+    test_dir: TestDir,
 }
 
 fn url(port: u16) -> String {
@@ -22,7 +22,7 @@ impl Members {
             running: Vec::new(),
             clients: free_ports(),
             peers: free_ports(),
-            scene: Scene::new(),
+            test_dir: TestDir::new(),
         };
         members.running = (0..3).map(|at| members.spawn(at)).collect();
         members.running.iter().for_each(|process| drop(process.wait_err(READY)));
@@ -40,9 +40,9 @@ impl Members {
              --initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}"
         );
         let process = Process::spawn(
-            as_etcd::command(&self.scene, &flags),
+            as_etcd::command(&self.test_dir, &flags),
             "etcd",
-            &self.scene.record("etcd"),
+            &self.test_dir.record("etcd"),
         );
         process.wait_err("data in");
         process
@@ -53,7 +53,7 @@ impl Members {
         let mut command = raft(line.split(' '));
         command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{}", self.clients[0]));
         command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
-        run(&self.scene, command)
+        run(&self.test_dir, command)
     }
 
     fn address(&self, at: usize) -> String {

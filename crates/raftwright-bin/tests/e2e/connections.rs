@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use raftwright_testkit::e2e::etcd::{ask, start_raft};
 use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::http2::{Frame, GOAWAY, Http2, PING, field};
-use raftwright_testkit::e2e::{Cluster, Scene, Signal, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{Cluster, Signal, TestDir, free_ports, http, raft, run};
 
 /// Returns the last stream that a GOAWAY names.
 fn last_stream(frame: &Frame) -> u32 {
@@ -15,8 +15,8 @@ fn last_stream(frame: &Frame) -> u32 {
 
 #[test]
 fn a_server_that_stops_answers_the_calls_on_their_way() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     let mut client = Http2::open(port, 1 << 20);
     client.ask("KV/Put", &field(1, "a"));
     let slow = client.begin("KV/Put");
@@ -45,7 +45,7 @@ fn a_removed_member_sends_its_clients_away() {
     let mut client = Http2::open(ports[leaving], 1 << 20);
     client.ask("KV/Put", &field(1, "a"));
     let address = cluster.servers[leaving].address();
-    run(&cluster.scene, raft(["member", "remove", &address, "--endpoints", &cluster.list]))
+    run(&cluster.test_dir, raft(["member", "remove", &address, "--endpoints", &cluster.list]))
         .exits(0);
     client.wait_for(GOAWAY);
     assert!(Http2::open(ports[leaving], 1 << 20).read().is_none(), "not even settings");
@@ -58,7 +58,7 @@ fn a_removed_member_sends_its_clients_away() {
 #[test]
 fn the_api_is_at_several_addresses_and_a_unix_socket() {
     let mut cluster = Cluster::new(1);
-    let ([one, other, health], path) = (free_ports(), cluster.scene.join("s"));
+    let ([one, other, health], path) = (free_ports(), cluster.test_dir.join("s"));
     let addresses = format!("unix:{},:{one},127.0.0.1:{other}", path.display());
     cluster.servers[0].add_arguments(&["--http", &addresses, "--health", &format!(":{health}")]);
     // The second start finds the socket of the first.
@@ -84,8 +84,8 @@ fn the_api_is_at_several_addresses_and_a_unix_socket() {
 
 #[test]
 fn a_proxy_may_name_any_host_but_a_browser_may_not() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     let status = |line: &str, origin: &str| {
         http::send(port, &format!("{line} HTTP/1.1\r\nHost: etcd\r\n{origin}"), r#"{"key":"YQ=="}"#)
             .status

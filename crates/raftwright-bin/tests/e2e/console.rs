@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
-use raftwright_testkit::e2e::{Scene, TIMEOUT, http};
+use raftwright_testkit::e2e::{TIMEOUT, TestDir, http};
 
 fn decode(key: &Value) -> String {
     String::from_utf8(BASE64_STANDARD.decode(key.as_str().expect("a key")).expect("base64"))
@@ -44,8 +44,8 @@ fn get(port: u16, token: &str, path: &str) -> http::Answer {
 
 #[test]
 fn pages_have_each_key_and_each_folder_once() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     let (mut keys, mut expected) = (Vec::new(), Vec::new());
     for name in (0..120).map(|number| format!("{number:03}")) {
         keys.extend(["", "/", "/a/b", "0"].map(|end| format!("{name}{end}")));
@@ -70,8 +70,8 @@ fn pages_have_each_key_and_each_folder_once() {
 
 #[test]
 fn a_user_learns_nothing_about_other_keys() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     for id in 1..=3 {
         ask(port, "", "lease/grant", &json!({ "ID": id, "TTL": 3600 }).to_string());
     }
@@ -106,8 +106,8 @@ fn a_user_learns_nothing_about_other_keys() {
 
 #[test]
 fn only_an_administrator_gets_the_cluster_and_only_while_the_login_lasts() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     let root = require_logins(port, "app/");
     let alice = log_in(port, "alice");
     for path in ["/v1/status", "/v1/members", "/v1/events", "/v1/log"] {

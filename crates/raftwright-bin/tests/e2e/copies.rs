@@ -36,17 +36,17 @@ fn copy(from: &Path, to: &Path) {
 /// during the copy.
 fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
     let [port] = free_ports();
-    let dir = cluster.scene.join("copy");
+    let dir = cluster.test_dir.join("copy");
     if starts_anew {
         cluster.servers[original].terminate();
         copy(cluster.servers[original].dir(), &dir);
-        cluster.servers[original].start(&cluster.scene);
+        cluster.servers[original].start(&cluster.test_dir);
     } else {
         cluster.servers[original].process().signal(Signal::STOP);
         copy(cluster.servers[original].dir(), &dir);
         cluster.servers[original].process().signal(Signal::CONT);
     }
-    append(&cluster.scene, "both", cluster.port(original));
+    append(&cluster.test_dir, "both", cluster.port(original));
     Server::with_dir(&cluster.list, port, &dir)
 }
 
@@ -75,14 +75,14 @@ fn two_processes_with_one_identity_are_both_refused() {
     let command = raft(["server", "--cluster", &cluster.list, "--listen", &duplicate.address()]);
     let mut command = command;
     command.arg("--data-dir").arg(duplicate.dir());
-    run(&cluster.scene, command).exits(10).shows_nothing().says([
+    run(&cluster.test_dir, command).exits(10).shows_nothing().says([
         &*format!("belongs to the member at {address}"),
         &format!("this server is to listen at {}", duplicate.address()),
         "if the member moved to the new address, start it with --moved",
     ]);
     // With `--moved` the copy runs, and so does the original.
     duplicate.add_arguments(&["--moved"]);
-    duplicate.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
+    duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     let others: Vec<usize> = (0..3).filter(|&at| at != original).collect();
     for &other in &others {
         refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
@@ -91,7 +91,7 @@ fn two_processes_with_one_identity_are_both_refused() {
     cluster.servers[original].process().wait_err(SAME_IDENTITY);
     // `raft why` reports the same.
     let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
-    let why = run(&cluster.scene, raft(args)).exits(3);
+    let why = run(&cluster.test_dir, raft(args)).exits(3);
     let named = format!("the other members refuse {address}: {SAME_IDENTITY}");
     assert!(why.out.lines().any(|line| line.starts_with(&named)), "{why:?}");
     // The other members are a majority.
@@ -105,14 +105,14 @@ fn two_processes_with_one_identity_are_both_refused() {
     cluster.servers[follower].kill();
     let list = address_list(&[cluster.port(leader)]);
     let args = ["append", "unconfirmed", "--endpoints", &list, "--timeout", "4s"];
-    let lost = run(&cluster.scene, raft(args)).shows_nothing();
+    let lost = run(&cluster.test_dir, raft(args)).shows_nothing();
     assert!([Some(4), Some(5)].contains(&lost.code), "{lost:?}");
 
     // When one process has ended, the other one is a member again.
     duplicate.kill();
-    append(&cluster.scene, "welcome-back", cluster.port(original));
+    append(&cluster.test_dir, "welcome-back", cluster.port(original));
     cluster.start_all();
-    append(&cluster.scene, "all-there", cluster.port(follower));
+    append(&cluster.test_dir, "all-there", cluster.port(follower));
     agree(&cluster, &report);
 }
 
@@ -124,7 +124,7 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     let id = cluster.id_of(cluster.port(original)).expect("a member");
     let mut duplicate = copied(&mut cluster, original, true);
     duplicate.add_arguments(&["--moved"]);
-    duplicate.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
+    duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     for other in (0..3).filter(|&at| at != original) {
         refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
     }
@@ -132,34 +132,34 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     duplicate.process().wait_err(SAME_IDENTITY);
     // After the copy has ended, the original is a member again without a restart.
     duplicate.kill();
-    append(&cluster.scene, "welcome-back", cluster.port(original));
+    append(&cluster.test_dir, "welcome-back", cluster.port(original));
 }
 
 #[test]
 fn a_removed_member_does_not_return_by_itself() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "first", cluster.port(0));
+    append(&cluster.test_dir, "first", cluster.port(0));
     let gone = cluster.follower();
     let (port, address) = (cluster.port(gone), cluster.servers[gone].address());
     let id = cluster.id_of(port).expect("a member");
     let others: Vec<u16> = (0..3).filter(|&at| at != gone).map(|at| cluster.port(at)).collect();
     // The member is removed while it is stopped, so it does not know about its removal.
     cluster.servers[gone].kill();
-    remove(&cluster.scene, port, others[0]).exits(0);
-    append(&cluster.scene, "without-it", others[0]);
+    remove(&cluster.test_dir, port, others[0]).exits(0);
+    append(&cluster.test_dir, "without-it", others[0]);
     for _ in 0..2 {
-        let process = cluster.servers[gone].start(&cluster.scene);
+        let process = cluster.servers[gone].start(&cluster.test_dir);
         process.wait_err("removed from its cluster at index ");
         cluster.servers[gone].terminate();
     }
-    cluster.servers[gone].start(&cluster.scene);
+    cluster.servers[gone].start(&cluster.test_dir);
     let args = ["append", "lost", "--endpoints", &address, "--timeout", "20s"];
-    run(&cluster.scene, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
+    run(&cluster.test_dir, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
     let members = cluster.members(&others);
     let rows = members["members"].as_array().expect("a list");
     assert!(rows.iter().all(|row| row["id"] != id), "{members}");
     assert_eq!(rows.len(), 2, "{members}");
-    append(&cluster.scene, "still-without-it", others[1]);
+    append(&cluster.test_dir, "still-without-it", others[1]);
 }
 
 /// A member loses its disk, and an old copy of its directory is used. It lacks entries that the
@@ -169,39 +169,39 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     let mut cluster = Cluster::start(3);
     let original = cluster.follower();
     let [first, second] = [1, 2].map(|step| (original + step) % 3);
-    let backup = cluster.scene.join("backup");
+    let backup = cluster.test_dir.join("backup");
     cluster.servers[original].terminate();
     copy(cluster.servers[original].dir(), &backup);
-    cluster.servers[original].start(&cluster.scene);
-    append(&cluster.scene, "kept", cluster.port(original));
+    cluster.servers[original].start(&cluster.test_dir);
+    append(&cluster.test_dir, "kept", cluster.port(original));
     // One of the other members lacks the next message.
     cluster.servers[first].terminate();
-    append(&cluster.scene, "ACKNOWLEDGED", cluster.port(second));
+    append(&cluster.test_dir, "ACKNOWLEDGED", cluster.port(second));
     cluster.servers[second].kill();
     cluster.servers[original].kill();
     fs::remove_dir_all(cluster.servers[original].dir()).expect("removed");
     copy(&backup, cluster.servers[original].dir());
 
-    cluster.servers[first].start(&cluster.scene);
+    cluster.servers[first].start(&cluster.test_dir);
     for _ in 0..4 {
-        let process = cluster.servers[original].start(&cluster.scene);
+        let process = cluster.servers[original].start(&cluster.test_dir);
         process.wait_err("its data directory is a copy from before start 2");
         let lost = raft(["append", "lost", "--timeout", "1s", "--endpoints", &cluster.list]);
-        run(&cluster.scene, lost).exits(4).shows_nothing();
+        run(&cluster.test_dir, lost).exits(4).shows_nothing();
         cluster.servers[original].terminate();
     }
     // The cluster has a majority again. The copy is still refused, and the printed command solves
     // the problem.
-    cluster.servers[second].start(&cluster.scene);
-    append(&cluster.scene, "together", cluster.port(second));
-    let process = cluster.servers[original].start(&cluster.scene);
+    cluster.servers[second].start(&cluster.test_dir);
+    append(&cluster.test_dir, "together", cluster.port(second));
+    let process = cluster.servers[original].start(&cluster.test_dir);
     let hint = process.wait_err("its data directory is a copy from before start 2");
     let (_, command) = hint.split_once("replace the member: raft ").expect("a command");
     cluster.servers[original].terminate();
     fs::remove_dir_all(cluster.servers[original].dir()).expect("removed");
-    cluster.servers[original].start(&cluster.scene).wait_err("waiting to be replaced");
-    run(&cluster.scene, shell(&format!("$RAFT {command}"))).exits(0);
-    append(&cluster.scene, "again", cluster.port(original));
+    cluster.servers[original].start(&cluster.test_dir).wait_err("waiting to be replaced");
+    run(&cluster.test_dir, shell(&format!("$RAFT {command}"))).exits(0);
+    append(&cluster.test_dir, "again", cluster.port(original));
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..4], ["kept", "ACKNOWLEDGED", "together", "again"], "{all:?}");
 }
@@ -209,7 +209,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
 #[test]
 fn an_unknown_server_cannot_remove_members() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "before", cluster.port(0));
+    append(&cluster.test_dir, "before", cluster.port(0));
     for server in &cluster.servers {
         let (_, welcome) = Wire::dial_as(server.port, Role::Client, PeerIdentity::default())
             .expect("a running server");
@@ -224,7 +224,7 @@ fn an_unknown_server_cannot_remove_members() {
         }
         server.process().wait_err("says that this member was removed from its cluster");
     }
-    append(&cluster.scene, "after", cluster.port(1));
+    append(&cluster.test_dir, "after", cluster.port(1));
     cluster.kill_all();
     cluster.start_all();
     let all = messages_at_the_end(&cluster);

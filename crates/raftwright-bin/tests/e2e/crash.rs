@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use raftwright_testkit::e2e::{Cluster, Dice, Load, Signal, agree, append};
+use raftwright_testkit::e2e::{Cluster, Load, Rng, Signal, agree, append};
 
 #[test]
 fn leaders_and_followers_are_killed_under_load() {
@@ -63,7 +63,7 @@ fn a_terminated_leader_transfers_leadership() {
         let seen = cluster.servers[leader].terminate();
         let ended = asked.elapsed();
         assert_eq!(seen.code(), Some(0), "{}", seen.story());
-        append(&cluster.scene, "at-once", cluster.running()[0]);
+        append(&cluster.test_dir, "at-once", cluster.running()[0]);
         eprintln!(
             "the server ended after {ended:?}, and the next write was done after {:?}",
             asked.elapsed()
@@ -80,7 +80,7 @@ fn the_other_members_continue_when_the_leader_is_killed() {
         let leader = cluster.leader();
         let killed = Instant::now();
         cluster.servers[leader].kill();
-        append(&cluster.scene, format!("after-kill-{round}"), cluster.running()[0]);
+        append(&cluster.test_dir, format!("after-kill-{round}"), cluster.running()[0]);
         eprintln!(
             "the leader was killed, and the next write was done after {:?}",
             killed.elapsed()
@@ -101,7 +101,7 @@ fn no_line_is_shown_twice() {
     }
     load.wait_for_more(20);
     let report = load.finish();
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     let all = report.acknowledged.len() + 1;
     let count = |line: &str| line.strip_prefix("Count ").and_then(|count| count.parse().ok());
     let last = |line: &str| count(line).is_some_and(|count: usize| count >= all);
@@ -114,26 +114,26 @@ fn no_line_is_shown_twice() {
 
 #[test]
 fn many_random_faults_lose_no_data() {
-    let mut dice = Dice::new();
+    let mut rng = Rng::new();
     let rounds = if raftwright_testkit::is_long() { 150 } else { 12 };
     let mut cluster = Cluster::start(5);
     let load = Load::start(&cluster.running(), 4);
     for _ in 0..rounds {
-        load.wait_for_more(dice.below(60));
+        load.wait_for_more(rng.below(60));
         // At most two of five servers are down, unless all are killed.
-        let victims = [dice.below(5) as usize, dice.below(5) as usize];
-        match dice.below(8) {
+        let victims = [rng.below(5) as usize, rng.below(5) as usize];
+        match rng.below(8) {
             0 => cluster.kill_all(),
             1 | 2 => drop(cluster.servers[victims[0]].terminate()),
             3 | 4 => {
                 let stopped = victims.map(|at| cluster.servers[at].process());
                 stopped.iter().for_each(|process| process.signal(Signal::STOP));
-                load.wait_for_more(dice.below(60));
+                load.wait_for_more(rng.below(60));
                 stopped.iter().for_each(|process| process.signal(Signal::CONT));
             }
             _ => {
                 cluster.servers[victims[0]].kill();
-                load.wait_for_more(dice.below(60));
+                load.wait_for_more(rng.below(60));
                 if victims[0] != victims[1] {
                     cluster.servers[victims[1]].kill();
                 }

@@ -26,8 +26,8 @@ fn with_descriptors(server: &Server, count: u32) -> Command {
 fn too_many_connections_are_closed_and_the_log_still_works() {
     let mut cluster = Cluster::new(1);
     let command = with_descriptors(&cluster.servers[0], 256);
-    cluster.servers[0].start_as(command, &cluster.scene);
-    append(&cluster.scene, "first", cluster.port(0));
+    cluster.servers[0].start_as(command, &cluster.test_dir);
+    append(&cluster.test_dir, "first", cluster.port(0));
     // Large messages, so that the log needs new segments.
     let message = |client, count| format!("m{client}-{count}-{}", "x".repeat(30_000));
     let load = Load::of(&cluster.running(), 2, message);
@@ -38,7 +38,7 @@ fn too_many_connections_are_closed_and_the_log_still_works() {
     load.wait_for_more(200);
     drop(crowd);
     let report = load.finish();
-    append(&cluster.scene, "in-again", cluster.port(0));
+    append(&cluster.test_dir, "in-again", cluster.port(0));
     let seen = cluster.servers[0].process().seen();
     let lacks = |line: &String| line.contains("Too many open files");
     assert!(!seen.err.iter().any(lacks), "{}", seen.story());
@@ -56,7 +56,7 @@ fn strangers_at_all_ports_lock_nobody_out_and_leave_the_log_its_files() {
         &format!(":{health}"),
     ]);
     let command = with_descriptors(&cluster.servers[0], 256);
-    cluster.servers[0].start_as(command, &cluster.scene).wait_err("this server leads");
+    cluster.servers[0].start_as(command, &cluster.test_dir).wait_err("this server leads");
     let mut client = Http2::open(http, 1 << 20);
     client.ask("KV/Put", &field(1, "a"));
     let dial = |port| TcpStream::connect(("127.0.0.1", port)).expect("accepted");
@@ -68,5 +68,5 @@ fn strangers_at_all_ports_lock_nobody_out_and_leave_the_log_its_files() {
     });
     Http2::open(http, 1 << 20).ask("KV/Put", &field(1, "a"));
     assert_eq!([http, health].map(|port| get(port, "/livez").0), [200, 200]);
-    append(&cluster.scene, "beer", cluster.port(0));
+    append(&cluster.test_dir, "beer", cluster.port(0));
 }

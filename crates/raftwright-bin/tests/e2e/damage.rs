@@ -56,7 +56,7 @@ impl Three {
 
     fn ask(&self, member: usize, line: &str) -> Ended {
         let line = format!("{line} --endpoints {}", self.address(member));
-        run(&self.cluster.scene, raft(line.split(' ')))
+        run(&self.cluster.test_dir, raft(line.split(' ')))
     }
 
     fn wait_for_answer(&self, member: usize, line: &str, text: &str) -> String {
@@ -86,7 +86,7 @@ impl Three {
     }
 
     fn restart(&mut self, member: usize, says: &str) {
-        self.cluster.servers[member].start(&self.cluster.scene).wait_err(says);
+        self.cluster.servers[member].start(&self.cluster.test_dir).wait_err(says);
     }
 
     fn wait_for_repair(&self, member: usize, count: u64) {
@@ -105,7 +105,7 @@ fn waiting_for_the_good_copy() -> Three {
     let mut three = Three::after_a_write_to_two();
     three.block(BAD, "precious").as_last_write().flip();
     let verify = format!("$RAFT log verify {}", three.cluster.servers[BAD].dir().display());
-    run(&three.cluster.scene, shell(&verify)).exits(7).says(["may have been acknowledged"]);
+    run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["may have been acknowledged"]);
     three.restart(BAD, "the last write of this member is damaged");
     three.cluster.servers[BAD].kill();
     three.restart(BAD, "the last write of this member is damaged");
@@ -181,20 +181,20 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     }
     three.cluster.servers[GOOD].kill();
 
-    let scene = &three.cluster.scene;
-    let copy = scene.join("copy");
+    let test_dir = &three.cluster.test_dir;
+    let copy = test_dir.join("copy");
     let [port] = free_ports();
     let dir = three.cluster.servers[GOOD].dir().display();
     let line =
         format!("cp -a {dir} {0} && $RAFT recover {0} --force-new-cluster --yes", copy.display());
-    run(scene, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
+    run(test_dir, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
     let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
     reader.add_arguments(&["--moved"]);
-    reader.start(scene).wait_err("leads in term");
-    run(scene, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
+    reader.start(test_dir).wait_err("leads in term");
+    run(test_dir, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
 
     three.block(GOOD, "first").flip();
-    run(scene, three.cluster.servers[GOOD].command()).exits(7).says(["has contradicted"]);
+    run(test_dir, three.cluster.servers[GOOD].command()).exits(7).says(["has contradicted"]);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     three.wait_for_repair(BAD, 1);
     let verify =
         format!("$RAFT log verify {}/damaged-*", three.cluster.servers[BAD].dir().display());
-    run(&three.cluster.scene, shell(&verify)).exits(7).says(["the log is damaged"]);
+    run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["the log is damaged"]);
     // It votes again.
     three.cluster.servers[GOOD].kill();
     three.put("later");
@@ -238,16 +238,16 @@ fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
     }
     let command = format!("member replace '{0}' '{0}' --endpoints ", three.address(BAD));
     let cluster = &mut three.cluster;
-    let ended = run(&cluster.scene, cluster.servers[BAD].command()).exits(7);
+    let ended = run(&cluster.test_dir, cluster.servers[BAD].command()).exits(7);
     let ended = ended.says(["3 times already", "empty directory (--data-dir)", &command]);
 
     // Carries out both steps of the hint.
     cluster.servers[BAD] =
-        Server::with_dir(&cluster.list, cluster.port(BAD), &cluster.scene.join("empty"));
-    cluster.servers[BAD].start(&cluster.scene).wait_err("waiting to be ");
+        Server::with_dir(&cluster.list, cluster.port(BAD), &cluster.test_dir.join("empty"));
+    cluster.servers[BAD].start(&cluster.test_dir).wait_err("waiting to be ");
     let (_, rest) = ended.err.split_once(&command).expect("the command");
     let endpoints = rest.lines().next().expect("the endpoints");
-    run(&cluster.scene, shell(&format!("$RAFT {command}{endpoints}"))).exits(0);
+    run(&cluster.test_dir, shell(&format!("$RAFT {command}{endpoints}"))).exits(0);
     three.ask(BAD, "get first").exits(0);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::{
-    Pidfd, Process, Scene, Signal, TIMEOUT, append, own_dev_ports, raft, run, share_dev_ports,
+    Pidfd, Process, Signal, TIMEOUT, TestDir, append, own_dev_ports, raft, run, share_dev_ports,
 };
 
 /// A row of the table.
@@ -35,18 +35,18 @@ struct Dev {
 }
 
 /// Starts a local cluster. Others may run at the same time.
-fn begin(scene: &Scene, args: &[&str]) -> Begun {
-    begin_with(share_dev_ports(), scene, args)
+fn begin(test_dir: &TestDir, args: &[&str]) -> Begun {
+    begin_with(share_dev_ports(), test_dir, args)
 }
 
-fn begin_with(ports: File, scene: &Scene, args: &[&str]) -> Begun {
-    let process = Process::spawn(command(scene, args), "raft dev", &scene.record("dev"));
+fn begin_with(ports: File, test_dir: &TestDir, args: &[&str]) -> Begun {
+    let process = Process::spawn(command(test_dir, args), "raft dev", &test_dir.record("dev"));
     Begun { process, ports }
 }
 
-fn command(scene: &Scene, args: &[&str]) -> Command {
+fn command(test_dir: &TestDir, args: &[&str]) -> Command {
     let mut command = raft(["dev"].iter().chain(args));
-    command.env("TMPDIR", scene.path());
+    command.env("TMPDIR", test_dir.path());
     command
 }
 
@@ -80,8 +80,8 @@ fn row(line: &str) -> Option<Row> {
 }
 
 impl Dev {
-    fn start(scene: &Scene, args: &[&str]) -> Self {
-        shown(begin(scene, args), 3)
+    fn start(test_dir: &TestDir, args: &[&str]) -> Self {
+        shown(begin(test_dir, args), 3)
     }
 
     fn assert_children_end(&self) {
@@ -99,17 +99,17 @@ impl Dev {
         String::from_utf8_lossy(&line).split("127.0.0.1:").skip(1).map(port).collect()
     }
 
-    fn append_everywhere(&self, scene: &Scene) {
-        self.rows.iter().for_each(|row| drop(append(scene, "beer", row.port)));
+    fn append_everywhere(&self, test_dir: &TestDir) {
+        self.rows.iter().for_each(|row| drop(append(test_dir, "beer", row.port)));
     }
 }
 
 #[test]
 fn ctrl_c_ends_all_servers_and_removes_their_data() {
-    let scene = Scene::new();
-    let dev = Dev::start(&scene, &[]);
-    dev.append_everywhere(&scene);
-    append(&scene, "print", dev.rows[0].port);
+    let test_dir = TestDir::new();
+    let dev = Dev::start(&test_dir, &[]);
+    dev.append_everywhere(&test_dir);
+    append(&test_dir, "print", dev.rows[0].port);
     for row in &dev.rows {
         // Each line of a server begins with its address.
         let line = |line: &&Vec<u8>| {
@@ -128,17 +128,17 @@ fn ctrl_c_ends_all_servers_and_removes_their_data() {
 
 #[test]
 fn all_servers_end_when_the_parent_is_killed() {
-    let scene = Scene::new();
-    let dev = Dev::start(&scene, &[]);
+    let test_dir = TestDir::new();
+    let dev = Dev::start(&test_dir, &[]);
     dev.process.signal(Signal::KILL);
     dev.assert_children_end();
 }
 
 #[test]
 fn a_server_may_be_killed_and_started_again() {
-    let scene = Scene::new();
-    let dev = Dev::start(&scene, &[]);
-    dev.append_everywhere(&scene);
+    let test_dir = TestDir::new();
+    let dev = Dev::start(&test_dir, &[]);
+    dev.append_everywhere(&test_dir);
     let first = &dev.rows[0];
     dev.children[0].signal(Signal::KILL);
     // The message about the killed server is followed by the command that starts it again.
@@ -146,12 +146,12 @@ fn a_server_may_be_killed_and_started_again() {
         let again = |line: &&String| line.trim_start().contains(" server --cluster ");
         seen.err.iter().find(again).cloned()
     });
-    append(&scene, "the others go on", dev.rows[1].port);
+    append(&test_dir, "the others go on", dev.rows[1].port);
     let mut shell = raftwright_testkit::e2e::shell(&format!("exec {}", line.trim()));
-    shell.env("HOME", scene.path());
-    let again = Process::spawn(shell, "the server", &scene.record("again"));
-    append(&scene, "back", first.port);
-    append(&scene, "count", first.port);
+    shell.env("HOME", test_dir.path());
+    let again = Process::spawn(shell, "the server", &test_dir.record("again"));
+    append(&test_dir, "back", first.port);
+    append(&test_dir, "count", first.port);
     again.wait("its line", |seen| {
         seen.out.iter().any(|line| line.ends_with(b" Count 6")).then_some(())
     });
@@ -159,19 +159,19 @@ fn a_server_may_be_killed_and_started_again() {
 
 #[test]
 fn etcd_clients_go_on_after_a_kill() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     // Under load, an election must not come between the calls.
-    let dev = Dev::start(&scene, &["--election-timeout", "2s"]);
+    let dev = Dev::start(&test_dir, &["--election-timeout", "2s"]);
     let ports = dev.etcd_ports();
     assert_eq!(ports.len(), 3);
-    dev.append_everywhere(&scene);
+    dev.append_everywhere(&test_dir);
     let put = ask(ports[0], "kv/put", r#"{"key":"beer","value":"cold"}"#);
     assert!(put["header"].is_object(), "{put}");
     dev.children[0].signal(Signal::KILL);
     assert!(dev.children[0].ended(TIMEOUT));
     for (row, port) in dev.rows.iter().zip(ports).skip(1) {
         // This waits until the server has a leader again.
-        append(&scene, "the others go on", row.port);
+        append(&test_dir, "the others go on", row.port);
         let found = ask(port, "kv/range", r#"{"key":"beer"}"#);
         assert_eq!(found["kvs"][0]["value"], "Y29sZA==", "{found}");
     }
@@ -179,56 +179,56 @@ fn etcd_clients_go_on_after_a_kill() {
 
 #[test]
 fn ports_in_use_are_skipped() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let alone = own_dev_ports();
     // A server of another test may still hold a port, and release it at any time.
     let take = |port| Some((port, TcpListener::bind(("127.0.0.1", port)).ok()?));
     let taken: Vec<_> = (9990..).step_by(2).filter_map(take).take(2).collect();
-    let dev = shown(begin_with(alone, &scene, &[]), 3);
+    let dev = shown(begin_with(alone, &test_dir, &[]), 3);
     let is_taken = |row: &Row| taken.iter().any(|(port, _)| *port == row.port);
     assert!(!dev.rows.iter().any(is_taken), "{:?}", dev.rows);
-    dev.append_everywhere(&scene);
+    dev.append_everywhere(&test_dir);
 }
 
 #[test]
 fn the_variables_of_another_server_are_ignored() {
-    let (scene, ports) = (Scene::new(), share_dev_ports());
-    let mut command = command(&scene, &[]);
+    let (test_dir, ports) = (TestDir::new(), share_dev_ports());
+    let mut command = command(&test_dir, &[]);
     command.envs([("RAFT_SOURCE", "http://127.0.0.1:1"), ("RAFT_PEER_CERT", "missing.pem")]);
-    let process = Process::spawn(command, "raft dev", &scene.record("dev"));
-    shown(Begun { process, ports }, 3).append_everywhere(&scene);
+    let process = Process::spawn(command, "raft dev", &test_dir.record("dev"));
+    shown(Begun { process, ports }, 3).append_everywhere(&test_dir);
 }
 
 #[test]
 fn two_local_clusters_can_start_at_the_same_time() {
-    let scene = Scene::new();
-    let both = [begin(&scene, &[]), begin(&scene, &[])].map(|begun| shown(begun, 3));
+    let test_dir = TestDir::new();
+    let both = [begin(&test_dir, &[]), begin(&test_dir, &[])].map(|begun| shown(begun, 3));
     let [first, second] = &both;
     let ports =
         |dev: &Dev| dev.rows.iter().map(|row| row.port).chain(dev.etcd_ports()).collect::<Vec<_>>();
     assert!(ports(first).iter().all(|port| !ports(second).contains(port)));
-    both.iter().for_each(|dev| dev.append_everywhere(&scene));
+    both.iter().for_each(|dev| dev.append_everywhere(&test_dir));
 }
 
 #[test]
 fn a_named_folder_keeps_the_data() {
-    let scene = Scene::new();
-    let dir = scene.join("kept");
+    let test_dir = TestDir::new();
+    let dir = test_dir.join("kept");
     let args = ["--dir", dir.to_str().expect("text"), "-n", "2"];
     // The ports are free for a moment between the two runs.
     let alone = own_dev_ports();
     let again = alone.try_clone().expect("the same lock");
-    let dev = shown(begin_with(alone, &scene, &args), 2);
+    let dev = shown(begin_with(alone, &test_dir, &args), 2);
     let kept: Vec<_> = dev.rows.iter().map(|row| row.port).collect();
-    append(&scene, "beer", kept[0]);
+    append(&test_dir, "beer", kept[0]);
     dev.process.signal(Signal::TERM);
     dev.process.wait_end();
     dev.assert_children_end();
     assert!(fs::read_dir(&dir).expect("the folder").next().is_some());
 
-    let dev = shown(begin_with(again, &scene, &args), 2);
+    let dev = shown(begin_with(again, &test_dir, &args), 2);
     assert_eq!(dev.rows.iter().map(|row| row.port).collect::<Vec<_>>(), kept);
-    append(&scene, "count", kept[1]);
+    append(&test_dir, "count", kept[1]);
     dev.process.wait("the line", |seen| {
         seen.out.iter().any(|line| line.ends_with(b" Count 2")).then_some(())
     });
@@ -236,10 +236,10 @@ fn a_named_folder_keeps_the_data() {
 
 #[test]
 fn a_wrong_number_of_servers_is_refused() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     for number in ["0", "10", "many"] {
-        run(&scene, command(&scene, &["-n", number])).exits(2).shows_nothing().says([number]);
+        run(&test_dir, command(&test_dir, &["-n", number])).exits(2).shows_nothing().says([number]);
     }
-    let refused = begin(&scene, &["-o", "json"]).process.ends_within(Duration::from_secs(20));
+    let refused = begin(&test_dir, &["-o", "json"]).process.ends_within(Duration::from_secs(20));
     assert_eq!(refused.expect("an immediate end").code(), Some(2));
 }

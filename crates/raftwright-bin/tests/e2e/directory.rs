@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, Server, append, free_ports, raft, refused, run,
+    Cluster, Process, Server, TestDir, append, free_ports, raft, refused, run,
 };
 
 /// All files below a folder, with their contents.
@@ -28,17 +28,17 @@ fn text(path: &Path) -> String {
 
 #[test]
 fn the_default_directory_is_in_the_home_folder() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let home = scene.join("home");
+    let home = test_dir.join("home");
     fs::create_dir(&home).expect("a folder");
     let start = || {
         let mut command = raft(["-p", &port.to_string()]);
         command.env("HOME", &home);
         command
     };
-    let process = Process::spawn(start(), "the server", &scene.record("server"));
-    append(&scene, "beer", port);
+    let process = Process::spawn(start(), "the server", &test_dir.record("server"));
+    append(&test_dir, "beer", port);
     process.kill();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let ours = home.join(format!(".goraft/{host}_{port}"));
@@ -48,22 +48,22 @@ fn the_default_directory_is_in_the_home_folder() {
     let theirs = home.join(format!(".goraft/another.name_{port}"));
     fs::rename(&ours, &theirs).expect("renamed");
     let before = contents(&home);
-    let stopped = run(&scene, start()).shows_nothing().says([text(&ours), text(&theirs)]);
+    let stopped = run(&test_dir, start()).shows_nothing().says([text(&ours), text(&theirs)]);
     assert_ne!(stopped.code, Some(0));
     assert_eq!(contents(&home), before, "no file was changed");
 }
 
 #[test]
 fn without_a_home_folder_the_directory_is_required() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    run(&scene, raft(["-p", &port.to_string()])).exits(2).shows_nothing().says(["--data-dir"]);
+    run(&test_dir, raft(["-p", &port.to_string()])).exits(2).shows_nothing().says(["--data-dir"]);
 
     let mut command = raft(["-p", &port.to_string()]);
-    command.env("RAFT_DATA_DIR", scene.join("named"));
-    let _process = Process::spawn(command, "the server", &scene.record("server"));
-    append(&scene, "beer", port);
-    assert!(scene.join("named/NODE").exists());
+    command.env("RAFT_DATA_DIR", test_dir.join("named"));
+    let _process = Process::spawn(command, "the server", &test_dir.record("server"));
+    append(&test_dir, "beer", port);
+    assert!(test_dir.join("named/NODE").exists());
 }
 
 #[test]
@@ -92,20 +92,20 @@ fn data_that_other_users_can_access_is_refused() {
         };
         chmod(loose);
         let said = [format!("mode {loose:04o}"), "chmod go= ".into(), text(&dir)];
-        refused(&cluster.scene, &mut cluster.servers[0]).exits(8).says(said);
+        refused(&cluster.test_dir, &mut cluster.servers[0]).exits(8).says(said);
         chmod(mode);
     }
     cluster.start_all();
-    append(&cluster.scene, "private", cluster.port(0));
+    append(&cluster.test_dir, "private", cluster.port(0));
 }
 
 #[test]
 fn the_error_names_a_port_in_use() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
     let _taken = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a free port");
-    let mut server = Server::new(&scene, &format!(":{port}"), port);
-    refused(&scene, &mut server).exits(8).says([format!(":{port}"), "in use".into()]);
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
+    refused(&test_dir, &mut server).exits(8).says([format!(":{port}"), "in use".into()]);
 }
 
 #[test]
@@ -116,10 +116,10 @@ fn a_directory_serves_one_process_at_a_time() {
     for port in [port, cluster.port(0)] {
         let dir = cluster.servers[0].dir();
         let mut second = Server::with_dir(&format!(":{port}"), port, dir);
-        let ended = refused(&cluster.scene, &mut second);
+        let ended = refused(&cluster.test_dir, &mut second);
         ended.exits(9).says([&holder, &cluster.servers[0].address(), &text(dir)]);
     }
-    append(&cluster.scene, "undisturbed", cluster.port(0));
+    append(&cluster.test_dir, "undisturbed", cluster.port(0));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn the_lock_of_a_killed_process_is_released() {
     let mut cluster = Cluster::start(1);
     cluster.servers[0].kill();
     cluster.start_all();
-    append(&cluster.scene, "on", cluster.port(0));
+    append(&cluster.test_dir, "on", cluster.port(0));
 }
 
 #[test]
@@ -137,59 +137,59 @@ fn a_directory_of_another_server_is_refused() {
     let [port] = free_ports();
     let dir = cluster.servers[0].dir().to_owned();
     let mut other = Server::with_dir(&format!(":{port}"), port, &dir);
-    refused(&cluster.scene, &mut other).exits(10).says([
+    refused(&cluster.test_dir, &mut other).exits(10).says([
         &cluster.servers[0].address(),
         &other.address(),
         &text(&dir),
     ]);
     cluster.start_all();
-    append(&cluster.scene, "unharmed", cluster.port(0));
+    append(&cluster.test_dir, "unharmed", cluster.port(0));
 }
 
 #[test]
 fn a_directory_with_unknown_files_is_refused_and_unchanged() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let mut server = Server::new(&scene, &format!(":{port}"), port);
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     fs::create_dir_all(server.dir().join("data")).expect("a folder");
     fs::write(server.dir().join("raft.log"), "of the original program").expect("a file");
     fs::write(server.dir().join("data/1"), "old").expect("a file");
     let before = contents(server.dir());
     let dir = text(server.dir());
-    refused(&scene, &mut server).exits(10).says([&dir, "--data-dir"]);
+    refused(&test_dir, &mut server).exits(10).says([&dir, "--data-dir"]);
     assert_eq!(contents(server.dir()), before);
 }
 
 #[test]
 fn the_error_names_a_directory_that_is_not_writable() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let file = scene.join("a-file");
+    let file = test_dir.join("a-file");
     fs::write(&file, "no folder").expect("a file");
     for dir in [Path::new("/proc/raft"), &file.join("below")] {
         let mut server = Server::with_dir(&format!(":{port}"), port, dir);
-        refused(&scene, &mut server).exits(8).says([text(dir)]);
+        refused(&test_dir, &mut server).exits(8).says([text(dir)]);
     }
     let mut server = Server::with_dir(&format!(":{port}"), port, &file);
-    let ended = refused(&scene, &mut server).says([text(&file)]);
+    let ended = refused(&test_dir, &mut server).says([text(&file)]);
     assert!([Some(8), Some(10)].contains(&ended.code), "{ended:?}");
     assert_eq!(fs::read(&file).expect("still a file"), b"no folder");
 }
 
 #[test]
 fn a_semicolon_in_the_path_does_not_change_the_error() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let dir = scene.join("data; old");
+    let dir = test_dir.join("data; old");
     let mut server = Server::with_dir(&format!(":{port}"), port, &dir);
-    server.start(&scene);
-    append(&scene, "beer", port);
+    server.start(&test_dir);
+    append(&test_dir, "beer", port);
     server.terminate();
     let wal = dir.join("wal");
     fs::remove_dir_all(&wal).expect("removed");
     fs::write(&wal, "a file").expect("written");
     let error = format!("error: {}: cannot sync: Not a directory", text(&wal));
-    refused(&scene, &mut server).exits(8).says([&*error, "hint: check the disk"]);
+    refused(&test_dir, &mut server).exits(8).says([&*error, "hint: check the disk"]);
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn damage_in_the_middle_of_the_log_stops_the_server() {
     let mut cluster = Cluster::start(1);
     for count in 0..20 {
         append(
-            &cluster.scene,
+            &cluster.test_dir,
             format!("precious-{count:02}-{}", "x".repeat(8192)),
             cluster.port(0),
         );
@@ -214,12 +214,12 @@ fn damage_in_the_middle_of_the_log_stops_the_server() {
     fs::write(file, &damaged).expect("written");
 
     let name = file.file_name().expect("a name").to_string_lossy().into_owned();
-    let ended = refused(&cluster.scene, &mut cluster.servers[0]).exits(7).says([&*name]);
+    let ended = refused(&cluster.test_dir, &mut cluster.servers[0]).exits(7).says([&*name]);
     assert!(names_offset_near(&ended.err, at), "byte {at} was changed: {}", ended.err);
     assert!(contents(cluster.servers[0].dir()).contains(&(file.clone(), damaged)), "touched");
     fs::write(file, bytes).expect("written");
     cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 21");
 }
 

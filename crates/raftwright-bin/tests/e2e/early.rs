@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::{
 /// Starts a command that appends `message`, without waiting for its end.
 fn begin(cluster: &Cluster, message: &str, port: u16) -> Process {
     let command = raft(["-C", "clientcommand", "-m", message, "-S", &format!(":{port}")]);
-    Process::spawn(command, message, &cluster.scene.record("client"))
+    Process::spawn(command, message, &cluster.test_dir.record("client"))
 }
 
 fn succeed(command: &Process) {
@@ -63,7 +63,7 @@ fn a_command_is_repeated_at_the_next_server_after_a_crash() {
     let mut asked = vec![cluster.port(follower)];
     asked.extend(cluster.running());
     let asked = address_list(&asked);
-    run(&cluster.scene, raft(["-C", "clientcommand", "-m", "on", "-S", &asked])).exits(0);
+    run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", "on", "-S", &asked])).exits(0);
     assert_once(&cluster, &["on".into()]);
 }
 
@@ -72,7 +72,7 @@ fn a_new_cluster_waits_for_all_of_its_members() {
     let mut cluster = Cluster::new(3);
     let missing = cluster.servers[2].address();
     for at in [0, 1] {
-        cluster.servers[at].start(&cluster.scene);
+        cluster.servers[at].start(&cluster.test_dir);
     }
     for at in [0, 1] {
         let line = cluster.servers[at].process().wait_err("waiting for");
@@ -80,9 +80,9 @@ fn a_new_cluster_waits_for_all_of_its_members() {
     }
     let asked = format!(":{}", cluster.port(0));
     let args = ["-C", "clientcommand", "-m", "lost", "-S", &asked, "--timeout", "1s"];
-    run(&cluster.scene, raft(args)).exits(4).shows_nothing();
+    run(&cluster.test_dir, raft(args)).exits(4).shows_nothing();
     cluster.start_all();
-    append(&cluster.scene, "found", cluster.port(0));
+    append(&cluster.test_dir, "found", cluster.port(0));
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[0], "found", "a refused message was appended: {all:?}");
 }

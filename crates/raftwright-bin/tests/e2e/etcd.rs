@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use raftwright_testkit::e2e::etcd::{ask, start_raft};
-use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
+use raftwright_testkit::e2e::{Cluster, Signal, TIMEOUT, TestDir};
 
 #[test]
 fn a_follower_shows_the_writes_that_it_has_answered() {
@@ -29,8 +29,8 @@ fn a_follower_shows_the_writes_that_it_has_answered() {
 
 #[test]
 fn both_calls_for_a_hash_agree() {
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     ask(port, "kv/put", r#"{"key":"a","value":"1"}"#);
     let of_keys = ask(port, "maintenance/hashkv", "{}");
     assert!(of_keys["hash"].is_u64() && of_keys["compact_revision"] == "-1", "{of_keys}");
@@ -39,8 +39,8 @@ fn both_calls_for_a_hash_agree() {
 
 #[test]
 fn only_programs_for_etcd_can_make_calls() {
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     let send = |request: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
         stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");

@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::logins::{ask, log_in, post};
-use raftwright_testkit::e2e::{Cluster, Ended, Scene, address_list, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, TestDir, address_list, raft, run};
 use raftwright_testkit::in_project;
 
 /// Returns a snapshot of a real etcd. The script beside it shows its content.
@@ -17,11 +17,11 @@ fn snapshot_of_etcd() -> Vec<u8> {
 }
 
 /// Runs `raft snapshot` with a file `etcd.db` that has these bytes.
-fn run_with(scene: &Scene, file: &[u8], line: &str) -> Ended {
-    fs::write(scene.join("etcd.db"), file).expect("written");
+fn run_with(test_dir: &TestDir, file: &[u8], line: &str) -> Ended {
+    fs::write(test_dir.join("etcd.db"), file).expect("written");
     let mut command = raft(["snapshot"].into_iter().chain(line.split_whitespace()));
-    command.current_dir(scene.path());
-    run(scene, command)
+    command.current_dir(test_dir.path());
+    run(test_dir, command)
 }
 
 /// Starts a cluster from a file of etcd. Returns its HTTP ports.
@@ -32,7 +32,8 @@ fn restore(members: usize, file: &[u8], options: &str) -> (Cluster, Vec<u16>) {
     for port in &ports {
         let own = format!("--data-dir data-{port} --listen :{port}");
         let all = format!("--cluster {} --token new", address_list(&ports));
-        run_with(&cluster.scene, file, &format!("restore etcd.db {own} {all} {options}")).exits(0);
+        run_with(&cluster.test_dir, file, &format!("restore etcd.db {own} {all} {options}"))
+            .exits(0);
     }
     cluster.start_all();
     cluster.leader();
@@ -70,7 +71,7 @@ fn three_members_continue_from_a_snapshot_of_etcd_at_a_higher_revision() {
     // The raised revision has no change, and must survive the next backup.
     let (file, revision) = save(port, &log_in(port, "root"));
     assert_eq!(revision, beer["header"]["revision"]);
-    let seen = run_with(&cluster.scene, &file, "inspect etcd.db -o json").exits(0).out;
+    let seen = run_with(&cluster.test_dir, &file, "inspect etcd.db -o json").exits(0).out;
     let seen: Value = serde_json::from_str(&seen).expect("JSON");
     assert_eq!((&seen["keys"], Value::from(seen["revision"].to_string())), (&json!(33), revision));
 }
@@ -98,12 +99,16 @@ fn history_leases_and_passwords_survive_a_backup_of_this_server() {
 
 #[test]
 fn a_file_that_is_refused_leaves_nothing_behind() {
-    let (scene, file) = (Scene::new(), snapshot_of_etcd());
+    let (test_dir, file) = (TestDir::new(), snapshot_of_etcd());
     let restore = "restore etcd.db --data-dir new/data --listen :1";
-    run_with(&scene, &file[..20_000], restore).exits(7).says(["etcd is damaged: it is cut short"]);
-    run_with(&scene, &file[..20_000], "inspect etcd.db").exits(7);
-    run_with(&scene, &file, &format!("{restore} --quota 1000")).exits(1).says(["a higher --quota"]);
-    assert!(!scene.join("new").exists());
+    run_with(&test_dir, &file[..20_000], restore)
+        .exits(7)
+        .says(["etcd is damaged: it is cut short"]);
+    run_with(&test_dir, &file[..20_000], "inspect etcd.db").exits(7);
+    run_with(&test_dir, &file, &format!("{restore} --quota 1000"))
+        .exits(1)
+        .says(["a higher --quota"]);
+    assert!(!test_dir.join("new").exists());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::as_etcd::{READY, command, start};
 use raftwright_testkit::e2e::etcd::ask;
-use raftwright_testkit::e2e::{Process, Scene, TIMEOUT, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, http, raft, run};
 
 /// Flags for the URLs of a server. It advertises the default peer URL.
 fn urls(peer: u16, client: u16) -> String {
@@ -24,20 +24,20 @@ fn put(port: u16) -> Value {
 
 #[test]
 fn tools_can_read_the_version_and_the_help() {
-    let scene = Scene::new();
-    let version = run(&scene, command(&scene, "-version")).exits(0).out;
+    let test_dir = TestDir::new();
+    let version = run(&test_dir, command(&test_dir, "-version")).exits(0).out;
     assert!(version.starts_with("etcd Version: 3."), "{version}");
-    assert_eq!(run(&scene, raft(["etcd", "--version"])).exits(0).out, version);
+    assert_eq!(run(&test_dir, raft(["etcd", "--version"])).exits(0).out, version);
     for flag in ["-h", "--help"] {
-        let help = run(&scene, command(&scene, flag)).exits(0).out;
+        let help = run(&test_dir, command(&test_dir, flag)).exits(0).out;
         assert!(help.contains("\n  --unsafe-no-fsync "), "{help}");
     }
 }
 
 #[test]
 fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
-    let (scene, [peer, client, metrics]) = (Scene::new(), free_ports());
-    let dir = scene.join("default.etcd");
+    let (test_dir, [peer, client, metrics]) = (TestDir::new(), free_ports());
+    let dir = test_dir.join("default.etcd");
     fs::create_dir_all(dir.join("lost+found")).expect("created");
     let flags = format!(
         "{} --unsafe-no-fsync=true -listen-metrics-urls http://localhost:{metrics}",
@@ -47,7 +47,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
         for name in loose {
             fs::set_permissions(dir.join(name), Permissions::from_mode(0o775)).expect("allowed");
         }
-        let server = start(&scene, &flags);
+        let server = start(&test_dir, &flags);
         assert_eq!(put(client), revision);
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
             assert_eq!(http::get(metrics, path).status, 200, "{path}");
@@ -66,7 +66,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
 
 #[test]
 fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed() {
-    let (scene, [a, b, c], clients) = (Scene::new(), free_ports(), free_ports::<3>());
+    let (test_dir, [a, b, c], clients) = (TestDir::new(), free_ports(), free_ports::<3>());
     let url = |port: u16| format!("http://localhost:{port}");
     let cluster = format!("a={},b={},c={}", url(a), url(b), url(c));
     let settings = |name: &str, peer, client| {
@@ -81,7 +81,7 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
         ]
     };
     let flags = settings("a", a, clients[0]).map(|(name, value)| format!("--{name} {value}"));
-    let mut by_variables = command(&scene, "");
+    let mut by_variables = command(&test_dir, "");
     let variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
     by_variables.envs(settings("b", b, clients[1]).map(|(name, value)| (variable(name), value)));
     by_variables.env("ETCD_NAEM", "x").env("ETCD_VERSION", "3.5.0").env("ETCD_WAL_DIR", "");
@@ -89,16 +89,16 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     let more = "wal-dir:\nproxy: 'off'\nlog-outputs: [stderr]\nforce-new-cluster: false\n\
                 watch-progress-notify-interval: 5000000000\nauto-compaction-retention: \"1\"\n\
                 peer-transport-security:\n  cert-file:\n  client-cert-auth: false\n  allowed-cn: []\n";
-    fs::write(scene.join("c.yml"), lines.concat() + more).expect("written");
-    let by_file = command(&scene, "--config-file c.yml --name other");
-    let servers = [command(&scene, &flags.join(" ")), by_variables, by_file]
-        .map(|command| Process::spawn(command, "etcd", &scene.record("etcd")));
+    fs::write(test_dir.join("c.yml"), lines.concat() + more).expect("written");
+    let by_file = command(&test_dir, "--config-file c.yml --name other");
+    let servers = [command(&test_dir, &flags.join(" ")), by_variables, by_file]
+        .map(|command| Process::spawn(command, "etcd", &test_dir.record("etcd")));
     servers.iter().for_each(|server| _ = server.wait_err(READY));
     servers[1].wait_err("ETCD_NAEM is ignored");
     servers[2].wait_err("--name is ignored");
     let mut ids = Vec::new();
     for (name, client) in ["a", "b", "c"].into_iter().zip(clients) {
-        assert!(scene.join(format!("{name}.etcd/NODE")).exists());
+        assert!(test_dir.join(format!("{name}.etcd/NODE")).exists());
         // Without a quorum, too, a member lists itself.
         let list = ask(client, "cluster/member/list", "{}");
         let members = list["members"].as_array().expect("members");
@@ -119,14 +119,14 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     let [removed, _others @ ..] = servers;
     removed.wait_err("stopping, because this server was removed");
     assert_eq!(removed.wait_end().code(), Some(0));
-    run(&scene, command(&scene, &flags.join(" "))).exits(0).says(["was removed"]);
+    run(&test_dir, command(&test_dir, &flags.join(" "))).exits(0).says(["was removed"]);
 }
 
 #[test]
 fn a_flag_that_cannot_have_its_effect_is_refused() {
-    let scene = Scene::new();
-    fs::write(scene.join("empty.yml"), "").expect("written");
-    fs::write(scene.join("crl.yml"), "client-transport-security:\n  crl: x\n").expect("written");
+    let test_dir = TestDir::new();
+    fs::write(test_dir.join("empty.yml"), "").expect("written");
+    fs::write(test_dir.join("crl.yml"), "client-transport-security:\n  crl: x\n").expect("written");
     let https = "--listen-client-urls=https://localhost:1 --cert-file=c --key-file=k";
     let peers = "--initial-advertise-peer-urls=https://localhost:1";
     for (flags, text) in [
@@ -151,25 +151,25 @@ fn a_flag_that_cannot_have_its_effect_is_refused() {
         ("--config-file=empty.yml --client-cert-auth", "move the setting there"),
         ("--config-file=crl.yml", "crl.yml"),
     ] {
-        let mut command = command(&scene, flags);
+        let mut command = command(&test_dir, flags);
         command.env("ETCD_LOG_LEVEL", "info");
-        let ended = run(&scene, command).exits(2).says([text]);
+        let ended = run(&test_dir, command).exits(2).says([text]);
         assert!(!ended.err.contains("secret"), "{ended:?}");
     }
-    assert!(!scene.join("default.etcd").exists());
+    assert!(!test_dir.join("default.etcd").exists());
 }
 
 #[test]
 fn a_data_directory_of_etcd_is_left_as_it_is() {
-    let (scene, [port]) = (Scene::new(), free_ports());
-    let dir = scene.join("old");
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let dir = test_dir.join("old");
     fs::create_dir_all(dir.join("member/snap")).expect("created");
     fs::write(dir.join("member/snap/db"), "data").expect("written");
     fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("allowed");
     let mut plain = raft(["server", "--data-dir", "old", "--listen", &format!(":{port}")]);
-    plain.current_dir(scene.path());
-    for command in [command(&scene, &format!("--data-dir old {}", urls(0, port))), plain] {
-        run(&scene, command)
+    plain.current_dir(test_dir.path());
+    for command in [command(&test_dir, &format!("--data-dir old {}", urls(0, port))), plain] {
+        run(&test_dir, command)
             .exits(10)
             .says(["raft snapshot restore ASIDE/member/snap/db --data-dir 'old'"]);
         assert_eq!(fs::read_dir(&dir).expect("it exists").count(), 1);

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in};
-use raftwright_testkit::e2e::{Cluster, Scene, raft, run, shell};
+use raftwright_testkit::e2e::{Cluster, TestDir, raft, run, shell};
 
 /// Creates root and alice, who may use the keys below `b/`, and requires logins.
 pub(crate) fn require_logins(port: u16) {
@@ -26,8 +26,8 @@ pub(crate) fn require_logins(port: u16) {
 
 #[test]
 fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     require_logins(port);
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     let is_denied = |path, request: &str| {
@@ -59,7 +59,7 @@ fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
     let [address, leader] =
         [leaving, cluster.leader()].map(|server| cluster.servers[server].address());
     let remove = raft(["member", "remove", &address, "--endpoints", &leader]);
-    run(&cluster.scene, remove).exits(0).says(["put a new secret into the file"]);
+    run(&cluster.test_dir, remove).exits(0).says(["put a new secret into the file"]);
     let new = log_in(port, "root");
     assert_eq!(read(&old), "etcdserver: invalid auth token");
     assert_eq!(read(&new), Value::Null);
@@ -67,11 +67,11 @@ fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
 
 #[test]
 fn root_gets_a_password_in_a_new_cluster() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
-    std::fs::write(scene.join("password"), "pw\n").expect("written");
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
+    std::fs::write(test_dir.join("password"), "pw\n").expect("written");
     let mut command = shell("$RAFT user password root <password && $RAFT user require-logins");
-    command.env("RAFT_ENDPOINTS", server.address()).current_dir(scene.path());
-    run(&scene, command).exits(0);
+    command.env("RAFT_ENDPOINTS", server.address()).current_dir(test_dir.path());
+    run(&test_dir, command).exits(0);
     assert_eq!(ask(port, &log_in(port, "root"), "kv/put", r#"{"key":"a"}"#)["error"], Value::Null);
 }

@@ -15,7 +15,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     let mut cluster = Cluster::new(1);
     let (voter, learner) = (cluster.newcomer(), cluster.newcomer());
     let port = cluster.add_http_addresses()[0];
-    cluster.servers[0].start(&cluster.scene).wait_err("this server leads");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
     let call = |verb: &str, request: Value| {
         ask(port, &format!("cluster/member/{verb}"), &request.to_string())
     };
@@ -46,7 +46,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     let voter_id = add(voter_port, false)["member"]["ID"].clone();
     let learner_id = add(learner_port, true)["member"]["ID"].clone();
     cluster.servers[0].kill();
-    cluster.servers[0].start(&cluster.scene).wait_err("this server leads");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
     assert!(listed(voter_port).is_object() && listed(voter_port)["name"].is_null());
     let behind = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(call("promote", json!({ "ID": learner_id }))["error"], behind);
@@ -78,8 +78,8 @@ fn next_json(response: &mut BufReader<TcpStream>) -> Value {
 
 #[test]
 fn a_lock_goes_to_the_next_client_that_still_waits() {
-    let scene = raftwright_testkit::e2e::Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = raftwright_testkit::e2e::TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     for id in 1..=4 {
         ask(port, "lease/grant", &json!({ "ID": id, "TTL": 600 }).to_string());
     }
@@ -102,8 +102,8 @@ fn a_lock_goes_to_the_next_client_that_still_waits() {
 
 #[test]
 fn an_election_has_one_leader_after_the_other() {
-    let scene = raftwright_testkit::e2e::Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = raftwright_testkit::e2e::TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     let mut observer = open(port, "election/observe", r#"{"name":"e"}"#);
     let campaign = |value: &str| json!({ "name": "e", "value": value }).to_string();
     let mut first = next_json(&mut open(port, "election/campaign", &campaign("one")));

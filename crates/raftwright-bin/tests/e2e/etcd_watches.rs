@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 use raftwright_testkit::e2e::leases::{put, start, wait_until};
-use raftwright_testkit::e2e::{Cluster, Scene, raft, run};
+use raftwright_testkit::e2e::{Cluster, TestDir, raft, run};
 
 /// Opens a stream, and reads the head of the response.
 fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {
@@ -34,8 +34,8 @@ fn receive(stream: &mut BufReader<TcpStream>) -> Value {
 
 #[test]
 fn each_response_has_chunks_of_its_own() {
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     // Two of these values are too large for one fragment.
     for key in ["f1", "f2"] {
         ask(port, "kv/put", &json!({ "key": key, "value": "v".repeat(1100 * 1024) }).to_string());
@@ -74,7 +74,7 @@ fn near_the_quota_the_history_goes_and_a_watcher_that_keeps_up_stays() {
     let old = ask(port, "kv/range", r#"{"key":"beer","revision":2}"#);
     assert_eq!(old["error"], "etcdserver: mvcc: required revision has been compacted");
     wait_until("`raft why` tells of it", || {
-        let why = run(&cluster.scene, raft(["why", "--endpoints", &cluster.list]));
+        let why = run(&cluster.test_dir, raft(["why", "--endpoints", &cluster.list]));
         why.out.contains("history shortened") && why.out.contains("raise the quota")
     });
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::health::{metric, wait_for_metric};
 use raftwright_testkit::e2e::http2::{DATA, Http2, RST_STREAM, field};
-use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
+use raftwright_testkit::e2e::{Cluster, Signal, TIMEOUT, TestDir};
 
 /// An encoded put of the value `beer` to the key `a`.
 const PUT: &[u8] = b"\x0a\x01a\x12\x04beer";
@@ -99,8 +99,8 @@ fn an_unknown_outcome_has_no_code_that_makes_the_go_client_write_again() {
 
 #[test]
 fn every_refusal_is_a_status_and_a_line_in_the_log() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     let status = |method: &str, message: &[u8]| call(port, method, &[], message).status;
     let unknown = "unknown method Order for service etcdserverpb.KV";
     assert_eq!(status("etcdserverpb.KV/Order", b""), (12, unknown.into()));
@@ -124,8 +124,8 @@ fn every_refusal_is_a_status_and_a_line_in_the_log() {
 
 #[test]
 fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     let mut client = Http2::open(port, 1 << 30);
     for key in 0..75 {
         let value = vec![b'v'; if key < 10 { 1 } else { 50_000 }];
@@ -156,8 +156,8 @@ fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
 
 #[test]
 fn each_call_is_counted_once_with_its_code() {
-    let scene = Scene::new();
-    let (_server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_server, port) = start_raft(&test_dir);
     let response = call(port, "etcdserverpb.KV/Put", &[], PUT).body;
     assert_eq!(call(port, "etcdserverpb.KV/Put", &[], b"").status.0, 3);
     let bytes = |way| metric(port, &format!("etcd_network_client_grpc_{way}_bytes_total")) as usize;

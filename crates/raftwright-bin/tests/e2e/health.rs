@@ -7,6 +7,6 @@ use raftwright_testkit::e2e::health::{Watched, names};
 #[test]
 fn a_member_with_a_minor_problem_is_still_ready() {
     let watched = Watched::start(1, &["--text-log-max", "1000"]);
-    append(&watched.cluster.scene, "x".repeat(950), watched.cluster.port(0));
+    append(&watched.cluster.test_dir, "x".repeat(950), watched.cluster.port(0));
     assert_eq!(watched.problems(), (names(["text log nearly full"]), 200));
 }

@@ -1,7 +1,6 @@
 //! Tests of the HTTP interface: metrics, health, status, and requests of other sites.
 
-use raftwright_testkit::e2e::Cluster;
-use raftwright_testkit::e2e::http;
+use raftwright_testkit::e2e::{Cluster, http};
 
 #[test]
 fn metrics_health_and_status_are_available() {
@@ -35,15 +34,15 @@ fn metrics_health_and_status_are_available() {
     let answer = answer.json();
     let (index, term) = (answer["index"].as_u64(), answer["term"].as_u64());
     assert!(index > Some(0) && term > Some(0), "{answer}");
-    for place in 0..3 {
+    for page in pages {
         // A server is ready if it has applied all entries that are committed now, including the
         // message.
-        let ready = http::get(pages[place], "/readyz");
+        let ready = http::get(page, "/readyz");
         assert_eq!(ready.status, 200, "{}", ready.body);
-        let status = http::get(pages[place], "/v1/status").json();
+        let status = http::get(page, "/v1/status").json();
         assert!(status["applied_index"].as_u64() >= index, "{status}");
         assert_eq!(status["v"], 1, "{status}");
-        let figures = http::get(pages[place], "/metrics").body;
+        let figures = http::get(page, "/metrics").body;
         let applied = figures
             .lines()
             .find_map(|line| line.strip_prefix("etcd_server_proposals_applied_total "));

@@ -6,7 +6,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Process, Scene, Signal, TIMEOUT, append, free_ports, raft, readable, run,
+    Cluster, Ended, Process, Signal, TIMEOUT, TestDir, append, free_ports, raft, readable, run,
 };
 
 /// The words of a command line, separated by spaces.
@@ -14,15 +14,15 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(' ').filter(|word| !word.is_empty())
 }
 
-fn typed(scene: &Scene, line: &str) -> Ended {
+fn typed(test_dir: &TestDir, line: &str) -> Ended {
     let mut command = raft(words(line));
-    command.env("HOME", scene.path());
-    run(scene, command)
+    command.env("HOME", test_dir.path());
+    run(test_dir, command)
 }
 
 #[test]
 fn a_wrong_command_line_is_refused_and_says_what_is_wrong() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let cases = [
         ("-C clientcommand -S :9990", "-m"),
         ("-C addserver -S :9990", "-m"),
@@ -55,38 +55,38 @@ fn a_wrong_command_line_is_refused_and_says_what_is_wrong() {
         ("-C clientcommand -m I like beer. -S :9990", "quote"),
     ];
     for (line, named) in cases {
-        typed(&scene, line).exits(2).shows_nothing().says([named]);
+        typed(&test_dir, line).exits(2).shows_nothing().says([named]);
     }
 }
 
 #[test]
 fn requested_help_is_printed_on_standard_output() {
-    let scene = Scene::new();
-    let bare = typed(&scene, "").exits(2);
+    let test_dir = TestDir::new();
+    let bare = typed(&test_dir, "").exits(2);
     assert_eq!(bare.err, "", "the same help, on standard output");
     for line in ["-h", "--h", "--help"] {
-        let help = typed(&scene, line).exits(0);
+        let help = typed(&test_dir, line).exits(0);
         assert_eq!(help.err, "");
         for named in ["-c", "-p", "-C", "-m", "-S", "addserver", "removeserver"] {
             assert!(help.out.contains(named), "{line} lacks {named}: {}", help.out);
         }
         assert_eq!(help.out == bare.out, line != "--help", "{line}: {}", help.out);
     }
-    let details = typed(&scene, "--help").out;
+    let details = typed(&test_dir, "--help").out;
     assert!(details.contains("Classic flags:") && details.contains("Exit codes:"), "{details}");
 }
 
 #[test]
 fn the_short_help_fits_one_screen_and_has_each_command_in_one_group() {
-    let scene = Scene::new();
-    let short = typed(&scene, "-h").exits(0).out;
+    let test_dir = TestDir::new();
+    let short = typed(&test_dir, "-h").exits(0).out;
     // The last line is for the prompt.
     assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
 
     let groups = short.split("\n\n").nth(2).expect("the groups").lines();
     let names = groups.map(|line| line.trim_start().split_once("  ").expect("a title").1);
     let mut grouped: Vec<_> = names.flat_map(str::split_whitespace).collect();
-    let long = typed(&scene, "--help").exits(0).out;
+    let long = typed(&test_dir, "--help").exits(0).out;
     let list = long.split("\n\n").find_map(|part| part.strip_prefix("Commands:\n"));
     let rows = list.expect("the commands").lines().filter(|line| !line.starts_with("   "));
     let mut all: Vec<_> = rows.filter_map(|line| line.split_whitespace().next()).collect();
@@ -119,42 +119,42 @@ fn addresses_are_accepted_in_all_forms() {
     let with_ipv6 = TcpListener::bind(("::1", 0)).is_ok();
     let all = &all[..if with_ipv6 { all.len() } else { all.len() - 1 }];
     for asked in all {
-        run(&cluster.scene, raft(["-C", "clientcommand", "-m", "beer", "-S", asked])).exits(0);
+        run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", asked])).exits(0);
     }
 }
 
 #[test]
 fn other_machines_reach_a_server_only_with_a_secret() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     // This sends nothing. Without a network, the machine has no other address, and there is nothing
     // to test.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     let Ok(here) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else { return };
     let [port] = free_ports();
     let address = format!("{}:{port}", here.ip());
-    let data = scene.join("data");
+    let data = test_dir.join("data");
     let server = |more: &[&str]| {
         let mut command = raft(["-c", &address, "-p", &port.to_string()].iter().chain(more));
         command.arg("--data-dir").arg(&data);
         command
     };
-    run(&scene, server(&[])).exits(2).shows_nothing().says(["raft secret", &address]);
+    run(&test_dir, server(&[])).exits(2).shows_nothing().says(["raft secret", &address]);
     let mut server = server(&[]);
     server.env("RAFT_SECRET", "a secret that others know");
-    let _server = Process::spawn(server, "the server", &scene.record("server"));
+    let _server = Process::spawn(server, "the server", &test_dir.record("server"));
     // This machine needs no secret, also at the address that the others use.
-    run(&scene, raft(["init", "--endpoints", &address])).exits(0);
-    run(&scene, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
+    run(&test_dir, raft(["init", "--endpoints", &address])).exits(0);
+    run(&test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
 }
 
 #[test]
 fn an_interrupted_client_reports_the_outcome() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     // A server that closes each connection at once.
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let asked = listener.local_addr().expect("bound").to_string();
     let command = raft(["-C", "clientcommand", "-m", "beer", "-S", &asked]);
-    let client = Process::spawn(command, "the client", &scene.record("client"));
+    let client = Process::spawn(command, "the client", &test_dir.record("client"));
     // At the second attempt, the client is certainly waiting.
     for _ in 0..2 {
         assert!(readable(&listener, TIMEOUT), "the client does not connect");
@@ -168,18 +168,18 @@ fn an_interrupted_client_reports_the_outcome() {
 
 #[test]
 fn unreachable_servers_are_reported_at_the_timeout() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
     let line = format!("-C clientcommand -m beer -S :{port} --timeout 300ms");
-    typed(&scene, &line).exits(4).shows_nothing().says([format!(":{port}")]);
+    typed(&test_dir, &line).exits(4).shows_nothing().says([format!(":{port}")]);
     let line = format!("-C addserver -m :9993 -S :{port} --timeout 300ms");
-    typed(&scene, &line).exits(4).shows_nothing();
+    typed(&test_dir, &line).exits(4).shows_nothing();
 }
 
 #[test]
 fn messages_can_contain_any_bytes() {
     let cluster = Cluster::start(1);
-    let file = cluster.scene.join("message");
+    let file = cluster.test_dir.join("message");
     let messages: [&[u8]; 7] = [
         b"two\nlines\r\n",
         b"'single' \"double\" `back` $HOME \\n %s",
@@ -190,11 +190,11 @@ fn messages_can_contain_any_bytes() {
         b"\t",
     ];
     for message in messages {
-        append(&cluster.scene, OsStr::from_bytes(message), cluster.port(0));
+        append(&cluster.test_dir, OsStr::from_bytes(message), cluster.port(0));
         fs::write(&file, message).expect("a file");
         append_file(&cluster, &file).exits(0);
     }
-    append(&cluster.scene, "print", cluster.port(0));
+    append(&cluster.test_dir, "print", cluster.port(0));
     let process = cluster.servers[0].process();
     let line = process.wait("the line", |seen| seen.out.first().cloned());
     let mut expected = b" Logs [".to_vec();
@@ -220,13 +220,13 @@ fn messages_can_contain_any_bytes() {
 fn append_file(cluster: &Cluster, file: &std::path::Path) -> Ended {
     let mut command = raft(["append", "--endpoints", &cluster.servers[0].address(), "--file"]);
     command.arg(file);
-    run(&cluster.scene, command)
+    run(&cluster.test_dir, command)
 }
 
 #[test]
 fn the_size_of_a_message_has_limits() {
     let mut cluster = Cluster::start(3);
-    let file = cluster.scene.join("message");
+    let file = cluster.test_dir.join("message");
     let write = |size: usize| {
         let line: Vec<u8> = (b'a'..=b'z').cycle().take(size).collect();
         fs::write(&file, &line).expect("a file");
@@ -235,7 +235,7 @@ fn the_size_of_a_message_has_limits() {
     let empty: [OsString; 4] = ["-C", "clientcommand", "-m", ""].map(Into::into);
     let mut command = raft(empty);
     command.arg("-S").arg(cluster.servers[0].address());
-    run(&cluster.scene, command).exits(2).shows_nothing().says(["empty"]);
+    run(&cluster.test_dir, command).exits(2).shows_nothing().says(["empty"]);
     write(0);
     append_file(&cluster, &file).exits(2).shows_nothing().says(["empty"]);
     write(17 << 20);
@@ -243,7 +243,7 @@ fn the_size_of_a_message_has_limits() {
 
     let message = write(1 << 20);
     append_file(&cluster, &file).exits(0);
-    append(&cluster.scene, "print", cluster.port(0));
+    append(&cluster.test_dir, "print", cluster.port(0));
     let expected = format!("Logs [{} print]", String::from_utf8(message).expect("letters"));
     for server in &cluster.servers {
         server.wait_shown_where("a message of 1 MiB", |line| line == expected);
@@ -252,7 +252,7 @@ fn the_size_of_a_message_has_limits() {
     append_file(&cluster, &file).exits(0);
     cluster.kill_all();
     cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(1));
+    append(&cluster.test_dir, "count", cluster.port(1));
     cluster.servers.iter().for_each(|server| drop(server.wait_shown("Count 4")));
 }
 
@@ -262,8 +262,8 @@ fn a_message_can_be_read_from_a_pipe() {
     let mut command =
         raftwright_testkit::e2e::shell("printf 'from a pipe' | \"$RAFT\" append --file -");
     command.env("RAFT_ENDPOINTS", cluster.servers[0].address());
-    run(&cluster.scene, command).exits(0);
-    append(&cluster.scene, "print", cluster.port(0));
+    run(&cluster.test_dir, command).exits(0);
+    append(&cluster.test_dir, "print", cluster.port(0));
     cluster.servers[0].wait_shown("Logs [from a pipe print]");
 }
 
@@ -272,24 +272,24 @@ fn results_and_errors_are_available_as_json() {
     let cluster = Cluster::start(1);
     let address = cluster.servers[0].address();
     let args = ["append", "beer", "-o", "json", "--endpoints", &address];
-    let appended = run(&cluster.scene, raft(args)).exits(0);
+    let appended = run(&cluster.test_dir, raft(args)).exits(0);
     let object: serde_json::Value = serde_json::from_str(&appended.out).expect("JSON");
     assert!(object["index"].is_u64() && object["term"].is_u64(), "{object}");
     assert_eq!((&object["v"], &object["forwarded_to"]), (&1.into(), &serde_json::Value::Null));
 
     let args = ["append", "", "-o", "json", "--endpoints", &address];
-    let refused = run(&cluster.scene, raft(args)).exits(2).shows_nothing();
+    let refused = run(&cluster.test_dir, raft(args)).exits(2).shows_nothing();
     let object: serde_json::Value = serde_json::from_str(&refused.err).expect("JSON");
     assert_eq!(object["error"]["exit"], 2);
 }
 
 #[test]
 fn errors_use_the_output_format_of_the_environment() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let told = |format: &str, args: &[&str]| {
         let mut command = raft(args);
         command.env("RAFT_OUTPUT", format);
-        run(&scene, command).exits(2).shows_nothing().err
+        run(&test_dir, command).exits(2).shows_nothing().err
     };
     let object: serde_json::Value = serde_json::from_str(&told("json", &["apend"])).expect("JSON");
     assert_eq!(object["error"]["exit"], 2);

@@ -20,7 +20,7 @@ fn parse(line: &str) -> Value {
 fn a_line_of_text_has_time_level_and_fields() {
     let mut cluster = server_with(&[]);
     let server = &mut cluster.servers[0];
-    let line = server.start(&cluster.scene).wait_err("this server leads");
+    let line = server.start(&cluster.test_dir).wait_err("this server leads");
     let (time, rest) = line.split_once(' ').expect("a time");
     time.parse::<Timestamp>().expect("RFC 3339");
     assert_eq!(
@@ -34,7 +34,7 @@ fn a_line_of_text_has_time_level_and_fields() {
 fn all_lines_can_be_json() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "debug"]);
     let server = &mut cluster.servers[0];
-    let leads = parse(&server.start(&cluster.scene).wait_err("this server leads"));
+    let leads = parse(&server.start(&cluster.test_dir).wait_err("this server leads"));
     assert!(leads["level"] == "info" && leads["term"] == 1 && leads["leader"] == server.address());
     let lines: Vec<_> = server.terminate().err.iter().map(|line| parse(line)).collect();
     assert!(
@@ -46,7 +46,7 @@ fn all_lines_can_be_json() {
 #[test]
 fn the_last_error_is_a_line_of_the_log_at_any_level() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "error", "--cert", "a"]);
-    let line = parse(&refused(&cluster.scene, &mut cluster.servers[0]).exits(2).err);
+    let line = parse(&refused(&cluster.test_dir, &mut cluster.servers[0]).exits(2).err);
     assert!(line["level"] == "error" && line["error"]["hint"].is_string(), "{line}");
     assert_eq!(line["msg"], "--cert and --key belong together");
 }

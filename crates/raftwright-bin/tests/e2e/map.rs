@@ -9,14 +9,14 @@ use raftwright_testkit::e2e::{Cluster, Ended, Process, raft, run};
 /// Runs a command with one server as endpoint.
 fn asked(cluster: &Cluster, server: usize, words: &[&str]) -> Ended {
     let endpoint = format!(":{}", cluster.port(server));
-    run(&cluster.scene, raft(words.iter().copied().chain(["--endpoints", &endpoint])))
+    run(&cluster.test_dir, raft(words.iter().copied().chain(["--endpoints", &endpoint])))
 }
 
 /// Runs a command with all running servers as endpoints. It must succeed.
 fn change(cluster: &Cluster, words: &[&str]) {
     let running: Vec<_> = cluster.running().iter().map(|port| format!(":{port}")).collect();
     let endpoints = running.join(",");
-    run(&cluster.scene, raft(words.iter().copied().chain(["--endpoints", &endpoints]))).exits(0);
+    run(&cluster.test_dir, raft(words.iter().copied().chain(["--endpoints", &endpoints]))).exits(0);
 }
 
 fn json(ended: &Ended) -> Value {
@@ -94,7 +94,7 @@ fn cas_changes_a_value_only_if_it_is_the_expected_one() {
 #[test]
 fn a_transaction_runs_one_of_its_branches() {
     let cluster = Cluster::start(1);
-    let file = cluster.scene.join("txn");
+    let file = cluster.test_dir.join("txn");
     let path = file.display().to_string();
     let story =
         "if beer absent\nthen put beer cold # at last\nthen put wine 'not yet'\nelse get beer\n";
@@ -119,7 +119,7 @@ fn a_watch_shows_each_change_once_although_servers_are_killed() {
     asked(&cluster, 0, &["put", "beer/1", "before"]).exits(0);
     let words = ["watch", "beer/", "--prefix", "--from", "2", "-o", "plain", "--endpoints"];
     let command = raft(words.into_iter().chain([cluster.list.as_str()]));
-    let watch = Process::spawn(command, "watch", &cluster.scene.record("watch"));
+    let watch = Process::spawn(command, "watch", &cluster.test_dir.record("watch"));
     watch.wait("what was before", |seen| (seen.out.len() == 1).then_some(()));
     for revision in 3..9_u64 {
         if revision == 5 {

@@ -11,13 +11,13 @@ use raftwright_testkit::e2e::{
 #[test]
 fn a_member_without_data_cannot_vote_and_prints_the_remedy() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     let wiped = cluster.follower();
     let address = cluster.servers[wiped].address();
     let id = cluster.id_of(cluster.port(wiped)).expect("a member");
     cluster.servers[wiped].kill();
     fs::remove_dir_all(cluster.servers[wiped].dir()).expect("removed");
-    let process = cluster.servers[wiped].start(&cluster.scene);
+    let process = cluster.servers[wiped].start(&cluster.test_dir);
     let hint = process.wait_err("waiting to be replaced: raft member replace ");
     assert!(hint.contains(&format!("'{address}'")), "the hint has no exact command: {hint}");
     // The other members print the same command.
@@ -29,7 +29,7 @@ fn a_member_without_data_cannot_vote_and_prints_the_remedy() {
     // The other members are a majority.
     let rest: Vec<_> =
         cluster.running().into_iter().filter(|&at| at != cluster.port(wiped)).collect();
-    append(&cluster.scene, "still-here", rest[0]);
+    append(&cluster.test_dir, "still-here", rest[0]);
     // A single member is not a majority. The vote of the empty server does not count.
     let other = cluster
         .servers
@@ -39,13 +39,13 @@ fn a_member_without_data_cannot_vote_and_prints_the_remedy() {
     cluster.servers[other].kill();
     let asked = address_list(&rest[..1]);
     let args = ["-C", "clientcommand", "-m", "lost", "-S", &asked, "--timeout", "3s"];
-    run(&cluster.scene, raft(args)).exits(4).shows_nothing();
+    run(&cluster.test_dir, raft(args)).exits(4).shows_nothing();
     cluster.start_all();
-    append(&cluster.scene, "all-there", rest[0]);
+    append(&cluster.test_dir, "all-there", rest[0]);
 
     // The printed command solves the problem.
     let (_, command) = hint.split_once("raft ").expect("a command");
-    run(&cluster.scene, shell(&format!("$RAFT {command}"))).exits(0);
+    run(&cluster.test_dir, shell(&format!("$RAFT {command}"))).exits(0);
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..3], ["precious", "still-here", "all-there"], "{all:?}");
 }
@@ -80,21 +80,21 @@ fn members_with_different_lists_do_not_form_a_cluster() {
     for server in cluster.servers.iter().filter(|server| server.process().seen().exit.is_none()) {
         let args =
             ["-C", "clientcommand", "-m", "lost", "-S", &server.address(), "--timeout", "1s"];
-        run(&cluster.scene, raft(args)).exits(4);
+        run(&cluster.test_dir, raft(args)).exits(4);
     }
 }
 
 #[test]
 fn another_list_after_the_bootstrap_is_ignored_with_a_warning() {
     let mut cluster = Cluster::start(2);
-    append(&cluster.scene, "before", cluster.port(0));
+    append(&cluster.test_dir, "before", cluster.port(0));
     let [absent] = free_ports();
     cluster.servers[1].terminate();
     let list = address_list(&[cluster.port(1), absent]);
     let dir = cluster.servers[1].dir().to_owned();
     cluster.servers[1] = Server::with_dir(&list, cluster.port(1), &dir);
-    cluster.servers[1].start(&cluster.scene).wait_err("ignored");
-    append(&cluster.scene, "after", cluster.port(1));
+    cluster.servers[1].start(&cluster.test_dir).wait_err("ignored");
+    append(&cluster.test_dir, "after", cluster.port(1));
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["before", "after"], "{all:?}");
 }
@@ -102,17 +102,17 @@ fn another_list_after_the_bootstrap_is_ignored_with_a_warning() {
 #[test]
 fn a_member_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "ours", cluster.port(0));
+    append(&cluster.test_dir, "ours", cluster.port(0));
     let unknown_peer = cluster.follower();
     let port = cluster.port(unknown_peer);
     cluster.servers[unknown_peer].kill();
     // A cluster of one member, at the address of a member of the first cluster.
-    let dir = cluster.scene.join("unknown_peer");
+    let dir = cluster.test_dir.join("unknown_peer");
     let mut other = Server::with_dir(&format!(":{port}"), port, &dir);
-    other.start(&cluster.scene);
-    append(&cluster.scene, "theirs", port);
+    other.start(&cluster.test_dir);
+    append(&cluster.test_dir, "theirs", port);
     let rest: Vec<_> = cluster.running();
-    append(&cluster.scene, "ours-again", rest[0]);
+    append(&cluster.test_dir, "ours-again", rest[0]);
     other.kill();
     cluster.start_all();
     let all = messages_at_the_end(&cluster);
@@ -130,14 +130,14 @@ fn a_blocked_reader_does_not_stop_the_server() {
         let mut child = command.spawn().expect("the server starts");
         // The reader is either blocked or has ended.
         let pipe = child.stdout.take().filter(|_| stalled);
-        append(&cluster.scene, "x".repeat(100_000), server.port);
+        append(&cluster.test_dir, "x".repeat(100_000), server.port);
         for _ in 0..3 {
-            append(&cluster.scene, "print", server.port);
+            append(&cluster.test_dir, "print", server.port);
         }
-        append(&cluster.scene, "on", server.port);
+        append(&cluster.test_dir, "on", server.port);
         assert_eq!(child.try_wait().expect("a readable status"), None, "the server has ended");
         drop(pipe);
-        append(&cluster.scene, "and on", server.port);
+        append(&cluster.test_dir, "and on", server.port);
         child.kill().expect("killed");
         child.wait().expect("ended");
     }
@@ -147,7 +147,7 @@ fn a_blocked_reader_does_not_stop_the_server() {
 #[test]
 fn all_members_can_move_at_the_same_time() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "before", cluster.port(0));
+    append(&cluster.test_dir, "before", cluster.port(0));
     cluster.servers.iter_mut().for_each(|server| drop(server.terminate()));
     let ports: [u16; 3] = free_ports();
     let list = address_list(&ports);
@@ -156,7 +156,7 @@ fn all_members_can_move_at_the_same_time() {
     cluster.servers = ports.iter().zip(&dirs).map(at).collect();
     cluster.servers.iter_mut().for_each(|server| server.add_arguments(&["--moved"]));
     cluster.start_all();
-    append(&cluster.scene, "after", ports[0]);
+    append(&cluster.test_dir, "after", ports[0]);
     let leader = cluster.servers[cluster.leader()].process();
     for port in ports {
         leader.wait_err(&format!(" is at :{port} now"));
@@ -168,7 +168,7 @@ fn all_members_can_move_at_the_same_time() {
     // From now on, the members find each other without additional arguments.
     cluster.servers = ports.iter().zip(&dirs).map(at).collect();
     cluster.start_all();
-    append(&cluster.scene, "again", ports[1]);
+    append(&cluster.test_dir, "again", ports[1]);
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..3], ["before", "after", "again"], "{all:?}");
 }

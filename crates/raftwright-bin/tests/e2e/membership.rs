@@ -9,8 +9,8 @@ use raftwright_testkit::e2e::{
 /// Starts another server and adds it. Returns its position.
 fn grow(cluster: &mut Cluster) -> usize {
     let newcomer = cluster.newcomer();
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
-    add(&cluster.scene, cluster.port(newcomer), cluster.port(0)).exits(0);
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
+    add(&cluster.test_dir, cluster.port(newcomer), cluster.port(0)).exits(0);
     newcomer
 }
 
@@ -20,12 +20,12 @@ fn a_stopped_server_cannot_be_added() {
     let newcomer = cluster.newcomer();
     let address = cluster.servers[newcomer].address();
     let start = format!("raft -c '{}' -p '{address}'", cluster.list);
-    add(&cluster.scene, cluster.port(newcomer), cluster.port(0))
+    add(&cluster.test_dir, cluster.port(newcomer), cluster.port(0))
         .exits(1)
         .shows_nothing()
         .says([&address, &start]);
     assert_eq!(cluster.id_of(cluster.port(newcomer)), None);
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     for server in &cluster.servers[..3] {
         server.wait_shown("Count 1");
         assert_eq!(server.shown(), ["Count 1"], "{}", server.address());
@@ -36,21 +36,21 @@ fn a_stopped_server_cannot_be_added() {
 fn a_waiting_server_accepts_no_messages() {
     let mut cluster = Cluster::start(1);
     let newcomer = cluster.newcomer();
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     let asked = cluster.servers[newcomer].address();
     let args = ["-C", "clientcommand", "-m", "lost", "-S", &asked, "--timeout", "1s"];
-    run(&cluster.scene, raft(args)).exits(4).shows_nothing().says([&asked]);
-    add(&cluster.scene, cluster.port(newcomer), cluster.port(0)).exits(0);
-    append(&cluster.scene, "count", cluster.port(newcomer));
+    run(&cluster.test_dir, raft(args)).exits(4).shows_nothing().says([&asked]);
+    add(&cluster.test_dir, cluster.port(newcomer), cluster.port(0)).exits(0);
+    append(&cluster.test_dir, "count", cluster.port(newcomer));
     cluster.servers.iter().for_each(|server| drop(server.wait_shown("Count 1")));
 }
 
 #[test]
 fn adding_a_member_twice_is_reported() {
     let cluster = Cluster::start(3);
-    let present = add(&cluster.scene, cluster.port(2), cluster.port(0)).exits(0);
+    let present = add(&cluster.test_dir, cluster.port(2), cluster.port(0)).exits(0);
     assert!(present.out.contains("already"), "{present:?}");
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[2].wait_shown("Count 1");
     assert_eq!(cluster.servers[2].shown(), ["Count 1"]);
 }
@@ -60,38 +60,38 @@ fn removal_errors_name_the_cause() {
     let mut cluster = Cluster::start(1);
     let newcomer = cluster.newcomer();
     let address = cluster.servers[newcomer].address();
-    let absent = remove(&cluster.scene, cluster.port(newcomer), cluster.port(0));
+    let absent = remove(&cluster.test_dir, cluster.port(newcomer), cluster.port(0));
     absent.exits(3).shows_nothing().says([&address]);
-    remove(&cluster.scene, cluster.port(0), cluster.port(0)).exits(1).shows_nothing();
-    append(&cluster.scene, "still here", cluster.port(0));
+    remove(&cluster.test_dir, cluster.port(0), cluster.port(0)).exits(1).shows_nothing();
+    append(&cluster.test_dir, "still here", cluster.port(0));
 }
 
 #[test]
 fn a_removed_leader_transfers_leadership_and_can_be_added_again() {
     let mut cluster = Cluster::start(3);
-    append(&cluster.scene, "first", cluster.port(0));
+    append(&cluster.test_dir, "first", cluster.port(0));
     let old = cluster.leader();
     let (port, address) = (cluster.port(old), cluster.servers[old].address());
     let id = cluster.id_of(port).expect("an id");
-    remove(&cluster.scene, port, port).exits(0);
+    remove(&cluster.test_dir, port, port).exits(0);
     let rest: Vec<_> = cluster.running().into_iter().filter(|&other| other != port).collect();
     let line = format!("Removed peer {address}");
     for server in cluster.servers.iter().filter(|server| server.port != port) {
         server.wait_shown(&line);
     }
-    append(&cluster.scene, "count", rest[0]);
+    append(&cluster.test_dir, "count", rest[0]);
 
     // The removed server continues to run and prints the command that adds it again, also after a
     // restart.
     let asks = |cluster: &Cluster| {
         let args = ["-C", "clientcommand", "-m", "lost", "-S", &address, "--timeout", "20s"];
-        run(&cluster.scene, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
+        run(&cluster.test_dir, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
     };
     asks(&cluster);
     let identity = |cluster: &Cluster| fs::read(cluster.servers[old].dir().join("NODE"));
     let removed = identity(&cluster).expect("an identity");
     cluster.servers[old].terminate();
-    cluster.servers[old].start(&cluster.scene);
+    cluster.servers[old].start(&cluster.test_dir);
     asks(&cluster);
     assert_eq!(
         identity(&cluster).expect("an identity"),
@@ -99,7 +99,7 @@ fn a_removed_leader_transfers_leadership_and_can_be_added_again() {
         "a restart does not change the identity"
     );
 
-    add(&cluster.scene, port, rest[0]).exits(0);
+    add(&cluster.test_dir, port, rest[0]).exits(0);
     let server = &cluster.servers[old];
     server.wait_shown(&format!("Added new peer {address}"));
     server.wait_shown("Count 2");
@@ -107,23 +107,23 @@ fn a_removed_leader_transfers_leadership_and_can_be_added_again() {
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["first", "count"], "{all:?}");
     cluster.servers[old].kill();
-    cluster.servers[old].start(&cluster.scene);
-    append(&cluster.scene, "a member again", port);
+    cluster.servers[old].start(&cluster.test_dir);
+    append(&cluster.test_dir, "a member again", port);
 }
 
 #[test]
 fn a_cluster_grows_from_one_to_three_and_shrinks_again() {
     let mut cluster = Cluster::start(1);
-    append(&cluster.scene, "first", cluster.port(0));
+    append(&cluster.test_dir, "first", cluster.port(0));
     let second = grow(&mut cluster);
     let third = grow(&mut cluster);
     // Any two of the three voters are a majority.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
-    append(&cluster.scene, "second", cluster.running()[0]);
+    append(&cluster.test_dir, "second", cluster.running()[0]);
     cluster.start_all();
-    remove(&cluster.scene, cluster.port(0), cluster.port(second)).exits(0);
-    remove(&cluster.scene, cluster.port(second), cluster.port(third)).exits(0);
+    remove(&cluster.test_dir, cluster.port(0), cluster.port(second)).exits(0);
+    remove(&cluster.test_dir, cluster.port(second), cluster.port(third)).exits(0);
     cluster.servers[0].kill();
     cluster.servers[second].kill();
     let all = messages_at_the_end(&cluster);
@@ -136,12 +136,12 @@ fn a_second_change_waits_for_the_first() {
     let newcomers = [cluster.newcomer(), cluster.newcomer()];
     let mut changes = Vec::new();
     for newcomer in newcomers {
-        cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+        cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     }
     for newcomer in newcomers {
         let address = cluster.servers[newcomer].address();
         let command = raft(["-C", "addserver", "-m", &address, "-S", &cluster.list]);
-        changes.push(Process::spawn(command, "addserver", &cluster.scene.record("addserver")));
+        changes.push(Process::spawn(command, "addserver", &cluster.test_dir.record("addserver")));
     }
     for change in changes {
         let ended = change.ends_within(TIMEOUT).expect("the change ends");
@@ -158,10 +158,10 @@ fn status_reports_members_with_problems() {
     let mut cluster = Cluster::start(3);
     let status = |cluster: &Cluster| {
         let list = cluster.list.clone();
-        run(&cluster.scene, raft(["status", "--timeout", "5s", "--endpoints", &list]))
+        run(&cluster.test_dir, raft(["status", "--timeout", "5s", "--endpoints", &list]))
     };
     // A member that has handled a message knows the leader.
-    cluster.running().iter().for_each(|&port| drop(append(&cluster.scene, "beer", port)));
+    cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
     // A slow disk is reported too, and is possible on a busy machine.
     let well = status(&cluster);
     assert!(well.code == Some(0) || well.out.contains("slow disk"), "{well:?}");
@@ -184,9 +184,9 @@ fn leadership_is_transferred_on_request() {
         let (from, to) = (cluster.leader(), cluster.follower());
         let (from, to) = (cluster.servers[from].address(), cluster.servers[to].address());
         let command = raft(["transfer", &to, "--endpoints", &from]);
-        let transferred = run(&cluster.scene, command).exits(0);
+        let transferred = run(&cluster.test_dir, command).exits(0);
         assert_eq!(transferred.out, format!("{to} is the leader now\n"));
-        append(&cluster.scene, "beer", cluster.port(0));
+        append(&cluster.test_dir, "beer", cluster.port(0));
     }
 }
 
@@ -196,14 +196,14 @@ fn members_change_under_load_while_leaders_are_killed() {
     let load = Load::start(&cluster.running(), 3);
     let newcomer = cluster.newcomer();
     let (port, address) = (cluster.port(newcomer), cluster.servers[newcomer].address());
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     for verb in ["addserver", "removeserver"] {
         load.wait_for_more(50);
         // The new server can be an endpoint, or the leader, only after it was added.
         let members = if verb == "addserver" { 3 } else { 4 };
         let leader = cluster.leader_among(&cluster.running()[..members]);
         let command = raft(["-C", verb, "-m", &address, "-S", &cluster.list]);
-        let change = Process::spawn(command, verb, &cluster.scene.record(verb));
+        let change = Process::spawn(command, verb, &cluster.test_dir.record(verb));
         cluster.servers[leader].kill();
         let ended = change.ends_within(TIMEOUT).expect("the change ends");
         assert_eq!(ended.code(), Some(0), "{verb}: {}", ended.story());

@@ -5,37 +5,37 @@ use std::net::TcpStream;
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::health::get;
-use raftwright_testkit::e2e::{Process, Scene, Server, free_ports, raft, refused, run};
+use raftwright_testkit::e2e::{Process, Server, TestDir, free_ports, raft, refused, run};
 
 #[test]
 fn addresses_may_be_urls() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let ports: [u16; 3] = free_ports();
     let [own, http, health] = ports.map(|port| format!("http://127.0.0.1:{port}/"));
     let mut command = raft(["server", "--cluster", &own, "--listen", &own, "--bind", &own]);
-    command.args(["--http", &http, "--data-dir"]).arg(scene.join("data"));
+    command.args(["--http", &http, "--data-dir"]).arg(test_dir.join("data"));
     command.env("RAFT_HEALTH", health);
-    let server = Process::spawn(command, "the server", &scene.record("server"));
+    let server = Process::spawn(command, "the server", &test_dir.record("server"));
     server.wait_err("this server leads");
-    let added = run(&scene, raft(["member", "add", &own, "--endpoints", &own])).exits(0);
+    let added = run(&test_dir, raft(["member", "add", &own, "--endpoints", &own])).exits(0);
     assert_eq!(added.out, format!("127.0.0.1:{} is already member 1\n", ports[0]));
     assert_eq!([get(ports[1], "/livez").0, get(ports[2], "/livez").0], [200, 200]);
     for wrong in ["http://a", "http://9990", "http://a:9990/v3", "a=http://a:9990", "ftp://a:1"] {
-        let asked = run(&scene, raft(["status", "--endpoints", wrong]));
+        let asked = run(&test_dir, raft(["status", "--endpoints", wrong]));
         asked.exits(2).says([wrong, "write host:9990, http://host:9990"]);
     }
 }
 
 #[test]
 fn clients_at_each_others_ports_are_sent_to_the_right_one() {
-    let scene = Scene::new();
-    let (server, http) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, http) = start_raft(&test_dir);
     // With a secret, a client begins with TLS.
     for secret in ["", "the secret of this cluster"] {
         let ask = |verb: &[&str]| {
             let mut command = raft(verb);
             command.args(["--endpoints", &format!(":{http}")]).env("RAFT_SECRET", secret);
-            run(&scene, command)
+            run(&test_dir, command)
         };
         for verb in [&["get", "beer"][..], &["put", "beer", "cold"]] {
             let asked = ask(verb).says(["this is an address for HTTP", "--listen"]);
@@ -50,27 +50,27 @@ fn clients_at_each_others_ports_are_sent_to_the_right_one() {
 
 #[test]
 fn a_server_that_takes_its_own_port_for_http_blames_no_other_process() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     for flag in ["--http", "--health"] {
         let [port] = free_ports();
-        let mut server = Server::new(&scene, &format!(":{port}"), port);
+        let mut server = Server::new(&test_dir, &format!(":{port}"), port);
         server.add_arguments(&[flag, &server.address()]);
-        let ended = refused(&scene, &mut server).exits(8);
+        let ended = refused(&test_dir, &mut server).exits(8);
         ended.says([format!("this server has port {port} for HTTP, too")]);
     }
 }
 
 #[test]
 fn variables_that_a_server_ignores_are_named() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let mut server = Server::new(&scene, &format!(":{port}"), port);
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     let mut command = server.command();
     command.envs([("RAFT_HTPP", ":2379"), ("RAFT_COLOUR", "red"), ("ETCD_NAME", "a")]);
     // These are read by the server, by clients, and by the script for backups.
     command.envs([("RAFT_NAME", "a"), ("RAFT_SECRET", "")]);
     command.envs([("RAFT_ENDPOINTS", ":1"), ("RAFT_BACKUPS_KEPT", "2")]);
-    let process = server.start_as(command, &scene);
+    let process = server.start_as(command, &test_dir);
     process.wait_err("this server leads");
     let lines = process.seen().err;
     let warnings = [

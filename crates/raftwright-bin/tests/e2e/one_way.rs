@@ -13,10 +13,10 @@ fn a_member_that_cannot_be_dialled_forms_a_cluster_and_comes_back() {
     for key in ["formed", "returned"] {
         cluster.start_all();
         let put = ["put", key, "x", "--timeout", "30s", "--endpoints", &both];
-        run(&cluster.scene, raft(put)).exits(0);
+        run(&cluster.test_dir, raft(put)).exits(0);
         for endpoint in both.split(',') {
             let get = ["get", key, "--timeout", "30s", "--endpoints", endpoint];
-            run(&cluster.scene, raft(get)).exits(0);
+            run(&cluster.test_dir, raft(get)).exits(0);
         }
         cluster.servers[1].kill();
         cluster.servers[0].process().wait_err(&unreached);

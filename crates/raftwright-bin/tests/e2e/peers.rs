@@ -6,7 +6,7 @@ use serde_json::json;
 
 use raftwright_testkit::e2e::http::{get, send};
 use raftwright_testkit::e2e::peers::Peer;
-use raftwright_testkit::e2e::{Scene, TIMEOUT, raft, run};
+use raftwright_testkit::e2e::{TIMEOUT, TestDir, raft, run};
 
 const NEW: &str = "--peer-plaintext --cluster-state new";
 const EXISTING: &str = "--peer-plaintext --cluster-state existing";
@@ -14,16 +14,16 @@ const EXISTING: &str = "--peer-plaintext --cluster-state existing";
 #[test]
 fn the_port_of_the_members_serves_only_clients_with_the_secret() {
     const SECRET: &str = "the secret of this cluster";
-    let (scene, a) = (Scene::new(), Peer::reserve());
-    std::fs::write(scene.join("secret"), SECRET).expect("written");
+    let (test_dir, a) = (TestDir::new(), Peer::reserve());
+    std::fs::write(test_dir.join("secret"), SECRET).expect("written");
     let options = format!("{NEW} --insecure --local-users all --secret-file secret");
-    let server = a.start(&scene, "a", &[a], &options);
+    let server = a.start(&test_dir, "a", &[a], &options);
     server.wait_err("can act as a member");
     server.wait_err("this server leads");
     let client = |args: &str, secret: &str| {
         let mut command = raft(args.split(' '));
         command.env("RAFT_ENDPOINTS", a.address()).env("RAFT_SECRET", secret);
-        run(&scene, command)
+        run(&test_dir, command)
     };
     for secret in ["", "the secret of another cluster"] {
         for args in ["put beer cold", "get beer", "member list", "audit"] {
@@ -35,8 +35,8 @@ fn the_port_of_the_members_serves_only_clients_with_the_secret() {
 
 #[test]
 fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
-    let (scene, a, b) = (Scene::new(), Peer::reserve(), Peer::reserve());
-    let first = a.start(&scene, "a", &[a], NEW);
+    let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+    let first = a.start(&test_dir, "a", &[a], NEW);
     first.wait_err("this server leads");
     assert!(get(a.http, "/metrics").body.contains("raft_insecure 1"));
     let urls = json!([format!("http://{}", b.address())]);
@@ -47,7 +47,7 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     assert_eq!(a.call("cluster/member/promote", json!({ "ID": id }))["error"], behind);
     a.call("kv/put", json!({ "key": "beer", "value": "cold" }));
 
-    let second = b.start(&scene, "b", &[a, b], EXISTING);
+    let second = b.start(&test_dir, "b", &[a, b], EXISTING);
     second.wait_err("leads in term");
     assert_eq!(a.wait_listed(id, |member| member["name"] == "b")["isLearner"], true);
     let until = Instant::now() + TIMEOUT;
@@ -67,24 +67,24 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
 
 #[test]
 fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
-    let (scene, a, b) = (Scene::new(), Peer::reserve(), Peer::reserve());
-    let first = a.start(&scene, "a", &[a], NEW);
+    let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+    let first = a.start(&test_dir, "a", &[a], NEW);
     first.wait_err("this server leads");
     a.call("cluster/member/add", json!({ "peerURLs": [format!("http://{}", b.address())] }));
-    let second = b.start(&scene, "b", &[a, b], EXISTING);
+    let second = b.start(&test_dir, "b", &[a, b], EXISTING);
     second.wait_err("leads in term");
     first.kill();
-    let again = a.start(&scene, "empty", &[a], NEW);
+    let again = a.start(&test_dir, "empty", &[a], NEW);
     again.wait_err("this server stops serving");
     assert_eq!(get(a.http, "/readyz").status, 503);
     again.kill();
-    a.start(&scene, "empty", &[a], NEW).wait_err("FENCED");
+    a.start(&test_dir, "empty", &[a], NEW).wait_err("FENCED");
 }
 
 #[test]
 fn a_member_of_etcd_is_told_why_it_is_refused() {
-    let (scene, a) = (Scene::new(), Peer::reserve());
-    let server = a.start(&scene, "a", &[a], NEW);
+    let (test_dir, a) = (TestDir::new(), Peer::reserve());
+    let server = a.start(&test_dir, "a", &[a], NEW);
     server.wait_err("this server leads");
     let stream = "GET /raft/stream/message/1 HTTP/1.1\r\nX-Etcd-Cluster-Id: c1\r\n";
     for answer in [get(a.port, "/members"), get(a.port, "/version"), send(a.port, stream, "")] {

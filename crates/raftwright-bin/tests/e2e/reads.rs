@@ -9,21 +9,21 @@ use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
 
 /// Runs a command with these endpoints.
 fn asked(cluster: &Cluster, endpoints: &str, words: &[&str]) -> Ended {
-    run(&cluster.scene, raft(words.iter().copied().chain(["--endpoints", endpoints])))
+    run(&cluster.test_dir, raft(words.iter().copied().chain(["--endpoints", endpoints])))
 }
 
 /// Runs a line in a shell, with this cluster as the default for `raft`.
 fn typed(cluster: &Cluster, line: &str) -> Ended {
     let mut command = shell(line);
-    command.current_dir(cluster.scene.path()).env("RAFT_ENDPOINTS", &cluster.list);
-    run(&cluster.scene, command)
+    command.current_dir(cluster.test_dir.path()).env("RAFT_ENDPOINTS", &cluster.list);
+    run(&cluster.test_dir, command)
 }
 
 #[test]
 fn long_lists_are_complete() {
     let cluster = Cluster::start(1);
     // Two of these values fill an answer.
-    fs::write(cluster.scene.join("large"), vec![b'x'; 6 << 20]).expect("written");
+    fs::write(cluster.test_dir.join("large"), vec![b'x'; 6 << 20]).expect("written");
     for key in ["a", "b", "c"] {
         typed(&cluster, &format!("$RAFT put {key} --file large")).exits(0);
     }
@@ -32,12 +32,12 @@ fn long_lists_are_complete() {
     let some = typed(&cluster, "$RAFT get '' --prefix --limit 2 -o plain | cut -c1").exits(0);
     assert_eq!(some.says(["2 of 3 keys"]).out, "a\nb\n");
     typed(&cluster, "$RAFT get '' --prefix -o json >document").exits(0);
-    let document = fs::read(cluster.scene.join("document")).expect("read");
+    let document = fs::read(cluster.test_dir.join("document")).expect("read");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let records = document["records"].as_array().expect("records").len();
     assert_eq!((records, &document["count"], &document["more"]), (3, &3.into(), &false.into()));
     // A transaction has a single answer, which may not have space for all keys.
-    fs::write(cluster.scene.join("txn"), "then get '' --prefix\n").expect("written");
+    fs::write(cluster.test_dir.join("txn"), "then get '' --prefix\n").expect("written");
     let told = typed(&cluster, "$RAFT txn txn -o plain >part").exits(8);
     told.says(["the transaction was applied, but only 2 of 3 keys are shown", "--rev 4"]);
 }
@@ -46,14 +46,14 @@ fn long_lists_are_complete() {
 fn values_can_contain_any_bytes() {
     let cluster = Cluster::start(1);
     let value: Vec<u8> = (0..300_000_u32).map(|number| (number * 7 / 3) as u8).collect();
-    fs::write(cluster.scene.join("key.der"), &value).expect("written");
+    fs::write(cluster.test_dir.join("key.der"), &value).expect("written");
     for put in
         ["put tls/key - <key.der", "put tls/key --file key.der", "put tls/key --file - <key.der"]
     {
         typed(&cluster, &format!("$RAFT {put}")).exits(0);
         for get in ["--file back", "--file - >back"] {
             typed(&cluster, &format!("$RAFT get tls/key {get}")).exits(0).shows_nothing();
-            let back = fs::read(cluster.scene.join("back")).expect("read");
+            let back = fs::read(cluster.test_dir.join("back")).expect("read");
             assert!(back == value, "{put}, {get}: {} bytes", back.len());
         }
         typed(&cluster, "$RAFT del tls/key").exits(0);

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Scene, Server, add, address_list, append, free_ports, raft, run,
+    Cluster, Ended, Server, TestDir, add, address_list, append, free_ports, raft, run,
 };
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-fn json(scene: &Scene, args: &[&str]) -> Value {
-    let ended = run(scene, raft(args.iter().chain(&["-o", "json"]))).exits(0);
+fn json(test_dir: &TestDir, args: &[&str]) -> Value {
+    let ended = run(test_dir, raft(args.iter().chain(&["-o", "json"]))).exits(0);
     serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"))
 }
 
@@ -23,36 +23,36 @@ fn json(scene: &Scene, args: &[&str]) -> Value {
 const REFUSED: &str = "stop the servers of one of these clusters";
 
 /// The id of the cluster in a data directory.
-fn cluster_of(scene: &Scene, dir: &Path) -> Value {
-    json(scene, &["log", "stat", text(dir)])["cluster"].clone()
+fn cluster_of(test_dir: &TestDir, dir: &Path) -> Value {
+    json(test_dir, &["log", "stat", text(dir)])["cluster"].clone()
 }
 
 /// Saves a snapshot that contains some messages and a key. One more message is appended after it.
 fn saved(cluster: &Cluster) -> PathBuf {
     for message in ["one", "two", "three"] {
-        append(&cluster.scene, message, cluster.port(0));
+        append(&cluster.test_dir, message, cluster.port(0));
     }
     let endpoint = cluster.servers[0].address();
-    run(&cluster.scene, raft(["put", "beer", "cold", "--endpoints", &endpoint])).exits(0);
-    run(&cluster.scene, raft(["snapshot", "now", "--endpoints", &endpoint])).exits(0);
-    append(&cluster.scene, "too-late", cluster.port(0));
-    let file = cluster.scene.join("kept.snap");
+    run(&cluster.test_dir, raft(["put", "beer", "cold", "--endpoints", &endpoint])).exits(0);
+    run(&cluster.test_dir, raft(["snapshot", "now", "--endpoints", &endpoint])).exits(0);
+    append(&cluster.test_dir, "too-late", cluster.port(0));
+    let file = cluster.test_dir.join("kept.snap");
     let dir = text(cluster.servers[0].dir());
-    run(&cluster.scene, raft(["snapshot", "save", dir, text(&file)]))
+    run(&cluster.test_dir, raft(["snapshot", "save", dir, text(&file)]))
         .exits(0)
         .says(["writes after index"]);
     file
 }
 
-fn restore(scene: &Scene, file: &Path, dir: &Path, more: &[&str]) -> Ended {
+fn restore(test_dir: &TestDir, file: &Path, dir: &Path, more: &[&str]) -> Ended {
     let args = ["snapshot", "restore", text(file), "--data-dir", text(dir)];
-    run(scene, raft(args.iter().chain(more)))
+    run(test_dir, raft(args.iter().chain(more)))
 }
 
 /// Starts a server in an existing directory.
-fn start(scene: &Scene, port: u16, dir: &Path) -> Server {
+fn start(test_dir: &TestDir, port: u16, dir: &Path) -> Server {
     let mut server = Server::with_dir(&format!(":{port}"), port, dir);
-    server.start(scene);
+    server.start(test_dir);
     server
 }
 
@@ -61,41 +61,41 @@ fn a_saved_snapshot_can_start_a_new_cluster() {
     let mut cluster = Cluster::start(1);
     let file = saved(&cluster);
     let dir = text(cluster.servers[0].dir()).to_owned();
-    let listed = json(&cluster.scene, &["snapshot", "ls", &dir]);
+    let listed = json(&cluster.test_dir, &["snapshot", "ls", &dir]);
     assert_eq!(listed["snapshots"][0]["fault"], Value::Null, "{listed}");
-    let seen = json(&cluster.scene, &["snapshot", "inspect", text(&file)]);
+    let seen = json(&cluster.test_dir, &["snapshot", "inspect", text(&file)]);
     assert_eq!((&seen["messages"], &seen["keys"]), (&3.into(), &1.into()), "{seen}");
-    let same = json(&cluster.scene, &["snapshot", "inspect", &dir]);
+    let same = json(&cluster.test_dir, &["snapshot", "inspect", &dir]);
     assert_eq!((&same["index"], &same["messages"]), (&seen["index"], &seen["messages"]));
-    assert_eq!(json(&cluster.scene, &["log", "verify", &dir])["snapshots"][0]["serves"], true);
-    let verified = run(&cluster.scene, raft(["log", "verify", &dir])).exits(0);
+    assert_eq!(json(&cluster.test_dir, &["log", "verify", &dir])["snapshots"][0]["serves"], true);
+    let verified = run(&cluster.test_dir, raft(["log", "verify", &dir])).exits(0);
     assert!(verified.out.contains("; 1 intact snapshot"), "{verified:?}");
 
     let [port] = free_ports();
     let listen = format!(":{port}");
-    let new = cluster.scene.join("new");
-    let restored = restore(&cluster.scene, &file, &new, &["--listen", &listen]).exits(0);
+    let new = cluster.test_dir.join("new");
+    let restored = restore(&cluster.test_dir, &file, &new, &["--listen", &listen]).exits(0);
     restored.says(["next: raft server --listen", "raft member add"]);
-    let mut server = start(&cluster.scene, port, &new);
-    let index = append(&cluster.scene, "count", port).index();
+    let mut server = start(&cluster.test_dir, port, &new);
+    let index = append(&cluster.test_dir, "count", port).index();
     assert!(Some(index) > seen["index"].as_u64(), "indexes continue: {index}");
     // Three messages of the snapshot, and this one.
     server.wait_shown("Count 4");
-    let got = run(&cluster.scene, raft(["get", "beer", "--endpoints", &listen])).exits(0);
+    let got = run(&cluster.test_dir, raft(["get", "beer", "--endpoints", &listen])).exits(0);
     assert_eq!(got.out, "cold\n");
-    assert_ne!(cluster_of(&cluster.scene, &new), seen["cluster"]);
+    assert_ne!(cluster_of(&cluster.test_dir, &new), seen["cluster"]);
 
     // The new cluster can grow and restart.
     let [new_port] = free_ports();
-    cluster.servers.push(Server::new(&cluster.scene, &listen, new_port));
+    cluster.servers.push(Server::new(&cluster.test_dir, &listen, new_port));
     let place = cluster.servers.len() - 1;
-    cluster.servers[place].start(&cluster.scene).wait_err("listening at");
-    add(&cluster.scene, new_port, port).exits(0);
-    append(&cluster.scene, "count", port);
+    cluster.servers[place].start(&cluster.test_dir).wait_err("listening at");
+    add(&cluster.test_dir, new_port, port).exits(0);
+    append(&cluster.test_dir, "count", port);
     cluster.servers[place].wait_shown("Count 5");
     server.kill();
-    server.start(&cluster.scene);
-    append(&cluster.scene, "count", port);
+    server.start(&cluster.test_dir);
+    append(&cluster.test_dir, "count", port);
     cluster.servers[place].wait_shown("Count 6");
 }
 
@@ -104,40 +104,41 @@ fn after_a_wrong_delete() -> Cluster {
     let cluster = Cluster::start(1);
     for line in ["put beer cold", "put tea hot", "del beer", "put tea cold"] {
         let line = format!("{line} --endpoints {}", cluster.list);
-        run(&cluster.scene, raft(line.split(' '))).exits(0);
+        run(&cluster.test_dir, raft(line.split(' '))).exits(0);
     }
     cluster
 }
 
-fn assert_is_at_revision_3(scene: &Scene, port: u16) {
-    let ask = |line: &str| run(scene, raft(format!("{line} --endpoints :{port}").split(' ')));
+fn assert_is_at_revision_3(test_dir: &TestDir, port: u16) {
+    let ask = |line: &str| run(test_dir, raft(format!("{line} --endpoints :{port}").split(' ')));
     assert_eq!(["get beer", "get tea"].map(|line| ask(line).exits(0).out), ["cold\n", "hot\n"]);
-    let put = json(scene, &["put", "wine", "red", "--endpoints", &format!(":{port}")]);
+    let put = json(test_dir, &["put", "wine", "red", "--endpoints", &format!(":{port}")]);
     assert!(put["revision"].as_u64() > Some(1_000_000_000), "{put}");
 }
 
 #[test]
 fn a_snapshot_is_restored_to_a_revision_before_a_wrong_delete() {
     let cluster = after_a_wrong_delete();
-    let (scene, file, [port, other]) = (&cluster.scene, saved(&cluster), free_ports());
-    let seen = run(scene, raft(["snapshot", "inspect", text(&file)])).exits(0);
+    let (test_dir, file, [port, other]) = (&cluster.test_dir, saved(&cluster), free_ports());
+    let seen = run(test_dir, raft(["snapshot", "inspect", text(&file)])).exits(0);
     assert!(seen.out.contains("restorable  revisions 1 to 6"), "{seen:?}");
-    let (new, listen) = (scene.join("new"), format!(":{port}"));
-    let to =
-        |revision| restore(scene, &file, &new, &["--listen", &listen, "--to-revision", revision]);
+    let (new, listen) = (test_dir.join("new"), format!(":{port}"));
+    let to = |revision| {
+        restore(test_dir, &file, &new, &["--listen", &listen, "--to-revision", revision])
+    };
     for revision in ["0", "7"] {
         to(revision).exits(1).says(["only revisions 1 to 6", "nothing was changed"]);
     }
     to("3").exits(0).says(["the keys go back to revision 3"]);
-    let _server = start(scene, port, &new);
-    assert_is_at_revision_3(scene, port);
+    let _server = start(test_dir, port, &new);
+    assert_is_at_revision_3(test_dir, port);
 
     let list = address_list(&[port, other]);
     let ids = ["3", "4"].map(|revision| {
         let more =
             ["--listen", &listen, "--cluster", &list, "--token", "a", "--to-revision", revision];
-        restore(scene, &file, &scene.join(revision), &more).exits(0);
-        cluster_of(scene, &scene.join(revision))
+        restore(test_dir, &file, &test_dir.join(revision), &more).exits(0);
+        cluster_of(test_dir, &test_dir.join(revision))
     });
     assert_ne!(ids[0], ids[1], "members with different states are in different clusters");
 }
@@ -146,14 +147,14 @@ fn a_snapshot_is_restored_to_a_revision_before_a_wrong_delete() {
 fn a_stopped_member_is_recovered_to_a_revision_in_its_log() {
     let mut cluster = after_a_wrong_delete();
     cluster.servers[0].kill();
-    let (scene, dir) = (&cluster.scene, cluster.servers[0].dir());
-    let seen = json(scene, &["snapshot", "inspect", text(dir)]);
+    let (test_dir, dir) = (&cluster.test_dir, cluster.servers[0].dir());
+    let seen = json(test_dir, &["snapshot", "inspect", text(dir)]);
     assert_eq!(seen["restorable"], serde_json::json!({ "start": 1, "end": 5 }), "{seen}");
     let recover = ["recover", text(dir), "--force-new-cluster", "--to-revision", "3"];
-    run(scene, raft(recover)).exits(2).says(["--to-revision 3 --yes"]);
-    run(scene, raft(recover.iter().chain(&["--yes"]))).exits(0);
-    let _server = start(scene, cluster.port(0), dir);
-    assert_is_at_revision_3(scene, cluster.port(0));
+    run(test_dir, raft(recover)).exits(2).says(["--to-revision 3 --yes"]);
+    run(test_dir, raft(recover.iter().chain(&["--yes"]))).exits(0);
+    let _server = start(test_dir, cluster.port(0), dir);
+    assert_is_at_revision_3(test_dir, cluster.port(0));
 }
 
 #[test]
@@ -162,14 +163,14 @@ fn a_member_of_the_old_cluster_is_refused() {
     let file = saved(&cluster);
     let port = cluster.port(0);
     cluster.servers[0].kill();
-    let new = cluster.scene.join("new");
-    restore(&cluster.scene, &file, &new, &["--listen", &format!(":{port}")]).exits(0);
+    let new = cluster.test_dir.join("new");
+    restore(&cluster.test_dir, &file, &new, &["--listen", &format!(":{port}")]).exits(0);
     // The other members of the old cluster continue, and dial the address of the lost one.
-    let server = start(&cluster.scene, port, &new);
+    let server = start(&cluster.test_dir, port, &new);
     cluster.servers[1].process().wait_err(REFUSED);
-    append(&cluster.scene, "count", port);
+    append(&cluster.test_dir, "count", port);
     server.wait_shown("Count 4");
-    append(&cluster.scene, "count", cluster.port(1));
+    append(&cluster.test_dir, "count", cluster.port(1));
     cluster.servers[1].wait_shown("Count 5");
 }
 
@@ -179,78 +180,80 @@ fn members_restored_with_the_same_token_form_one_cluster() {
     let file = saved(&cluster);
     let ports: [u16; 3] = free_ports();
     let list = address_list(&ports);
-    let dir = |port: u16| cluster.scene.join(format!("new-{port}"));
+    let dir = |port: u16| cluster.test_dir.join(format!("new-{port}"));
     for port in ports {
         let listen = format!(":{port}");
         let more = ["--listen", &listen, "--cluster", &list, "--token", "summer"];
-        restore(&cluster.scene, &file, &dir(port), &more).exits(0);
+        restore(&cluster.test_dir, &file, &dir(port), &more).exits(0);
     }
     let mut servers: Vec<Server> =
-        ports[..2].iter().map(|&port| start(&cluster.scene, port, &dir(port))).collect();
-    append(&cluster.scene, "count", ports[0]);
+        ports[..2].iter().map(|&port| start(&cluster.test_dir, port, &dir(port))).collect();
+    append(&cluster.test_dir, "count", ports[0]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 4")));
     // The third member starts later, with the same state.
-    servers.push(start(&cluster.scene, ports[2], &dir(ports[2])));
-    append(&cluster.scene, "count", ports[2]);
+    servers.push(start(&cluster.test_dir, ports[2], &dir(ports[2])));
+    append(&cluster.test_dir, "count", ports[2]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 5")));
 
     // A different token results in a different cluster, so the server is refused.
     servers.remove(2).kill();
-    let (listen, other) = (format!(":{}", ports[2]), cluster.scene.join("other"));
+    let (listen, other) = (format!(":{}", ports[2]), cluster.test_dir.join("other"));
     let more = ["--listen", &listen, "--cluster", &list, "--token", "winter"];
-    restore(&cluster.scene, &file, &other, &more).exits(0);
-    let unknown_peer = start(&cluster.scene, ports[2], &other);
+    restore(&cluster.test_dir, &file, &other, &more).exits(0);
+    let unknown_peer = start(&cluster.test_dir, ports[2], &other);
     unknown_peer.process().wait_err(REFUSED);
-    append(&cluster.scene, "count", ports[0]);
+    append(&cluster.test_dir, "count", ports[0]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 6")));
 }
 
 #[test]
 fn errors_of_save_and_restore_name_the_cause() {
     let cluster = Cluster::start(1);
-    let (scene, dir) = (&cluster.scene, text(cluster.servers[0].dir()));
-    let file = scene.join("kept.snap");
+    let (test_dir, dir) = (&cluster.test_dir, text(cluster.servers[0].dir()));
+    let file = test_dir.join("kept.snap");
     for verb in [&["ls", dir][..], &["save", dir, text(&file)]] {
-        let ended = run(scene, raft(["snapshot"].iter().chain(verb))).exits(3).shows_nothing();
+        let ended = run(test_dir, raft(["snapshot"].iter().chain(verb))).exits(3).shows_nothing();
         ended.says(["there is no snapshot yet", "raft snapshot now"]);
     }
     let file = saved(&cluster);
     let before = fs::read(&file).expect("saved");
-    run(scene, raft(["snapshot", "save", dir, text(&file)])).exits(1).says(["--force"]);
-    run(scene, raft(["snapshot", "save", dir, text(&file), "--force"])).exits(0);
+    run(test_dir, raft(["snapshot", "save", dir, text(&file)])).exits(1).says(["--force"]);
+    run(test_dir, raft(["snapshot", "save", dir, text(&file), "--force"])).exits(0);
     assert_eq!(fs::read(&file).expect("saved"), before, "equal states have equal bytes");
-    let nowhere = scene.join("absent/kept.snap");
-    run(scene, raft(["snapshot", "save", dir, text(&nowhere)])).exits(3).says(["create it first"]);
+    let nowhere = test_dir.join("absent/kept.snap");
+    run(test_dir, raft(["snapshot", "save", dir, text(&nowhere)]))
+        .exits(3)
+        .says(["create it first"]);
 
-    let new = scene.join("new");
+    let new = test_dir.join("new");
     let alone = ["--listen", ":7000"];
-    let absent = scene.join("absent.snap");
-    restore(scene, &absent, &new, &alone).exits(3).says(["no snapshot there"]);
-    let foreign = scene.join("foreign");
+    let absent = test_dir.join("absent.snap");
+    restore(test_dir, &absent, &new, &alone).exits(3).says(["no snapshot there"]);
+    let foreign = test_dir.join("foreign");
     fs::create_dir(&foreign).expect("made");
     fs::write(foreign.join("raft.log"), "of another program").expect("written");
-    restore(scene, &file, &foreign, &alone).exits(10).says(["not empty", "--data-dir"]);
+    restore(test_dir, &file, &foreign, &alone).exits(10).says(["not empty", "--data-dir"]);
     let several = ["--listen", ":7000", "--cluster", ":7000,:7001,:7002"];
-    restore(scene, &file, &new, &several).exits(2).says(["--token"]);
+    restore(test_dir, &file, &new, &several).exits(2).says(["--token"]);
     let other = ["--listen", ":7003", "--cluster", ":7000,:7001,:7002", "--token", "x"];
-    restore(scene, &file, &new, &other).exits(2).says(["is not one of --cluster"]);
+    restore(test_dir, &file, &new, &other).exits(2).says(["is not one of --cluster"]);
     let mut damaged = before;
     damaged[200] ^= 1;
     fs::write(&file, damaged).expect("written");
-    restore(scene, &file, &new, &alone).exits(7).says(["damaged at byte", "another copy"]);
-    run(scene, raft(["snapshot", "inspect", text(&file)])).exits(7).shows_nothing();
+    restore(test_dir, &file, &new, &alone).exits(7).says(["damaged at byte", "another copy"]);
+    run(test_dir, raft(["snapshot", "inspect", text(&file)])).exits(7).shows_nothing();
     fs::write(&file, "I like beer.").expect("written");
-    restore(scene, &file, &new, &alone).exits(7).says(["damaged"]);
+    restore(test_dir, &file, &new, &alone).exits(7).says(["damaged"]);
     assert!(!new.exists(), "no file remains after a failed restore");
-    let left = fs::read_dir(scene.join(".")).expect("listed").flatten();
+    let left = fs::read_dir(test_dir.join(".")).expect("listed").flatten();
     let making = |name: &std::ffi::OsStr| name.to_string_lossy().contains(".making-");
     assert!(!left.into_iter().any(|entry| making(&entry.file_name())));
 }
 
 /// Runs `raft recover`, which must succeed. Returns the path of the old directory too.
-fn recover(scene: &Scene, dir: &Path) -> (Ended, PathBuf) {
+fn recover(test_dir: &TestDir, dir: &Path) -> (Ended, PathBuf) {
     let args = ["recover", text(dir), "--force-new-cluster", "--yes", "-o", "json"];
-    let ended = run(scene, raft(args)).exits(0);
+    let ended = run(test_dir, raft(args)).exits(0);
     let object: Value = serde_json::from_str(&ended.out).expect("JSON");
     (ended, PathBuf::from(object["kept"].as_str().expect("a path")))
 }
@@ -259,43 +262,43 @@ fn recover(scene: &Scene, dir: &Path) -> (Ended, PathBuf) {
 fn the_last_member_of_a_lost_cluster_can_start_a_new_one() {
     let mut cluster = Cluster::start(3);
     for message in ["one", "two", "three"] {
-        append(&cluster.scene, message, cluster.port(0));
+        append(&cluster.test_dir, message, cluster.port(0));
     }
-    let index = append(&cluster.scene, "count", cluster.port(0)).index();
+    let index = append(&cluster.test_dir, "count", cluster.port(0)).index();
     cluster.servers[0].wait_shown("Count 4");
     cluster.kill_all();
     let dir = cluster.servers[0].dir().to_owned();
-    let (ended, kept) = recover(&cluster.scene, &dir);
+    let (ended, kept) = recover(&cluster.test_dir, &dir);
     let last = format!("after index {index}");
     ended.says(["continue only if a majority", "known to be committed", &last]);
     // The old directory is unchanged.
     let name = kept.file_name().expect("a name").to_string_lossy().into_owned();
     assert!(name.ends_with(".before-recovery"), "{name}");
-    let verified = run(&cluster.scene, raft(["log", "verify", text(&kept)])).exits(0);
+    let verified = run(&cluster.test_dir, raft(["log", "verify", text(&kept)])).exits(0);
     assert!(verified.out.starts_with("intact"), "{verified:?}");
 
     // The server starts with the same command line, because the list of initial members is ignored
     // now.
-    cluster.servers[0].start(&cluster.scene);
-    let next = append(&cluster.scene, "count", cluster.port(0)).index();
+    cluster.servers[0].start(&cluster.test_dir);
+    let next = append(&cluster.test_dir, "count", cluster.port(0)).index();
     assert!(next > index, "indexes continue");
     cluster.servers[0].wait_shown("Count 5");
-    assert_ne!(cluster_of(&cluster.scene, &dir), cluster_of(&cluster.scene, &kept));
+    assert_ne!(cluster_of(&cluster.test_dir, &dir), cluster_of(&cluster.test_dir, &kept));
 
     // An old member that returns is refused.
-    cluster.servers[1].start(&cluster.scene).wait_err(REFUSED);
+    cluster.servers[1].start(&cluster.test_dir).wait_err(REFUSED);
     cluster.servers[1].kill();
 
     // With an empty directory it can be added.
     fs::remove_dir_all(cluster.servers[1].dir()).expect("removed");
-    cluster.servers[1].start(&cluster.scene).wait_err("listening at");
-    add(&cluster.scene, cluster.port(1), cluster.port(0)).exits(0);
-    append(&cluster.scene, "count", cluster.port(1));
+    cluster.servers[1].start(&cluster.test_dir).wait_err("listening at");
+    add(&cluster.test_dir, cluster.port(1), cluster.port(0)).exits(0);
+    append(&cluster.test_dir, "count", cluster.port(1));
     cluster.servers[1].wait_shown("Count 6");
     cluster.kill_all();
-    cluster.servers[0].start(&cluster.scene);
-    cluster.servers[1].start(&cluster.scene);
-    append(&cluster.scene, "count", cluster.port(0));
+    cluster.servers[0].start(&cluster.test_dir);
+    cluster.servers[1].start(&cluster.test_dir);
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 7");
 }
 
@@ -305,37 +308,37 @@ fn recovery_includes_the_entries_after_the_snapshot() {
     saved(&cluster);
     cluster.kill_all();
     let dir = cluster.servers[0].dir().to_owned();
-    let (_, first) = recover(&cluster.scene, &dir);
+    let (_, first) = recover(&cluster.test_dir, &dir);
     // A second recovery before the first start keeps the first copy.
-    let (_, second) = recover(&cluster.scene, &dir);
+    let (_, second) = recover(&cluster.test_dir, &dir);
     assert!(first.is_dir() && second.is_dir() && first != second);
-    cluster.servers[0].start(&cluster.scene);
-    append(&cluster.scene, "count", cluster.port(0));
+    cluster.servers[0].start(&cluster.test_dir);
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 5");
 }
 
 #[test]
 fn a_working_cluster_cannot_be_recovered() {
     let mut cluster = Cluster::start(1);
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     let dir = cluster.servers[0].dir().to_owned();
-    let recover = |more: &[&str]| run(&cluster.scene, raft(["recover"].iter().chain(more)));
+    let recover = |more: &[&str]| run(&cluster.test_dir, raft(["recover"].iter().chain(more)));
     recover(&[text(&dir)]).exits(2).says(["--force-new-cluster"]);
     let force = ["--force-new-cluster", "--yes"];
     recover(&[text(&dir), force[0], force[1]]).exits(9).says(["in use by", "stop its server"]);
-    recover(&[text(&cluster.scene.join("absent")), force[0], force[1]]).exits(3);
-    let empty = cluster.scene.join("empty");
+    recover(&[text(&cluster.test_dir.join("absent")), force[0], force[1]]).exits(3);
+    let empty = cluster.test_dir.join("empty");
     fs::create_dir(&empty).expect("made");
     recover(&[text(&empty), force[0], force[1]]).exits(3).says(["no NODE file"]);
     assert_eq!(fs::read_dir(&empty).expect("listed").count(), 0, "no file was created");
 
     cluster.servers[0].kill();
-    let recover = |more: &[&str]| run(&cluster.scene, raft(["recover"].iter().chain(more)));
+    let recover = |more: &[&str]| run(&cluster.test_dir, raft(["recover"].iter().chain(more)));
     let before = fs::read(dir.join("NODE")).expect("read");
     // Standard input is not a terminal, so the command cannot ask for confirmation.
     recover(&[text(&dir), force[0]]).exits(2).says(["only a terminal can confirm this", "--yes"]);
     assert_eq!(fs::read(dir.join("NODE")).expect("read"), before, "no file was changed");
     cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 2");
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::logins::{ask, log_in};
-use raftwright_testkit::e2e::{Ended, Scene, Server, append, free_ports, raft, run};
+use raftwright_testkit::e2e::{Ended, Server, TestDir, append, free_ports, raft, run};
 use raftwright_testkit::in_project;
 
 /// Returns the folder of each release.
@@ -36,24 +36,24 @@ fn copy(from: &Path, to: &Path) {
 
 /// A server on the data of a release.
 struct Started<'a> {
-    scene: &'a Scene,
+    test_dir: &'a TestDir,
     server: Server,
     http: u16,
 }
 
 impl<'a> Started<'a> {
-    fn new(scene: &'a Scene, [port, http]: [u16; 2], dir: &Path, more: &[&str]) -> Self {
+    fn new(test_dir: &'a TestDir, [port, http]: [u16; 2], dir: &Path, more: &[&str]) -> Self {
         let mut server = Server::with_dir(&format!(":{port}"), port, dir);
         // The dates in the data get older, and the history must stay.
         server.add_arguments(&["--http", &format!(":{http}"), "--history", "manual"]);
         server.add_arguments(more);
-        server.start(scene).wait_err("this server leads");
-        Self { scene, server, http }
+        server.start(test_dir).wait_err("this server leads");
+        Self { test_dir, server, http }
     }
 
     fn run(&self, line: &str) -> Ended {
         let line = format!("{line} --endpoints {}", self.server.address());
-        run(self.scene, raft(line.split(' ')))
+        run(self.test_dir, raft(line.split(' ')))
     }
 
     /// Checks all that `record` has written. Its first half is early, and its second half late.
@@ -61,7 +61,7 @@ impl<'a> Started<'a> {
         self.has_half("early", 1, 2);
         self.has_half("late", 2, 7);
         self.run("get early/changed --rev 1").exits(3).says(["compacted"]);
-        append(self.scene, "print", self.server.port);
+        append(self.test_dir, "print", self.server.port);
         self.server.wait_shown("Logs [early message late message print]");
         assert_eq!(self.run("put beer cold").exits(0).out, "put at revision 12\n");
     }
@@ -100,11 +100,11 @@ impl<'a> Started<'a> {
 #[test]
 fn a_server_continues_in_the_data_directory_of_each_release() {
     for release in releases() {
-        let scene = Scene::new();
-        let dir = scene.join("data");
+        let test_dir = TestDir::new();
+        let dir = test_dir.join("data");
         copy(&release.join("data"), &dir);
-        run(&scene, raft([Path::new("log"), Path::new("verify"), &dir])).exits(0);
-        let started = Started::new(&scene, free_ports(), &dir, &["--moved"]);
+        run(&test_dir, raft([Path::new("log"), Path::new("verify"), &dir])).exits(0);
+        let started = Started::new(&test_dir, free_ports(), &dir, &["--moved"]);
         started.has_everything();
         // The session of the first message is in the snapshot, with its owner.
         started.run("result 2/1").exits(5).says(["session 2 belongs to another client"]);
@@ -114,12 +114,12 @@ fn a_server_continues_in_the_data_directory_of_each_release() {
 #[test]
 fn the_backup_of_each_release_is_restored() {
     for release in releases() {
-        let scene = Scene::new();
-        let (dir, ports) = (scene.join("data"), free_ports());
+        let test_dir = TestDir::new();
+        let (dir, ports) = (test_dir.join("data"), free_ports());
         let mut restore = raft(["snapshot", "restore", "--keep-revisions", "--listen"]);
         restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
         restore.arg(release.join("backup.snap"));
-        run(&scene, restore).exits(0);
-        Started::new(&scene, ports, &dir, &[]).has_everything();
+        run(&test_dir, restore).exits(0);
+        Started::new(&test_dir, ports, &dir, &[]).has_everything();
     }
 }

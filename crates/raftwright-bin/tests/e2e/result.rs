@@ -109,7 +109,7 @@ fn frame(from: &mut TcpStream) -> Option<Vec<u8>> {
 fn append_in_vain(cluster: &Cluster, way: &Way) -> String {
     let address = format!(":{}", way.port);
     let args = ["append", "lost", "--timeout", "2s", "--endpoints", &address];
-    let ended = run(&cluster.scene, raft(args)).exits(5);
+    let ended = run(&cluster.test_dir, raft(args)).exits(5);
     let hint = ended.err.lines().find(|line| line.contains("raft result ")).unwrap_or_default();
     let (_, command) = hint.split_once("raft result ").unwrap_or_else(|| panic!("{ended:?}"));
     let (name, rest) = command.split_once(' ').expect("a name and more");
@@ -124,7 +124,7 @@ fn public(name: &str) -> &str {
 
 fn result(cluster: &Cluster, name: &str, ports: &[u16]) -> Ended {
     let list = address_list(ports);
-    run(&cluster.scene, raft(["result", name, "--endpoints", &list]))
+    run(&cluster.test_dir, raft(["result", name, "--endpoints", &list]))
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn the_result_is_available_after_the_leader_was_killed() {
     assert!(told.out.starts_with(&format!("{} was applied at index ", public(&name))), "{told:?}");
     let list = address_list(&cluster.running());
     let args = ["result", &name, "-o", "json", "--endpoints", &list];
-    let ended = run(&cluster.scene, raft(args)).exits(0);
+    let ended = run(&cluster.test_dir, raft(args)).exits(0);
     let document: Value = serde_json::from_str(&ended.out).expect("a single document");
     assert_eq!(document["outcome"], "applied", "{ended:?}");
     drop(way);
@@ -158,12 +158,12 @@ fn a_message_reported_as_never_applied_is_refused_later() {
     assert!(told.out.starts_with(&never), "{told:?}");
     way.let_go();
     // This message is applied after the one that was held back.
-    append(&cluster.scene, "later", cluster.port(leader));
+    append(&cluster.test_dir, "later", cluster.port(leader));
     let again = result(&cluster, &name, &cluster.running()).exits(1);
     assert_eq!(again.out, told.out, "the answer stays the same");
     // The message did arrive, and its entry is in the log.
     let dir = cluster.servers[leader].dir().display().to_string();
-    let dump = run(&cluster.scene, raft(["log", "dump", &dir])).exits(0);
+    let dump = run(&cluster.test_dir, raft(["log", "dump", &dir])).exits(0);
     let is_it = |line: &str| line.contains(public(&name)) && line.contains("lost");
     assert!(dump.out.lines().any(is_it), "{dump:?}");
     let messages = messages_at_the_end(&cluster);
@@ -180,6 +180,6 @@ fn results_of_expired_sessions_are_reported_as_unknown() {
     // Nothing is known about requests that may be sent later, or that belong to another cluster.
     let unasked = result(&cluster, "7000/1", &cluster.running()).exits(5);
     unasked.shows_nothing().says(["7000/1 is still unknown", "no session of that number"]);
-    let wrong = run(&cluster.scene, raft(["result", "7000"]));
+    let wrong = run(&cluster.test_dir, raft(["result", "7000"]));
     assert_eq!(wrong.code, Some(2), "{wrong:?}");
 }

@@ -14,7 +14,7 @@ use raftwright_store::{Command, Txn};
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Dice, Progress, Wire, address_list, messages_at_the_end, raft, run,
+    Cluster, Progress, Rng, Wire, address_list, messages_at_the_end, raft, run,
 };
 
 const CLIENTS: usize = 6;
@@ -29,7 +29,7 @@ const ATTEMPTS: u32 = 6;
 struct Doubter {
     name: usize,
     ports: Vec<u16>,
-    dice: Dice,
+    rng: Rng,
     wire: Option<Wire>,
     session: u64,
     /// The sequence number of the next write.
@@ -59,16 +59,16 @@ struct Doubts {
 fn writes_that_are_repeated_during_failovers_are_applied_once() {
     let long = raftwright_testkit::is_long();
     let (retries, kills_min) = if long { (100_000, 60) } else { (4000, 5) };
-    let mut dice = Dice::new();
+    let mut rng = Rng::new();
     let mut cluster = Cluster::start(3);
     let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(Progress::default()));
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|name| Doubter::start(name, cluster.running(), dice.fork(), &stop, &progress))
+        .map(|name| Doubter::start(name, cluster.running(), rng.fork(), &stop, &progress))
         .collect();
     let mut kills = 0;
     while kills < kills_min || progress.count() < retries {
-        progress.wait_for_more(dice.below(400));
-        match dice.below(8) {
+        progress.wait_for_more(rng.below(400));
+        match rng.below(8) {
             0 => cluster.kill_all(),
             1 => {
                 let victim = cluster.follower();
@@ -77,7 +77,7 @@ fn writes_that_are_repeated_during_failovers_are_applied_once() {
             _ => {
                 let victim = cluster.leader();
                 cluster.servers[victim].kill();
-                progress.wait_for_more(dice.below(200));
+                progress.wait_for_more(rng.below(200));
             }
         }
         kills += 1;
@@ -105,7 +105,7 @@ fn each_is_there_once(cluster: &Cluster, writes: &[u64]) {
             assert_eq!(places.remove(&message), Some(1), "{message}");
         }
         let key = key(client);
-        let got = run(&cluster.scene, raft(["get", &key, "-o", "json", "--endpoints", &list]));
+        let got = run(&cluster.test_dir, raft(["get", &key, "-o", "json", "--endpoints", &list]));
         let got: Value = serde_json::from_str(&got.exits(0).out).expect("a document");
         let puts = (1..=*writes).filter(|sequence| !is_message(*sequence)).count();
         assert_eq!(got["records"][0]["version"], puts, "{key}");
@@ -137,7 +137,7 @@ impl Doubter {
     fn start(
         name: usize,
         ports: Vec<u16>,
-        dice: Dice,
+        rng: Rng,
         stop: &Arc<AtomicBool>,
         progress: &Arc<Progress>,
     ) -> JoinHandle<Doubts> {
@@ -145,7 +145,7 @@ impl Doubter {
         let mut client = Self {
             name,
             ports,
-            dice,
+            rng,
             wire: None,
             session: 0,
             next: 1,
@@ -183,7 +183,7 @@ impl Doubter {
             };
             let writes: Vec<_> = (first..end).map(write).collect();
             self.say(&writes, first);
-            match self.dice.below(6) {
+            match self.rng.below(6) {
                 // The request was sent, but the client does not wait for the answer.
                 0 | 1 => self.hang_up(),
                 2 => {}
@@ -194,9 +194,9 @@ impl Doubter {
 
     /// Sends these requests to a random server. They belong to the writes from `first` on.
     fn say(&mut self, requests: &[Request], first: u64) {
-        if self.wire.is_none() || self.dice.below(3) == 0 {
+        if self.wire.is_none() || self.rng.below(3) == 0 {
             self.hang_up();
-            let at = self.dice.below(self.ports.len() as u64) as usize;
+            let at = self.rng.below(self.ports.len() as u64) as usize;
             self.wire = Wire::dial(self.ports[at]);
         }
         let Some(wire) = &mut self.wire else { return rest() };

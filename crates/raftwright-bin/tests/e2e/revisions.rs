@@ -46,8 +46,8 @@ impl Disaster {
     /// Runs a command line whose arguments contain no spaces.
     fn run(&self, line: &str) -> Ended {
         let mut command = raft(line.split_whitespace());
-        command.current_dir(self.cluster.scene.path());
-        run(&self.cluster.scene, command)
+        command.current_dir(self.cluster.test_dir.path());
+        run(&self.cluster.test_dir, command)
     }
 
     /// Sends a command to the first member.
@@ -86,7 +86,7 @@ impl Disaster {
 
     fn start(&mut self, member: usize) -> &Process {
         let server = &mut self.cluster.servers[member];
-        server.start(&self.cluster.scene).wait_err("listening at");
+        server.start(&self.cluster.test_dir).wait_err("listening at");
         server.process()
     }
 
@@ -122,7 +122,7 @@ fn watchers_are_told_of_a_restore() {
     let endpoint = disaster.cluster.servers[0].address();
     let from = disaster.seen.to_string();
     let watch = raft(["watch", "config", "--from", &from, "--endpoints", &endpoint]);
-    let watch = Process::spawn(watch, "watch", &disaster.cluster.scene.record("watch"));
+    let watch = Process::spawn(watch, "watch", &disaster.cluster.test_dir.record("watch"));
     watch.wait("the last change", |seen| (!seen.out.is_empty()).then_some(()));
     disaster.restart_from_backup("").says(["at least a billion", "compacted"]);
     watch.wait_err("the cluster was restored");

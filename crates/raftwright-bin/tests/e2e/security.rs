@@ -17,7 +17,7 @@ const SECRET: &str = "the secret of this cluster";
 fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
     const NEW: &str = "the new secret of this cluster";
     let mut cluster = Cluster::new(2);
-    let file = cluster.scene.join("secret");
+    let file = cluster.test_dir.join("secret");
     let replace = |text: &str| {
         fs::write(file.with_extension("new"), text).expect("written");
         fs::rename(file.with_extension("new"), &file).expect("renamed");
@@ -30,20 +30,20 @@ fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
             "--local-users",
             "none",
         ]);
-        server.start(&cluster.scene).wait_err("listening at");
+        server.start(&cluster.test_dir).wait_err("listening at");
     }
     let client = |secret: &str, args: &str| {
         let mut command = raft(args.split(' '));
         command.env("RAFT_ENDPOINTS", cluster.servers[0].address()).env("RAFT_SECRET", secret);
         command
     };
-    let put = |secret| run(&cluster.scene, client(secret, "put beer cold"));
+    let put = |secret| run(&cluster.test_dir, client(secret, "put beer cold"));
     let all_say =
         |text| cluster.servers.iter().for_each(|server| drop(server.process().wait_err(text)));
     put("").exits(6);
     put(SECRET).exits(0);
     let watch = client(SECRET, "watch beer --from 2");
-    let watch = Process::spawn(watch, "the watch", &cluster.scene.record("watch"));
+    let watch = Process::spawn(watch, "the watch", &cluster.test_dir.record("watch"));
     watch.wait("an event", |seen| seen.out.first().map(drop));
 
     replace("too short");
@@ -74,7 +74,7 @@ fn nobody_can_pretend_to_be_a_member() {
     }
     let process = cluster.servers[1].process();
     process.wait_err("it did not prove that it has the key of the data directory that it names");
-    append(&cluster.scene, "still there", cluster.port(0));
+    append(&cluster.test_dir, "still there", cluster.port(0));
 }
 
 /// A connection that begins like TLS, but is none, must not get any answer with data in it.
@@ -90,5 +90,5 @@ fn nonsense_instead_of_a_handshake_gets_no_data() {
     // A TLS alert: its kind, the version, a length of two, and two bytes.
     assert!(answer.is_empty() || (answer[0] == 21 && answer.len() == 7), "{answer:?}");
     let _silent = TcpStream::connect(("127.0.0.1", cluster.port(0))).expect("a connection");
-    append(&cluster.scene, "meanwhile", cluster.port(0));
+    append(&cluster.test_dir, "meanwhile", cluster.port(0));
 }

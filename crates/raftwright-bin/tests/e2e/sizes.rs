@@ -9,7 +9,7 @@ fn serves(size: usize) {
     let mut append_everywhere = |cluster: &Cluster, what: &str| {
         for port in cluster.running() {
             expected.push(format!("{what}-{port}"));
-            append(&cluster.scene, &expected[expected.len() - 1], port);
+            append(&cluster.test_dir, &expected[expected.len() - 1], port);
         }
     };
     append_everywhere(&cluster, "all");
@@ -53,14 +53,14 @@ fn seven_servers() {
 #[test]
 fn without_a_majority_no_message_is_appended() {
     let mut cluster = Cluster::start(2);
-    append(&cluster.scene, "before", cluster.port(0));
+    append(&cluster.test_dir, "before", cluster.port(0));
     cluster.servers[1].kill();
     let asked = cluster.servers[0].address();
     let args = ["-C", "clientcommand", "-m", "lost", "-S", &asked, "--timeout", "3s"];
-    let ended = run(&cluster.scene, raft(args)).exits(4).shows_nothing();
+    let ended = run(&cluster.test_dir, raft(args)).exits(4).shows_nothing();
     assert!(ended.err.contains("error: "), "{ended:?}");
     cluster.start_all();
-    append(&cluster.scene, "after", cluster.port(0));
+    append(&cluster.test_dir, "after", cluster.port(0));
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..2], ["before", "after"], "a message was appended without a majority: {all:?}");
 }

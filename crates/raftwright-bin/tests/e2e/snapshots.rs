@@ -26,7 +26,7 @@ fn load(cluster: &Cluster) -> Load {
 /// The row of one server in `raft status`.
 fn status(cluster: &Cluster, server: usize) -> Value {
     let address = cluster.servers[server].address();
-    let ended = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &address]));
+    let ended = run(&cluster.test_dir, raft(["status", "-o", "json", "--endpoints", &address]));
     let status: Value =
         serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"));
     let rows = status["members"].as_array().expect("a list of members");
@@ -36,7 +36,7 @@ fn status(cluster: &Cluster, server: usize) -> Value {
 fn snapshot_now(cluster: &Cluster, server: usize) -> Value {
     let endpoint = cluster.servers[server].address();
     let args = ["snapshot", "now", "-o", "json", "--endpoints", &endpoint];
-    let ended = run(&cluster.scene, raft(args)).exits(0);
+    let ended = run(&cluster.test_dir, raft(args)).exits(0);
     serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"))
 }
 
@@ -77,13 +77,13 @@ fn a_member_that_lacks_compacted_entries_receives_a_snapshot() {
     // Segments double in size, starting at 1 MiB. After this number of messages, the first ones are
     // removed.
     load.wait_for_more(700);
-    cluster.servers[away].start(&cluster.scene);
+    cluster.servers[away].start(&cluster.test_dir);
     cluster.servers[away].process().wait_err("came in a snapshot: their lines are not shown here");
     load.wait_for_more(50);
     agree(&cluster, &load.finish());
     cluster.servers[away].kill();
-    cluster.servers[away].start(&cluster.scene);
-    append(&cluster.scene, "after-all", cluster.port(away));
+    cluster.servers[away].start(&cluster.test_dir);
+    append(&cluster.test_dir, "after-all", cluster.port(away));
     let seen = status(&cluster, away);
     let (start, snapshot) = (seen["log_start"].as_u64(), seen["snapshot_index"].as_u64());
     assert!(start > Some(0) && snapshot >= start, "{seen}");
@@ -95,10 +95,10 @@ fn a_new_member_receives_a_snapshot() {
     let load = load(&cluster);
     load.wait_for_more(700);
     let new = cluster.newcomer();
-    cluster.servers[new].start(&cluster.scene).wait_err("listening at");
+    cluster.servers[new].start(&cluster.test_dir).wait_err("listening at");
     let args = ["member", "add", &cluster.servers[new].address(), "--endpoints"].map(str::to_owned);
     let endpoint = cluster.servers[0].address();
-    run(&cluster.scene, raft(args.iter().chain([&endpoint]))).exits(0);
+    run(&cluster.test_dir, raft(args.iter().chain([&endpoint]))).exits(0);
     cluster.servers[new].process().wait_err("came in a snapshot");
     agree(&cluster, &load.finish());
 }
@@ -106,7 +106,7 @@ fn a_new_member_receives_a_snapshot() {
 #[test]
 fn a_snapshot_is_written_on_request() {
     let cluster = cluster(1);
-    let index = append(&cluster.scene, "I like beer.", cluster.port(0)).index();
+    let index = append(&cluster.test_dir, "I like beer.", cluster.port(0)).index();
     let first = snapshot_now(&cluster, 0);
     assert!(first["index"].as_u64() >= Some(index) && first["bytes"].as_u64() > Some(0), "{first}");
     let again = snapshot_now(&cluster, 0);
@@ -135,7 +135,8 @@ fn a_member_without_an_intact_snapshot_is_repaired() {
     let load = load(&cluster);
     let dir = cluster.servers[1].dir().to_owned();
     wait_until("the log on disk is compacted", || {
-        let stat = run(&cluster.scene, raft(["log", "stat", "-o", "json", &dir.to_string_lossy()]));
+        let stat =
+            run(&cluster.test_dir, raft(["log", "stat", "-o", "json", &dir.to_string_lossy()]));
         serde_json::from_str::<Value>(&stat.out).is_ok_and(|it| it["log_start"].as_u64() > Some(0))
     });
     cluster.servers[1].kill();
@@ -146,7 +147,7 @@ fn a_member_without_an_intact_snapshot_is_repaired() {
         bytes.iter_mut().skip(middle).take(1).for_each(|byte| *byte ^= 1);
         std::fs::write(path, bytes).expect("written");
     }
-    cluster.servers[1].start(&cluster.scene).wait_err("a leader repairs this member");
+    cluster.servers[1].start(&cluster.test_dir).wait_err("a leader repairs this member");
     let report = load.finish();
     wait_until("it has replaced its old id", || status(&cluster, 1)["role"] == "follower");
     agree(&cluster, &report);

@@ -13,7 +13,7 @@ use raftwright_testkit::e2e::etcd::{open, start_raft};
 use raftwright_testkit::e2e::leases::{TTL, health, wait_until};
 use raftwright_testkit::e2e::logins::{ask, log_in};
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Process, Scene, Server, TIMEOUT, address_list, free_ports, http, raft,
+    Cluster, Ended, Process, Server, TIMEOUT, TestDir, address_list, free_ports, http, raft,
     readable, run, shell,
 };
 
@@ -43,7 +43,7 @@ impl Pair {
         let source = cluster.running();
         let standby: Vec<u16> = (0..standbys).map(|_| free_ports::<1>()[0]).collect();
         for &port in &standby {
-            let mut server = Server::new(&cluster.scene, &address_list(&standby), port);
+            let mut server = Server::new(&cluster.test_dir, &address_list(&standby), port);
             let [own] = free_ports();
             let addresses = [own, http[0]];
             let addresses = address_list(&addresses[..if port == standby[0] { 2 } else { 1 }]);
@@ -62,11 +62,11 @@ impl Pair {
     }
 
     fn at_source(&self, line: &str) -> Ended {
-        run(&self.cluster.scene, Self::command(&self.source, line))
+        run(&self.cluster.test_dir, Self::command(&self.source, line))
     }
 
     fn at_standby(&self, line: &str) -> Ended {
-        run(&self.cluster.scene, Self::command(&self.standby, line))
+        run(&self.cluster.test_dir, Self::command(&self.standby, line))
     }
 
     fn take_over_line(&self, options: &str) -> String {
@@ -80,7 +80,8 @@ impl Pair {
     /// Starts a take-over, and returns when it waits for the end of the source.
     fn begin_take_over(&self) -> Process {
         let command = Self::command(&self.standby, &self.take_over_line("-o plain"));
-        let process = Process::spawn(command, "take-over", &self.cluster.scene.record("take-over"));
+        let process =
+            Process::spawn(command, "take-over", &self.cluster.test_dir.record("take-over"));
         process.wait_err("now disable and kill all members of the source");
         process
     }
@@ -309,7 +310,7 @@ fn a_reader_does_not_throttle_the_import_of_a_standby() {
 fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothing_itself() {
     let mut pair = Pair::new(1, 1);
     require_logins(pair.http[0]);
-    let password = pair.cluster.scene.join("password");
+    let password = pair.cluster.test_dir.join("password");
     fs::write(&password, "pw\n").expect("written");
     let login = format!("--source-user root --source-password-file {}", password.display());
     pair.cluster.servers[1].add_arguments(&login.split(' ').collect::<Vec<_>>());
@@ -373,7 +374,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
 #[test]
 fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     let mut pair = Pair::new(1, 1);
-    let (_clock, clock) = start_raft(&pair.cluster.scene);
+    let (_clock, clock) = start_raft(&pair.cluster.test_dir);
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
     source.done("lease/grant", &json!({ "ID": 7, "TTL": TTL.as_secs() }));
     let last = source.done("kv/put", &json!({ "key": "lock", "lease": 7 }));
@@ -445,7 +446,7 @@ fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
     pair.take_over("--abort").exits(1).says(["this cluster is promoted"]);
     // With the same arguments, the server serves the address again.
     pair.cluster.servers[1].kill();
-    pair.cluster.servers[1].start(&pair.cluster.scene).wait_err("this server now serves");
+    pair.cluster.servers[1].start(&pair.cluster.test_dir).wait_err("this server now serves");
     pair.cluster.leader_among(&pair.standby);
     assert_eq!(client.put("next"), last + 2);
     let status = pair.at_standby("status -o json").out.parse::<Value>().expect("JSON");
@@ -505,10 +506,10 @@ fn an_interrupted_take_over_is_aborted_or_goes_on_and_waits_for_each_old_address
 fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_alone() {
     let mut pair = Pair::new(1, 1);
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
-    let (dir, old) = (pair.cluster.servers[0].dir().to_owned(), pair.cluster.scene.join("old"));
+    let (dir, old) = (pair.cluster.servers[0].dir().to_owned(), pair.cluster.test_dir.join("old"));
     pair.cluster.servers[0].kill();
     let copy = shell(&format!("cp -a '{}' '{}'", dir.display(), old.display()));
-    run(&pair.cluster.scene, copy).exits(0);
+    run(&pair.cluster.test_dir, copy).exits(0);
     pair.start_all();
     pair.cluster.leader_among(&pair.source);
     let last = source.change(1);
@@ -592,13 +593,13 @@ fn backups_of_a_standby_say_what_they_are() {
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
     let last = source.put("a");
     pair.cluster.servers[0].kill();
-    pair.cluster.servers[1].start(&pair.cluster.scene);
+    pair.cluster.servers[1].start(&pair.cluster.test_dir);
     pair.wait_status("phase", "importing");
     assert_ne!(standby.ask("maintenance/snapshot", &json!({}))["error"], Value::Null);
     let offline = |pair: &Pair, line: &str| {
         let mut command = raft(line.split_whitespace());
-        command.current_dir(pair.cluster.scene.path());
-        run(&pair.cluster.scene, command).exits(0)
+        command.current_dir(pair.cluster.test_dir.path());
+        run(&pair.cluster.test_dir, command).exits(0)
     };
     let dir = pair.cluster.servers[1].dir().display().to_string();
     pair.at_standby("snapshot now").exits(0);
@@ -625,21 +626,21 @@ fn backups_of_a_standby_say_what_they_are() {
 fn a_standby_says_that_it_is_ready_only_after_its_promotion() {
     let mut pair = Pair::new(1, 0);
     let [client, peer] = free_ports();
-    let (scene, client_url, peer_url) = (&pair.cluster.scene, urls(&[client]), urls(&[peer]));
+    let (test_dir, client_url, peer_url) = (&pair.cluster.test_dir, urls(&[client]), urls(&[peer]));
     let flags = format!(
         "--listen-client-urls {client_url} --advertise-client-urls {client_url} \
          --listen-peer-urls {peer_url} --initial-advertise-peer-urls {peer_url}"
     );
-    let secret = scene.join("secret");
+    let secret = test_dir.join("secret");
     raftwright::Secret::create_file(&secret).expect("a secret");
-    let mut command = as_etcd::command(scene, &flags);
+    let mut command = as_etcd::command(test_dir, &flags);
     command.env("RAFT_SOURCE", urls(&pair.http)).env("RAFT_SECRET_FILE", &secret);
-    let standby = Process::spawn(command, "etcd", &scene.record("etcd"));
+    let standby = Process::spawn(command, "etcd", &test_dir.record("etcd"));
     standby.wait_err("listening at");
 
     let mut command = Pair::command(&[peer], &pair.take_over_line("-o plain"));
     command.env("RAFT_SECRET_FILE", &secret);
-    let take_over = Process::spawn(command, "take-over", &scene.record("take-over"));
+    let take_over = Process::spawn(command, "take-over", &test_dir.record("take-over"));
     take_over.wait_err("now disable and kill all members of the source");
     assert!(!standby.seen().err.concat().contains(READY));
     pair.cluster.servers[0].kill();
@@ -649,13 +650,13 @@ fn a_standby_says_that_it_is_ready_only_after_its_promotion() {
 
 #[test]
 fn wrong_settings_are_refused() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let (plain, https) = ("--source http://127.0.0.1:1", "--source https://127.0.0.1:1");
-    fs::write(scene.join("empty"), "").expect("written");
+    fs::write(test_dir.join("empty"), "").expect("written");
     let refuses = |line: &str, code, text| {
         let mut command = raft(line.split_whitespace());
-        command.current_dir(scene.path());
-        run(&scene, command).exits(code).says([text]).shows_nothing();
+        command.current_dir(test_dir.path());
+        run(&test_dir, command).exits(code).says([text]).shows_nothing();
     };
     for (options, text) in [
         ("--source ftp://a:1", "is not a client URL"),
@@ -669,16 +670,16 @@ fn wrong_settings_are_refused() {
         refuses(&format!("take-over {options}"), 2, text);
         refuses(&format!("server --data-dir data --listen :1 {options}"), 2, text);
     }
-    assert!(!scene.join("data").exists());
+    assert!(!test_dir.join("data").exists());
     refuses("take-over", 2, "needs the URLs of the source");
     refuses("take-over --abort --source-lost", 2, "--abort");
 
     // A cluster with data never becomes a standby.
-    let (mut server, http) = start_raft(&scene);
+    let (mut server, http) = start_raft(&test_dir);
     Caller::at(http).put("own");
     server.kill();
     server.add_arguments(&["--source", "http://127.0.0.1:1"]);
-    server.start(&scene).wait_err("--source is ignored");
+    server.start(&test_dir).wait_err("--source is ignored");
     refuses(&format!("take-over {plain} --endpoints {}", server.address()), 1, "is no standby");
     assert_eq!(Caller::at(http).put("own"), 3);
 }

@@ -12,7 +12,9 @@ use raftwright::{
 use raftwright_store::Store;
 use serde_json::Value;
 
-use raftwright_testkit::e2e::{Cluster, Ended, Scene, Server, TIMEOUT, add, free_ports, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Server, TIMEOUT, TestDir, add, free_ports, raft, run,
+};
 
 /// The command 1 of this state machine is also a command of the built-in store.
 #[derive(Default)]
@@ -53,10 +55,10 @@ fn count(dir: &Path, port: u16) -> (Node<Counter>, u64) {
 }
 
 /// Runs a command line whose arguments contain no spaces.
-fn run_line(scene: &Scene, line: &str) -> Ended {
+fn run_line(test_dir: &TestDir, line: &str) -> Ended {
     let mut command = raft(line.split(' '));
-    command.current_dir(scene.path());
-    run(scene, command)
+    command.current_dir(test_dir.path());
+    run(test_dir, command)
 }
 
 /// Returns all files below a directory, with their contents.
@@ -71,15 +73,15 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn tools_do_not_change_the_data_of_another_state_machine() {
-    let (scene, [port]) = (Scene::new(), free_ports());
-    let dir = scene.join("all/counter");
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let dir = test_dir.join("all/counter");
     let (node, _) = count(&dir, port);
-    run_line(&scene, &format!("snapshot now --endpoints :{port}")).exits(0);
+    run_line(&test_dir, &format!("snapshot now --endpoints :{port}")).exits(0);
     node.write(1).wait().expect("written");
     block_on(node.shutdown()).expect("a clean stop");
-    run_line(&scene, "snapshot save all/counter counter.snap").exits(0);
+    run_line(&test_dir, "snapshot save all/counter counter.snap").exits(0);
 
-    let before = files(&scene.join("all"));
+    let before = files(&test_dir.join("all"));
     for line in [
         "recover all/counter --force-new-cluster --yes",
         "snapshot inspect all/counter",
@@ -87,22 +89,22 @@ fn tools_do_not_change_the_data_of_another_state_machine() {
         "snapshot restore counter.snap --data-dir all/new --listen :7000",
         &format!("server --listen :{port} --data-dir all/counter"),
     ] {
-        run_line(&scene, line).exits(10).says(BOTH_NAMES).says(["nothing was changed"]);
+        run_line(&test_dir, line).exits(10).says(BOTH_NAMES).says(["nothing was changed"]);
     }
-    run_line(&scene, "log verify all/counter").exits(0);
-    run_line(&scene, "snapshot ls all/counter").exits(0);
-    let stat = run_line(&scene, "log stat all/counter -o json").exits(0).out;
+    run_line(&test_dir, "log verify all/counter").exits(0);
+    run_line(&test_dir, "snapshot ls all/counter").exits(0);
+    let stat = run_line(&test_dir, "log stat all/counter -o json").exits(0).out;
     assert_eq!(serde_json::from_str::<Value>(&stat).expect("JSON")["state_machine"], "counter");
-    let dump = run_line(&scene, "log dump all/counter -o jsonl").exits(0).out;
+    let dump = run_line(&test_dir, "log dump all/counter -o jsonl").exits(0).out;
     assert!(dump.contains("\"command_base64\"") && !dump.contains("\"text"), "{dump}");
-    assert!(files(&scene.join("all")) == before, "a file was changed");
+    assert!(files(&test_dir.join("all")) == before, "a file was changed");
     assert_eq!(count(&dir, port).1, 3);
 }
 
 #[test]
 fn a_node_refuses_the_directory_of_another_state_machine() {
-    let (scene, [port]) = (Scene::new(), free_ports());
-    let dir = scene.join("counter");
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let dir = test_dir.join("counter");
     block_on(count(&dir, port).0.shutdown()).expect("a clean stop");
     let started = raftwright::node(&dir).listen(address(port)).start(Store::default);
     assert_eq!(started.expect_err("refused").class, FailureClass::OtherStateMachine);
@@ -110,15 +112,15 @@ fn a_node_refuses_the_directory_of_another_state_machine() {
 
 #[test]
 fn commands_of_the_store_are_not_sent_to_another_state_machine() {
-    let (scene, [port]) = (Scene::new(), free_ports());
-    let (node, _) = count(&scene.join("counter"), port);
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let (node, _) = count(&test_dir.join("counter"), port);
     // This message has the length of a command of the counter.
     for line in ["append 1234567", "count", "put a b", "del a", "get a", "watch a"] {
-        let ended = run_line(&scene, &format!("{line} --endpoints :{port}"));
+        let ended = run_line(&test_dir, &format!("{line} --endpoints :{port}"));
         ended.exits(1).says(["\"counter\"", "only with the built-in store"]);
     }
     for line in ["status", "member list"] {
-        run_line(&scene, &format!("{line} --endpoints :{port}")).exits(0);
+        run_line(&test_dir, &format!("{line} --endpoints :{port}")).exits(0);
     }
     assert_eq!(block_on(node.read(Consistency::Linearizable, |counter| counter.0)), Ok(1));
 }
@@ -126,15 +128,15 @@ fn commands_of_the_store_are_not_sent_to_another_state_machine() {
 #[test]
 fn servers_of_different_state_machines_form_no_cluster() {
     let (cluster, [port, first, second]) = (Cluster::start(1), free_ports());
-    let scene = &cluster.scene;
-    let waiting = raftwright::node(scene.join("waiting")).listen(address(port));
+    let test_dir = &cluster.test_dir;
+    let waiting = raftwright::node(test_dir.join("waiting")).listen(address(port));
     let _waiting = waiting.start(Counter::default).expect("a node");
-    add(scene, port, cluster.port(0)).exits(1).says(BOTH_NAMES);
+    add(test_dir, port, cluster.port(0)).exits(1).says(BOTH_NAMES);
 
-    let initial = raftwright::node(scene.join("initial")).listen(address(first));
+    let initial = raftwright::node(test_dir.join("initial")).listen(address(first));
     let initial = initial.cluster([first, second].map(address)).start(Counter::default);
     let initial = initial.expect("a node").with_timeout(TIMEOUT);
-    let mut store = Server::new(scene, &format!(":{first},:{second}"), second);
-    store.start(scene).wait_err("runs \"counter\"");
+    let mut store = Server::new(test_dir, &format!(":{first},:{second}"), second);
+    store.start(test_dir).wait_err("runs \"counter\"");
     assert_eq!(initial.status().wait().expect("a status").cluster, None);
 }

@@ -46,8 +46,8 @@ fn a_server_works_and_stops_although_its_output_is_not_read() {
     let cluster = Cluster::new(1);
     let server = &cluster.servers[0];
     let (mut child, _reader) = unread(server.command());
-    append(&cluster.scene, "x".repeat(70_000), server.port);
-    append(&cluster.scene, "print", server.port);
+    append(&cluster.test_dir, "x".repeat(70_000), server.port);
+    append(&cluster.test_dir, "print", server.port);
     Pidfd::of(child.id()).expect("it runs").signal(Signal::TERM);
     assert_eq!(code(&mut child), Some(0));
 }
@@ -60,7 +60,7 @@ fn a_leader_hands_over_when_it_is_stopped() {
     for at in (0..3).filter(|&at| at != leader) {
         cluster.servers[at].terminate();
         cluster.servers[at].set_election_timeout("60s");
-        cluster.servers[at].start(&cluster.scene);
+        cluster.servers[at].start(&cluster.test_dir);
         cluster.servers[at].process().wait_err(" leads in term ");
     }
     assert_eq!(cluster.servers[leader].terminate().code(), Some(0));

@@ -15,7 +15,7 @@ impl Manager {
         socket.set_read_timeout(Some(TIMEOUT)).expect("set");
         let mut command = cluster.servers[position].command();
         command.env("NOTIFY_SOCKET", name);
-        cluster.servers[position].start_as(command, &cluster.scene);
+        cluster.servers[position].start_as(command, &cluster.test_dir);
         Self(socket)
     }
 

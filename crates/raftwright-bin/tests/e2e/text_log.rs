@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::{Cluster, Ended, Report, address_list, agree, appen
 fn appended(cluster: &Cluster, number: usize) -> (String, Ended) {
     let message = format!("m{number:09}-{}", "x".repeat(86));
     let list = address_list(&cluster.running());
-    let ended = run(&cluster.scene, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
+    let ended = run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
     (message, ended)
 }
 
@@ -42,8 +42,9 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
     refuses_the_tenth(&cluster, 0, &mut report);
     let list = address_list(&cluster.running());
     let put = ["put", "beer", "cold", "--endpoints", &list];
-    run(&cluster.scene, raft(put)).exits(0);
-    let status = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &list])).exits(3);
+    run(&cluster.test_dir, raft(put)).exits(0);
+    let status =
+        run(&cluster.test_dir, raft(["status", "-o", "json", "--endpoints", &list])).exits(3);
     let status: Value = serde_json::from_str(&status.out).expect("a document");
     for row in status["members"].as_array().expect("a list of members") {
         let usage = &row["stats"]["usage"][0];
@@ -62,6 +63,6 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
     cluster.start_all();
     refuses_the_tenth(&cluster, 11, &mut report);
     // Short messages still fit. `agree` needs some.
-    append(&cluster.scene, "short", cluster.port(0));
+    append(&cluster.test_dir, "short", cluster.port(0));
     agree(&cluster, &report);
 }

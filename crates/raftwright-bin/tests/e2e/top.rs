@@ -10,17 +10,17 @@ use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{self, log_in};
 use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, Server, TIMEOUT, free_ports, http, raft, run,
+    Cluster, Process, Server, TIMEOUT, TestDir, free_ports, http, raft, run,
 };
 use serde_json::{Value, json};
 
 use crate::etcd_logins::require_logins;
 
-fn top(scene: &Scene, endpoints: &str, more: &[&str]) -> Value {
+fn top(test_dir: &TestDir, endpoints: &str, more: &[&str]) -> Value {
     let mut command =
         raft(["top", "--last", "60", "--timeout", "30s", "-o", "json", "--endpoints", endpoints]);
     command.args(more);
-    serde_json::from_str(&run(scene, command).exits(0).out).expect("JSON")
+    serde_json::from_str(&run(test_dir, command).exits(0).out).expect("JSON")
 }
 
 /// Returns these fields of each row of a table, sorted.
@@ -37,12 +37,12 @@ fn put(key: impl AsRef<[u8]>, value_bytes: usize) -> Vec<u8> {
     [field(1, key), field(2, vec![b'v'; value_bytes])].concat()
 }
 
-fn start_with(scene: &Scene, arguments: &[&str]) -> (Server, u16) {
+fn start_with(test_dir: &TestDir, arguments: &[&str]) -> (Server, u16) {
     let [port, http] = free_ports();
-    let mut server = Server::new(scene, &format!(":{port}"), port);
+    let mut server = Server::new(test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}")]);
     server.add_arguments(arguments);
-    server.start(scene).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server leads");
     (server, http)
 }
 
@@ -52,7 +52,7 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     let ports = cluster.add_http_addresses();
     cluster.start_all();
     cluster.leader();
-    let (scene, address) = (&cluster.scene, &cluster.servers[2].address());
+    let (test_dir, address) = (&cluster.test_dir, &cluster.servers[2].address());
     for (member, port) in ports.iter().enumerate() {
         let mut client = Http2::open(*port, 1 << 20);
         for number in 0..20 {
@@ -68,11 +68,11 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     for _ in 0..5 {
         assert_eq!(http::send(ports[1], head, r#"{"key":"L3JlZ2lzdHJ5L2xlYXNlcy9h"}"#).status, 200);
     }
-    run(scene, raft(["put", "order-17", "beer", "--timeout", "30s", "--endpoints", address]))
+    run(test_dir, raft(["put", "order-17", "beer", "--timeout", "30s", "--endpoints", address]))
         .exits(0);
-    run(scene, raft(["get", "order-17", "--timeout", "30s", "--endpoints", address])).exits(0);
+    run(test_dir, raft(["get", "order-17", "--timeout", "30s", "--endpoints", address])).exits(0);
 
-    let all = top(scene, address, &[]);
+    let all = top(test_dir, address, &[]);
     assert_eq!(
         (all["members"].as_array().map(Vec::len), &all["total"]["calls"]),
         (Some(3), &json!(77)),
@@ -105,27 +105,27 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
         assert!(is_of_empty_table || all.to_string().contains(&format!("\"{field}\":")), "{field}");
     }
 
-    let deeper = top(scene, address, &["--depth", "3"]);
+    let deeper = top(test_dir, address, &["--depth", "3"]);
     assert!(
         columns(&deeper["prefixes"], &["prefix", "calls"])
             .contains(&"/registry/pods/ns1/ 20".into())
     );
     let text =
-        run(scene, raft(["top", "--last", "1m", "--timeout", "30s", "--endpoints", address]))
+        run(test_dir, raft(["top", "--last", "1m", "--timeout", "30s", "--endpoints", address]))
             .exits(0)
             .out;
     assert!(text.starts_with("3 members, last ") && text.contains("root 127.0.0.1 raft"), "{text}");
 
     cluster.servers[0].kill();
-    let rest = top(&cluster.scene, address, &[]);
+    let rest = top(&cluster.test_dir, address, &[]);
     assert_eq!(rest["missing"][0]["address"], cluster.servers[0].address());
     assert_eq!(rest["total"]["calls"], 47);
 }
 
 #[test]
 fn a_watcher_that_does_not_read_lags() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     let mut quiet = etcd::open(port, "watch", r#"{"create_request":{"key":"quiet/a"}}"#);
     assert!(quiet.by_ref().lines().any(|line| line.expect("a line").contains("created")));
     let mut slow = Http2::open(port, 1024);
@@ -136,7 +136,7 @@ fn a_watcher_that_does_not_read_lags() {
     let mut writer = Http2::open(port, 1 << 20);
     (0..100).for_each(|_| drop(writer.ask("KV/Put", &put("busy/a", 10_000))));
     // The watchers learn of a change a moment after its writer.
-    let mut looks = (0..1000).map(|_| top(&scene, &server.address(), &[])["watchers"].take());
+    let mut looks = (0..1000).map(|_| top(&test_dir, &server.address(), &[])["watchers"].take());
     let watchers = looks.find(|it| it[0]["lag_revisions"].as_u64() > Some(50)).expect("a lag");
     assert_eq!(columns(&watchers, &["prefix", "watchers"]), ["busy/ 1", "quiet/ 1"]);
     assert_eq!(
@@ -147,8 +147,8 @@ fn a_watcher_that_does_not_read_lags() {
 
 #[test]
 fn hostile_keys_and_agents_neither_grow_the_report_nor_reach_the_terminal() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     let mut client = Http2::open(port, 1 << 20);
     for number in 0..2000 {
         let key =
@@ -163,7 +163,7 @@ fn hostile_keys_and_agents_neither_grow_the_report_nor_reach_the_terminal() {
         );
         assert_eq!(http::send(port, &head, "").status, 200);
     }
-    let all = top(&scene, &server.address(), &[]);
+    let all = top(&test_dir, &server.address(), &[]);
     for table in ["clients", "prefixes"] {
         assert!(all[table].as_array().is_some_and(|rows| rows.len() <= 128), "{table}");
     }
@@ -179,21 +179,21 @@ fn hostile_keys_and_agents_neither_grow_the_report_nor_reach_the_terminal() {
         "--endpoints",
         &server.address(),
     ]);
-    let text = run(&scene, text).exits(0).out;
+    let text = run(&test_dir, text).exits(0).out;
     assert!(text.contains("\\x1b[2J\\xff") && !text.contains('\x1b'), "{text}");
 }
 
 #[test]
 fn only_an_administrator_sees_the_load_and_it_names_the_users() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     require_logins(port);
     let token = log_in(port, "alice");
     logins::ask(port, &token, "kv/put", r#"{"key":"b/a"}"#);
     logins::ask(port, &token, "kv/put", r#"{"key":"forbidden"}"#);
     logins::ask(port, &token, "maintenance/status", "{}");
     let clients =
-        columns(&top(&scene, &server.address(), &[])["clients"], &["user", "calls", "failed"]);
+        columns(&top(&test_dir, &server.address(), &[])["clients"], &["user", "calls", "failed"]);
     assert!(clients.contains(&"alice 3 1".into()), "{clients:?}");
     let get = |token: &str, query| {
         http::send(
@@ -224,7 +224,7 @@ fn a_removed_member_shows_no_load() {
     let ask = || client.report(fill!(Sections { top_seconds: 10 })).wait().expect("a report");
     assert!(ask().top.is_some());
     run(
-        &cluster.scene,
+        &cluster.test_dir,
         raft(["member", "remove", &leaving.address(), "--endpoints", &leader.address()]),
     )
     .exits(0);
@@ -236,30 +236,30 @@ fn a_removed_member_shows_no_load() {
 
 #[test]
 fn why_names_the_prefix_that_fills_the_store() {
-    let scene = Scene::new();
-    let (server, port) = start_with(&scene, &["--quota", "1MiB"]);
+    let test_dir = TestDir::new();
+    let (server, port) = start_with(&test_dir, &["--quota", "1MiB"]);
     let mut client = Http2::open(port, 1 << 20);
     client.ask("KV/Put", &put("/app/config/a", 10));
     (0..19)
         .for_each(|number| drop(client.ask("KV/Put", &put(format!("/app/logs/{number}"), 50_000))));
-    let why =
-        run(&scene, raft(["why", "--timeout", "30s", "--endpoints", &server.address()])).exits(3);
+    let why = run(&test_dir, raft(["why", "--timeout", "30s", "--endpoints", &server.address()]))
+        .exits(3);
     assert!(why.out.contains("/app/logs/ takes 100 % of the store: 928 KiB in 19 keys"), "{why:?}");
 }
 
 #[test]
 fn why_names_the_client_that_is_throttled() {
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     etcd::ask(port, "kv/put", r#"{"key":"polite"}"#);
     let address = server.address();
     let mut load =
         raft(["bench", "put", "--clients", "16", "--connections", "16", "--in-flight", "1000"]);
     load.args(["--value-size", "16", "--keys", "10", "--duration", "60s"]);
     load.args(["--timeout", "30s", "--endpoints", &address]);
-    let _load = Process::spawn(load, "bench", &scene.record("bench"));
+    let _load = Process::spawn(load, "bench", &test_dir.record("bench"));
     wait_until("raft why names the client", || {
-        let why = run(&scene, raft(["why", "--timeout", "30s", "--endpoints", &address]));
+        let why = run(&test_dir, raft(["why", "--timeout", "30s", "--endpoints", &address]));
         why.out.contains("busy clients are throttled: root 127.0.0.1 raft causes 100 %")
     });
 }

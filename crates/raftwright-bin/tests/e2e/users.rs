@@ -6,26 +6,26 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use raftwright_testkit::e2e::{Cluster, Ended, Process, Scene, TIMEOUT, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, TestDir, raft, run};
 
 #[test]
 fn a_user_may_do_what_the_roles_allow() {
     let mut cluster = Cluster::new(3);
-    let secret = cluster.scene.join("secret");
-    run(&cluster.scene, raft([OsStr::new("secret"), "--secret-file".as_ref(), secret.as_ref()]))
+    let secret = cluster.test_dir.join("secret");
+    run(&cluster.test_dir, raft([OsStr::new("secret"), "--secret-file".as_ref(), secret.as_ref()]))
         .exits(0);
     for server in &mut cluster.servers {
         server.add_arguments(&["--secret-file", secret.to_str().expect("text")]);
     }
     cluster.start_all();
-    let scene = &cluster.scene;
+    let test_dir = &cluster.test_dir;
     // Her requests go to a follower, which forwards them.
     let endpoint = cluster.servers[cluster.follower()].address();
-    let home = scene.join("alice");
+    let home = test_dir.join("alice");
     fs::create_dir(&home).expect("a folder");
     let ask = |mut command: Command| {
         command.env("RAFT_ENDPOINTS", &endpoint);
-        run(scene, command)
+        run(test_dir, command)
     };
     let root = |args: &[&str]| ask(raft(args));
     let alice = |args: &[&str]| {
@@ -66,11 +66,11 @@ fn a_user_may_do_what_the_roles_allow() {
 
 #[test]
 fn certificates_that_cannot_be_used_are_named() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let serve = |args: &[&str]| {
         let server =
             raft(["server", "--listen", ":9990", "--data-dir"].iter().chain(&["data"]).chain(args));
-        let process = Process::spawn(server, "the server", &scene.record("server"));
+        let process = Process::spawn(server, "the server", &test_dir.record("server"));
         Ended::new(String::new(), &process.ends_within(TIMEOUT).expect("it ends"))
     };
     serve(&["--cert", "a.pem"]).exits(2).says(["--cert and --key belong together"]);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Ended, Scene, TIMEOUT, append, free_ports, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, TIMEOUT, TestDir, append, free_ports, raft, run};
 
 /// A state machine that begins with another number on some members.
 struct Number(u64);
@@ -34,10 +34,10 @@ impl StateMachine for Number {
 }
 
 /// Repeats a command until its output shows the awaited state, because members learn of changes one after the other.
-fn run_until(scene: &Scene, line: &str, is_awaited: impl Fn(&Ended) -> bool) -> Ended {
+fn run_until(test_dir: &TestDir, line: &str, is_awaited: impl Fn(&Ended) -> bool) -> Ended {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let ended = run(scene, raft(line.split(' ')));
+        let ended = run(test_dir, raft(line.split(' ')));
         if is_awaited(&ended) {
             return ended;
         }
@@ -47,17 +47,17 @@ fn run_until(scene: &Scene, line: &str, is_awaited: impl Fn(&Ended) -> bool) -> 
 
 #[test]
 fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
-    let (scene, ports) = (Scene::new(), free_ports::<3>());
+    let (test_dir, ports) = (TestDir::new(), free_ports::<3>());
     let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
     let nodes = [(0, 7), (1, 7), (2, 8)].map(|(member, number): (usize, u64)| {
-        let builder = raftwright::node(scene.join(member.to_string()));
+        let builder = raftwright::node(test_dir.join(member.to_string()));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
         builder.start(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
     });
     nodes.iter().for_each(|node| block_on(node.ready()).expect("a leader"));
     let [first, _, wrong] = &addresses;
     let ask = |command: &str, is_awaited: &dyn Fn(&Ended) -> bool| {
-        run_until(&scene, &format!("{command} --endpoints {first}"), is_awaited)
+        run_until(&test_dir, &format!("{command} --endpoints {first}"), is_awaited)
     };
     let refill = format!("raft member refill '{wrong}' --endpoints ");
 
@@ -97,15 +97,15 @@ fn an_outvoted_member_shows_no_page_because_its_users_may_be_old() {
         store.finish().expect("a store")
     };
     let _majority = [1, 2].map(|member: usize| {
-        let builder = raftwright::node(cluster.scene.join(format!("other-{member}")));
+        let builder = raftwright::node(cluster.test_dir.join(format!("other-{member}")));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
         builder.commands_version(COMMANDS_VERSION).start(with_a_lease).expect("a node")
     });
     cluster.servers[0].add_arguments(&["--http", &format!(":{http}")]);
-    cluster.servers[0].start(&cluster.scene).wait_err("leads in term");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("leads in term");
     wait_until("the page answers", || get(http, "/v1/status").0 == 200);
     let verify = format!("verify --endpoints {}", addresses[1]);
-    run_until(&cluster.scene, &verify, |it| it.err.contains("has diverged"));
+    run_until(&cluster.test_dir, &verify, |it| it.err.contains("has diverged"));
     let (code, text) = get(http, "/v1/status");
     assert!(code == 503 && text.contains("does not know the users"), "{code} {text}");
 }
@@ -119,11 +119,11 @@ fn cell<'a>(table: &'a Ended, member: &Address, column: usize) -> Option<&'a str
 #[test]
 fn verify_shows_one_hash_for_equal_states() {
     let cluster = Cluster::start(1);
-    drop(append(&cluster.scene, "beer", cluster.running()[0]));
+    drop(append(&cluster.test_dir, "beer", cluster.running()[0]));
     let (list, member) = (cluster.list.clone(), cluster.servers[0].address());
     let ask = |words: &[&str]| {
         let flags = ["--timeout", "20s", "--endpoints", &list];
-        run(&cluster.scene, raft(words.iter().chain(&flags).copied()))
+        run(&cluster.test_dir, raft(words.iter().chain(&flags).copied()))
     };
     let table = ask(&["verify"]);
     assert!(table.code == Some(0) && table.out.contains("agrees"), "{table:?}");

@@ -10,7 +10,7 @@ use raftwright_testkit::e2e::{
 
 fn why(cluster: &Cluster) -> Ended {
     let list = cluster.list.clone();
-    run(&cluster.scene, raft(["why", "--timeout", "5s", "--endpoints", &list]))
+    run(&cluster.test_dir, raft(["why", "--timeout", "5s", "--endpoints", &list]))
 }
 
 /// Repeats the command until the answer fulfils the condition, because servers need a moment to
@@ -34,7 +34,7 @@ fn first_line(ended: &Ended) -> &str {
 fn why_names_the_leader_of_a_working_cluster() {
     let cluster = Cluster::start(3);
     // A member that has handled a message knows the leader.
-    cluster.running().iter().for_each(|&port| drop(append(&cluster.scene, "beer", port)));
+    cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
     let well = why(&cluster);
     let leader = cluster.servers[cluster.leader()].address();
     // A slow disk is reported too, and is possible on a busy machine.
@@ -72,9 +72,9 @@ fn why_describes_a_member_that_is_behind() {
     cluster.servers[stopped].process().signal(Signal::STOP);
     let others: Vec<u16> =
         (0..3).filter(|&server| server != stopped).map(|server| cluster.port(server)).collect();
-    append(&cluster.scene, "beer", others[0]);
+    append(&cluster.test_dir, "beer", others[0]);
     let list = address_list(&others);
-    let asked = run(&cluster.scene, raft(["why", "-o", "json", "--endpoints", &list])).exits(3);
+    let asked = run(&cluster.test_dir, raft(["why", "-o", "json", "--endpoints", &list])).exits(3);
     let verdict: Value = serde_json::from_str(&asked.out).expect("one document");
     assert_eq!(verdict["healthy"], false, "{asked:?}");
     let address = cluster.servers[stopped].address();
@@ -102,7 +102,7 @@ fn why_reports_the_reason_of_a_refused_change() {
     let silent = format!("has no connection to {}", cluster.servers[gone].address());
     why_until(&cluster, |asked| asked.out.contains(&silent) && has_been_silent(&cluster, leader));
     let (port, via) = (cluster.port(removed), cluster.port(leader));
-    let refused = remove(&cluster.scene, port, via);
+    let refused = remove(&cluster.test_dir, port, via);
     assert_eq!(refused.code, Some(1), "{refused:?}");
     let asked = why(&cluster).exits(3);
     let address = cluster.servers[gone].address();
@@ -116,7 +116,7 @@ fn why_reports_the_reason_of_a_refused_change() {
 /// Returns true if the leader has not heard from a member for more than an election timeout.
 fn has_been_silent(cluster: &Cluster, leader: usize) -> bool {
     let list = cluster.servers[leader].address();
-    let asked = run(&cluster.scene, raft(["why", "-o", "json", "--endpoints", &list]));
+    let asked = run(&cluster.test_dir, raft(["why", "-o", "json", "--endpoints", &list]));
     let verdict: Value = serde_json::from_str(&asked.out).expect("one document");
     let peers = verdict["servers"][0]["peers"].as_array().expect("a list").clone();
     peers.iter().any(|peer| peer["answered_ms"].as_u64().is_none_or(|ms| ms > 1_000))

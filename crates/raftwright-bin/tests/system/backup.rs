@@ -26,13 +26,13 @@ fn age(http: u16) -> f64 {
 fn the_newest_backup_becomes_a_cluster_of_three() {
     let mut cluster = Cluster::new(3);
     let [http] = free_ports();
-    let folder = cluster.scene.join("backups");
+    let folder = cluster.test_dir.join("backups");
     fs::create_dir(&folder).expect("a new folder");
     let folder_name = folder.to_str().expect("text");
     let arguments = ["--http", &format!(":{http}"), "--backup-dir", folder_name];
     cluster.servers[0].add_arguments(&arguments);
     cluster.start_all();
-    append(&cluster.scene, "I like beer.", cluster.port(0));
+    append(&cluster.test_dir, "I like beer.", cluster.port(0));
     assert_eq!(age(http), f64::INFINITY);
 
     let yesterday = SystemTime::now() - Duration::from_secs(86_400);
@@ -47,27 +47,27 @@ fn the_newest_backup_becomes_a_cluster_of_three() {
     backup.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap_or_default()));
     backup.env("RAFT_DATA_DIR", cluster.servers[0].dir()).env("RAFT_BACKUP_DIR", &folder);
     backup.env("RAFT_LISTEN", cluster.servers[0].address());
-    run(&cluster.scene, backup).exits(0);
+    run(&cluster.test_dir, backup).exits(0);
     assert!(age(http) < 3_600.0);
     let backups = list(&folder);
     assert_eq!(backups.len(), 48, "{backups:?}");
     assert!(backups[0].ends_with("2020-01-01T13-00-00Z.snap"), "{backups:?}");
 
-    let Cluster { servers, scene, .. } = cluster;
+    let Cluster { servers, test_dir, .. } = cluster;
     drop(servers);
-    let mut restored = Cluster::in_scene(scene, 3);
+    let mut restored = Cluster::in_dir(test_dir, 3);
     for server in &restored.servers {
         let mut restore = raft(["snapshot", "restore"]);
         restore.arg(&backups[47]).arg("--data-dir").arg(server.dir());
         restore.args(["--listen", &server.address(), "--cluster", &restored.list]);
-        run(&restored.scene, {
+        run(&restored.test_dir, {
             restore.args(["--token", "monday"]);
             restore
         })
         .exits(0);
     }
     restored.start_all();
-    append(&restored.scene, "print", restored.port(0));
+    append(&restored.test_dir, "print", restored.port(0));
     restored.servers.iter().for_each(|server| {
         server.wait_shown_where("the message", |line| line.contains("I like beer."));
     });

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use raftwright_testkit::e2e::{
-    Cluster, Load, Process, Scene, Seen, Server, TIMEOUT, Tracer, address_list, agree, append,
+    Cluster, Load, Process, Seen, Server, TIMEOUT, TestDir, Tracer, address_list, agree, append,
     free_ports, require,
 };
 
@@ -88,10 +88,10 @@ fn sweep(calls: &str, fault: &str) -> Vec<Made> {
     for number in 1..CALLS_MAX {
         load.wait_for_more(2);
         cluster.servers[0].kill();
-        let record = cluster.scene.record("strace");
+        let record = cluster.test_dir.record("strace");
         let fault = format!("{calls}:{fault}:when={number}");
         let command = Tracer::command(&cluster.servers[0], &fault, &record);
-        cluster.servers[0].start_as(command, &cluster.scene);
+        cluster.servers[0].start_as(command, &cluster.test_dir);
         let enough = load.acknowledged() + MESSAGES;
         let process = cluster.servers[0].process();
         let ended = ended_before(process, || load.acknowledged() >= enough);
@@ -120,21 +120,21 @@ fn sweep(calls: &str, fault: &str) -> Vec<Made> {
 /// first start. The next start in the same directory must succeed.
 fn first_starts(calls: &str) {
     require(&["strace"]);
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
     for number in 1..CALLS_MAX {
-        let dir = scene.join(format!("data-{number}"));
+        let dir = test_dir.join(format!("data-{number}"));
         let mut server = Server::with_dir(&address_list(&[port]), port, &dir);
         let fault = format!("{calls}:signal=KILL:when={number}");
-        let command = Tracer::command(&server, &fault, &scene.record("strace"));
-        let process = server.start_as(command, &scene);
+        let command = Tracer::command(&server, &fault, &test_dir.record("strace"));
+        let process = server.start_as(command, &test_dir);
         let leads = |seen: &Seen| seen.err.iter().any(|line| line.contains(" leads in term "));
         let ended = ended_before(process, || leads(&process.seen()));
         let is_over = ended.is_none();
         let seen = ended.unwrap_or_else(|| process.kill());
         server.ended(seen);
-        server.start(&scene);
-        append(&scene, format!("after-{number}"), port);
+        server.start(&test_dir);
+        append(&test_dir, format!("after-{number}"), port);
         server.kill();
         if is_over {
             assert!(number > 2, "the {calls} calls were not found");

@@ -5,45 +5,43 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use raftwright_testkit::e2e::http2::{GOAWAY, Http2, PING};
-use raftwright_testkit::e2e::{
-    Company, Ended, Process, Scene, clean, free_ports, raft, require, run,
-};
+use raftwright_testkit::e2e::{Ca, Ended, Process, TestDir, clean, free_ports, raft, require, run};
 
 /// Encoded requests: a put of the key `a`, and a read of it at revision 99.
 const PUT: &[u8] = b"\x0a\x01a";
 const FUTURE_READ: &[u8] = b"\x0a\x01a\x20\x63";
 
 /// Makes a gRPC call. Returns the code and the text of its status.
-fn grpc(scene: &Scene, options: &str, url: &str, request: &[u8]) -> (u8, String) {
-    let (file, length) = (scene.record("request"), request.len() as u32);
+fn grpc(test_dir: &TestDir, options: &str, url: &str, request: &[u8]) -> (u8, String) {
+    let (file, length) = (test_dir.record("request"), request.len() as u32);
     fs::write(&file, [&[0][..], &length.to_be_bytes(), request].concat()).expect("written");
     let mut curl = clean("curl");
     curl.args("-sS -D - -o /dev/null -H content-type:application/grpc".split(' '));
     curl.args(url.starts_with("http:").then_some("--http2-prior-knowledge"));
     curl.args(options.split_whitespace()).arg("--data-binary").arg(format!("@{}", file.display()));
-    curl.arg(url).current_dir(scene.path());
-    let headers = run(scene, curl).out;
+    curl.arg(url).current_dir(test_dir.path());
+    let headers = run(test_dir, curl).out;
     let header = |name: &str| headers.lines().find_map(|line| line.trim().strip_prefix(name));
     let code = header("grpc-status: ").and_then(|code| code.parse().ok());
     let code = code.unwrap_or_else(|| panic!("no gRPC status from {url}: {headers}"));
     (code, header("grpc-message: ").unwrap_or_default().to_owned())
 }
 
-/// A server that requires certificates of the company.
+/// A server that requires certificates of the ca.
 struct Server<'a> {
-    scene: &'a Scene,
+    test_dir: &'a TestDir,
     process: Process,
     own: u16,
     http: u16,
 }
 
-/// Creates a company with certificates for the server, root and bob.
-fn company(scene: &Scene) -> Company<'_> {
-    let company = Company::create(scene);
+/// Creates a ca with certificates for the server, root and bob.
+fn ca(test_dir: &TestDir) -> Ca<'_> {
+    let ca = Ca::create(test_dir);
     for name in ["server", "root", "bob"] {
-        company.issue(name, "DNS:localhost", 9);
+        ca.issue(name, "DNS:localhost", 9);
     }
-    company
+    ca
 }
 
 fn login(name: &str) -> String {
@@ -51,25 +49,25 @@ fn login(name: &str) -> String {
 }
 
 impl<'a> Server<'a> {
-    fn start(scene: &'a Scene, options: &str) -> Self {
+    fn start(test_dir: &'a TestDir, options: &str) -> Self {
         let [own, http] = free_ports();
         let files = "--data-dir data --cert server.pem --key server.key --client-ca ca.pem";
         let args = format!("server --listen :{own} --http :{http} {files} {options}");
         let mut server = raft(args.split_whitespace());
-        server.current_dir(scene.path());
-        let process = Process::spawn(server, "the server", &scene.record("server"));
+        server.current_dir(test_dir.path());
+        let process = Process::spawn(server, "the server", &test_dir.record("server"));
         process.wait_err("this server leads");
-        Self { scene, process, own, http }
+        Self { test_dir, process, own, http }
     }
 
     fn raft(&self, args: &str) -> Ended {
         let args = format!("{args} --endpoints :{}", self.own);
-        run(self.scene, raft(args.split(' '))).exits(0)
+        run(self.test_dir, raft(args.split(' '))).exits(0)
     }
 
     fn curl(&self, scheme: &str, options: &str, path: &str) -> Command {
         let mut curl = clean("curl");
-        curl.arg("-sS").args(options.split_whitespace()).current_dir(self.scene.path());
+        curl.arg("-sS").args(options.split_whitespace()).current_dir(self.test_dir.path());
         curl.arg(format!("{scheme}://localhost:{}{path}", self.http));
         curl
     }
@@ -77,12 +75,12 @@ impl<'a> Server<'a> {
     /// Makes a JSON call with the certificate that has this name.
     fn call(&self, name: &str, path: &str, body: &str) -> String {
         let options = format!("{} -d {body}", login(name));
-        run(self.scene, self.curl("https", &options, &format!("/v3/{path}"))).out
+        run(self.test_dir, self.curl("https", &options, &format!("/v3/{path}"))).out
     }
 
     fn grpc(&self, name: &str, call: &str, request: &[u8]) -> (u8, String) {
         let url = format!("https://localhost:{}/etcdserverpb.{call}", self.http);
-        grpc(self.scene, &login(name), &url, request)
+        grpc(self.test_dir, &login(name), &url, request)
     }
 
     /// Sends the headers of a request as bob, and its body only after `meanwhile`. Returns the answer.
@@ -103,51 +101,52 @@ impl<'a> Server<'a> {
 #[test]
 fn without_a_certificate_even_root_on_loopback_gets_nothing() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    company(&scene);
+    let test_dir = TestDir::new();
+    ca(&test_dir);
     let [health] = free_ports();
-    let server = Server::start(&scene, &format!("--insecure --health :{health}"));
+    let server = Server::start(&test_dir, &format!("--insecure --health :{health}"));
     let why = "this address needs https and a client certificate (--client-ca)";
     for path in ["/", "/metrics", "/readyz", "/health", "/version", "/v1/status", "/v3/kv/range"] {
-        assert!(run(&scene, server.curl("http", "", path)).out.contains(why), "{path}");
+        assert!(run(&test_dir, server.curl("http", "", path)).out.contains(why), "{path}");
     }
     let url = format!("http://localhost:{}/etcdserverpb.KV/Put", server.http);
-    assert_eq!(grpc(&scene, "", &url, PUT), (16, why.into()));
-    run(&scene, server.curl("https", "--cacert ca.pem", "/metrics")).shows_nothing();
+    assert_eq!(grpc(&test_dir, "", &url, PUT), (16, why.into()));
+    run(&test_dir, server.curl("https", "--cacert ca.pem", "/metrics")).shows_nothing();
     server.process.wait_err("the client needs a valid certificate from an issuer in --client-ca");
     let mut probe = clean("curl");
     probe.args(["-sS", "--fail", &format!("localhost:{health}/livez")]);
-    run(&scene, probe).exits(0);
+    run(&test_dir, probe).exits(0);
 }
 
 #[test]
 fn only_the_http_address_accepts_tls_1_2() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    company(&scene);
-    let server = Server::start(&scene, "--common-name-users");
+    let test_dir = TestDir::new();
+    ca(&test_dir);
+    let server = Server::start(&test_dir, "--common-name-users");
     let url = format!("https://localhost:{}/etcdserverpb.KV/Put", server.http);
     for version in ["--tls-max 1.2", "--tls-max 1.2 --curves P-256", "--tlsv1.3"] {
         let options = format!("{} {version}", login("root"));
-        assert_eq!(grpc(&scene, &options, &url, PUT).0, 0, "{version}");
+        assert_eq!(grpc(&test_dir, &options, &url, PUT).0, 0, "{version}");
     }
-    run(&scene, server.curl("https", "--cacert ca.pem --tls-max 1.2", "/metrics")).shows_nothing();
+    run(&test_dir, server.curl("https", "--cacert ca.pem --tls-max 1.2", "/metrics"))
+        .shows_nothing();
     server.process.wait_err("the client needs a valid certificate from an issuer in --client-ca");
 
     for protocol in ["raft-certificate", "raft"] {
         let args = format!("s_client -tls1_2 -alpn {protocol} -connect 127.0.0.1:{}", server.own);
         let mut openssl = clean("openssl");
         openssl.args(args.split(' '));
-        run(&scene, openssl).says(["alert protocol version"]);
+        run(&test_dir, openssl).says(["alert protocol version"]);
     }
 }
 
 #[test]
 fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    company(&scene).issue("apiserver", "email:nobody", 9);
-    let server = Server::start(&scene, "");
+    let test_dir = TestDir::new();
+    ca(&test_dir).issue("apiserver", "email:nobody", 9);
+    let server = Server::start(&test_dir, "");
     let is_refused = |server: &Server<'_>, remedy: &str| {
         let (code, text) = server.grpc("apiserver", "KV/Put", PUT);
         assert!(code == 7 && text.contains(remedy), "{code}: {text}");
@@ -155,7 +154,7 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
     };
     is_refused(&server, "start the server with --common-name-users");
     drop(server);
-    let server = Server::start(&scene, "--common-name-users --moved");
+    let server = Server::start(&test_dir, "--common-name-users --moved");
     is_refused(&server, "raft user set 'apiserver' --role root");
     server.raft("user set apiserver --role root");
     assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
@@ -166,9 +165,9 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
 #[test]
 fn a_call_runs_as_its_user_until_it_is_applied() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    company(&scene);
-    let server = Server::start(&scene, "--common-name-users");
+    let test_dir = TestDir::new();
+    ca(&test_dir);
+    let server = Server::start(&test_dir, "--common-name-users");
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"bob"}"#),
         ("/v3/kv/put", r#"{"key":"YQ=="}"#),
@@ -190,21 +189,21 @@ fn a_call_runs_as_its_user_until_it_is_applied() {
 #[test]
 fn a_revoked_certificate_is_refused_wherever_the_newest_list_stands() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    let company = company(&scene);
+    let test_dir = TestDir::new();
+    let ca = ca(&test_dir);
     let settings =
         "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n";
     for (file, text) in [("ca.conf", settings), ("index", ""), ("number", "7F\n")] {
-        fs::write(scene.join(file), text).expect("written");
+        fs::write(test_dir.join(file), text).expect("written");
     }
     let issuer = "ca -config ca.conf -cert ca.pem -keyfile ca.key";
-    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out old.pem"));
-    company.openssl(&format!("{issuer} -revoke bob.pem"));
-    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out new.pem"));
-    let lists =
-        ["old.pem", "new.pem", "old.pem"].map(|file| fs::read(scene.join(file)).expect("a list"));
-    fs::write(scene.join("revoked.pem"), lists.concat()).expect("written");
-    let server = Server::start(&scene, "--client-crl revoked.pem --common-name-users");
+    ca.openssl(&format!("{issuer} -gencrl -crldays 9 -out old.pem"));
+    ca.openssl(&format!("{issuer} -revoke bob.pem"));
+    ca.openssl(&format!("{issuer} -gencrl -crldays 9 -out new.pem"));
+    let lists = ["old.pem", "new.pem", "old.pem"]
+        .map(|file| fs::read(test_dir.join(file)).expect("a list"));
+    fs::write(test_dir.join("revoked.pem"), lists.concat()).expect("written");
+    let server = Server::start(&test_dir, "--client-crl revoked.pem --common-name-users");
     assert!(server.call("root", "maintenance/status", "{}").contains("version"));
     assert_eq!(server.call("bob", "maintenance/status", "{}"), "");
 }
@@ -212,24 +211,24 @@ fn a_revoked_certificate_is_refused_wherever_the_newest_list_stands() {
 #[test]
 fn a_common_name_is_a_user_only_if_that_is_asked_for() {
     require(&["openssl", "curl"]);
-    let scene = Scene::new();
-    company(&scene);
-    let server = Server::start(&scene, "--common-name-users");
+    let test_dir = TestDir::new();
+    ca(&test_dir);
+    let server = Server::start(&test_dir, "--common-name-users");
     server.call("root", "auth/user/add", r#"{"name":"root"}"#);
     server.call("root", "auth/user/grant", r#"{"user":"root","role":"root"}"#);
     server.call("root", "auth/enable", "{}");
     assert!(server.call("root", "auth/user/list", "{}").contains(r#""users":["root"]"#));
     assert!(server.call("bob", "auth/user/list", "{}").contains("permission denied"));
     drop(server);
-    let server = Server::start(&scene, "--moved");
+    let server = Server::start(&test_dir, "--moved");
     assert!(server.call("root", "auth/user/list", "{}").contains("permission denied"));
 }
 
 #[test]
 fn a_connection_without_a_certificate_is_sent_away() {
-    let scene = Scene::new();
-    company(&scene);
-    let server = Server::start(&scene, "");
+    let test_dir = TestDir::new();
+    ca(&test_dir);
+    let server = Server::start(&test_dir, "");
     let mut stranger = Http2::open(server.http, 1 << 20);
     stranger.call("KV/Put", PUT);
     stranger.wait_for(GOAWAY);

@@ -6,23 +6,23 @@ use raftwright_testkit::e2e::etcd::{ask, etcdctl, start_raft};
 use raftwright_testkit::e2e::health::{Watched, get};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, Signal, Tracer, append, clean, free_ports, require, run,
+    Cluster, Process, Signal, TestDir, Tracer, append, clean, free_ports, require, run,
 };
 
 #[test]
 fn calls_share_socket_writes_and_wake_ups() {
     const ROUNDS: usize = 8;
     require(&["strace"]);
-    let scene = Scene::new();
-    let (server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (server, port) = start_raft(&test_dir);
     let mut clients: Vec<Http2> = (0..8).map(|_| Http2::open(port, 1 << 20)).collect();
     let put = [field(1, "/registry/pods/web"), field(2, [b'x'; 1024])].concat();
     clients.iter_mut().for_each(|client| drop(client.ask("KV/Put", &put)));
     for (call, request) in [("KV/Put", put), ("KV/Range", field(1, "/registry/pods/web"))] {
-        let (mut strace, record) = (clean("strace"), scene.record("calls"));
+        let (mut strace, record) = (clean("strace"), test_dir.record("calls"));
         strace.args(["-f", "-y", "-e", "trace=write,writev,sendto,sendmsg", "-o"]).arg(&record);
         strace.args(["-p", &server.process().pid().to_string()]);
-        let strace = Process::spawn(strace, "strace", &scene.record("strace"));
+        let strace = Process::spawn(strace, "strace", &test_dir.record("strace"));
         strace.wait_err(" attached");
         for _ in 0..ROUNDS {
             for client in &mut clients {
@@ -50,25 +50,26 @@ fn calls_share_socket_writes_and_wake_ups() {
 fn all_health_checks_agree_on_a_member_whose_disk_hangs() {
     require(&["strace", "etcdctl", "curl"]);
     let watched = Watched::start(3, &[]);
-    let (scene, port) = (&watched.cluster.scene, watched.http);
+    let (test_dir, port) = (&watched.cluster.test_dir, watched.http);
     let watch =
-        Process::spawn(etcdctl(&[port], "watch k --rev 1"), "a watch", &scene.record("watch"));
+        Process::spawn(etcdctl(&[port], "watch k --rev 1"), "a watch", &test_dir.record("watch"));
     ask(port, "kv/put", r#"{"key":"k"}"#);
     watch.wait("the event", |seen| seen.out.first().map(drop));
-    let tracer = Tracer::attach(scene, &watched.cluster.servers[0], "fdatasync:delay_enter=600s");
-    append(scene, "beer", watched.cluster.port(1));
+    let tracer =
+        Tracer::attach(test_dir, &watched.cluster.servers[0], "fdatasync:delay_enter=600s");
+    append(test_dir, "beer", watched.cluster.port(1));
     // `etcdctl watch` requires a leader.
     watch.wait_err("no leader");
     watched.wait_for("disk hangs");
     assert_eq!(["/readyz", "/health"].map(|path| get(port, path).0), [503, 503]);
-    fs::write(scene.join("request"), [0; 5]).expect("written");
+    fs::write(test_dir.join("request"), [0; 5]).expect("written");
     let mut curl = clean("curl");
     curl.args(
         "-s --http2-prior-knowledge -H content-type:application/grpc --data-binary @request"
             .split(' '),
     );
-    curl.arg(format!("127.0.0.1:{port}/grpc.health.v1.Health/Check")).current_dir(scene.path());
-    assert!(run(scene, curl).out.contains("\x08\x02"), "NOT_SERVING");
+    curl.arg(format!("127.0.0.1:{port}/grpc.health.v1.Health/Check")).current_dir(test_dir.path());
+    assert!(run(test_dir, curl).out.contains("\x08\x02"), "NOT_SERVING");
     tracer.detach();
 }
 
@@ -87,17 +88,17 @@ fn the_example_for_nginx_works() {
         text = text.replace(&format!(":{example}"), &format!(":@{port}"));
     }
     text = text.replace(":@", ":");
-    let scene = &cluster.scene;
-    fs::write(scene.join("nginx.conf"), text).expect("written");
+    let test_dir = &cluster.test_dir;
+    fs::write(test_dir.join("nginx.conf"), text).expect("written");
     let mut nginx = clean("nginx");
     // Without a master process, it keeps running as this user.
     let options = "daemon off; master_process off; pid pid; error_log stderr notice;";
-    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-g", options, "-p"]).arg(scene.path());
-    let nginx = Process::spawn(nginx, "nginx", &scene.record("nginx"));
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-g", options, "-p"]).arg(test_dir.path());
+    let nginx = Process::spawn(nginx, "nginx", &test_dir.record("nginx"));
     nginx.wait_err("getrlimit");
     let watch =
-        Process::spawn(etcdctl(&[grpc], "watch k --rev 1"), "a watch", &scene.record("watch"));
-    run(scene, etcdctl(&[grpc], "put k beer")).exits(0);
+        Process::spawn(etcdctl(&[grpc], "watch k --rev 1"), "a watch", &test_dir.record("watch"));
+    run(test_dir, etcdctl(&[grpc], "put k beer")).exits(0);
     watch.wait("the event", |seen| seen.out.iter().any(|line| line == b"beer").then_some(()));
     assert_eq!(ask(json, "kv/range", r#"{"key":"k"}"#)["count"], "1");
     assert_eq!(get(json, "/health?serializable=true").0, 200);

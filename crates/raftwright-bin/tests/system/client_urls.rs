@@ -1,13 +1,13 @@
 //! The commands of `raft` through a client URL with TLS.
 
-use raftwright_testkit::e2e::{Company, Scene, as_etcd, free_ports, raft, run};
+use raftwright_testkit::e2e::{Ca, TestDir, as_etcd, free_ports, raft, run};
 
 #[test]
 fn commands_take_the_certificates_of_etcdctl() {
-    let scene = Scene::new();
-    let company = Company::create(&scene);
+    let test_dir = TestDir::new();
+    let ca = Ca::create(&test_dir);
     for name in ["server", "root", "alice"] {
-        company.issue(name, "IP:127.0.0.1", 9);
+        ca.issue(name, "IP:127.0.0.1", 9);
     }
     let [client, peer] = free_ports();
     let url = format!("https://127.0.0.1:{client}");
@@ -16,16 +16,16 @@ fn commands_take_the_certificates_of_etcdctl() {
          --initial-advertise-peer-urls http://127.0.0.1:{peer} \
          --cert-file server.pem --key-file server.key --trusted-ca-file ca.pem --client-cert-auth"
     );
-    let _server = as_etcd::start(&scene, &flags);
+    let _server = as_etcd::start(&test_dir, &flags);
     let ask = |line: &str, name: Option<&str>| {
         let mut command = raft(line.split(' '));
-        command.current_dir(scene.path()).env("ETCDCTL_ENDPOINTS", &url);
+        command.current_dir(test_dir.path()).env("ETCDCTL_ENDPOINTS", &url);
         if let Some(name) = name {
             command
                 .env("ETCDCTL_CERT", format!("{name}.pem"))
                 .env("ETCDCTL_KEY", format!("{name}.key"));
         }
-        run(&scene, command)
+        run(&test_dir, command)
     };
     ask("verify --cacert ca.pem", Some("alice")).exits(0);
     ask("verify --insecure-skip-tls-verify", Some("alice")).exits(0);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raftwright_testkit::e2e::{Cluster, Load, Scene, agree, append, refused};
+use raftwright_testkit::e2e::{Cluster, Load, TestDir, agree, append, refused};
 
 fn text(path: &Path) -> String {
     path.display().to_string()
@@ -10,24 +10,24 @@ fn text(path: &Path) -> String {
 
 #[test]
 fn the_error_names_a_read_only_disk() {
-    let scene = Scene::new();
-    let mut cluster = Cluster::on_images(scene, 1);
+    let test_dir = TestDir::new();
+    let mut cluster = Cluster::on_images(test_dir, 1);
     cluster.start_all();
-    append(&cluster.scene, "precious", cluster.port(0));
+    append(&cluster.test_dir, "precious", cluster.port(0));
     cluster.servers[0].terminate();
     cluster.images[0].set_read_only(true);
     let dir = text(cluster.servers[0].dir());
-    refused(&cluster.scene, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
+    refused(&cluster.test_dir, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
     cluster.images[0].set_read_only(false);
     cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(0));
+    append(&cluster.test_dir, "count", cluster.port(0));
     cluster.servers[0].wait_shown("Count 2");
 }
 
 #[test]
 fn a_server_whose_disk_becomes_read_only_ends() {
-    let scene = Scene::new();
-    let mut cluster = Cluster::on_images(scene, 3);
+    let test_dir = TestDir::new();
+    let mut cluster = Cluster::on_images(test_dir, 3);
     cluster.start_all();
     let leader = cluster.leader();
     let load = Load::start(&cluster.running(), 4);

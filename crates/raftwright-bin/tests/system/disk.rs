@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use raftwright_testkit::e2e::{
-    Cluster, Dice, Image, Load, Scene, TIMEOUT, Tracer, address_list, agree, raft, require, run,
+    Cluster, Image, Load, Rng, TIMEOUT, TestDir, Tracer, address_list, agree, raft, require, run,
 };
 
 /// Longer than any test.
@@ -12,10 +12,10 @@ const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 #[test]
 fn a_failed_sync_ends_a_server_and_nothing_is_lost() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     require(&["strace"]);
-    let mut dice = Dice::new();
-    let mut cluster = Cluster::on_images(scene, 3);
+    let mut rng = Rng::new();
+    let mut cluster = Cluster::on_images(test_dir, 3);
     cluster.start_all();
     cluster.leader();
     let load = Load::start(&cluster.running(), 4);
@@ -24,10 +24,10 @@ fn a_failed_sync_ends_a_server_and_nothing_is_lost() {
         let victim = if round % 2 == 0 { cluster.leader() } else { cluster.follower() };
         cluster.servers[victim].terminate();
         // The first syncs belong to the start.
-        let fault = format!("fdatasync,fsync:error=EIO:when={}", 1 + dice.below(40));
-        let record = cluster.scene.record("strace");
+        let fault = format!("fdatasync,fsync:error=EIO:when={}", 1 + rng.below(40));
+        let record = cluster.test_dir.record("strace");
         let command = Tracer::command(&cluster.servers[victim], &fault, &record);
-        cluster.servers[victim].start_as(command, &cluster.scene);
+        cluster.servers[victim].start_as(command, &cluster.test_dir);
         load.wait_for_more(20);
         let seen = cluster.servers[victim].process().wait_end();
         assert_eq!(seen.code(), Some(8), "{fault}: {}", seen.story());
@@ -37,8 +37,8 @@ fn a_failed_sync_ends_a_server_and_nothing_is_lost() {
         // The page cache may contain data that is not on disk. The restarted server must have
         // written it again.
         cluster.start_all();
-        load.wait_for_more(dice.below(20));
-        Image::cut([&cluster.images[victim]], dice.below(20_000));
+        load.wait_for_more(rng.below(20));
+        Image::cut([&cluster.images[victim]], rng.below(20_000));
         cluster.servers[victim].kill();
         cluster.images[victim].mount_anew();
         cluster.start_all();
@@ -56,7 +56,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     for _ in 0..20 {
         load.wait_for_more(20);
         let old = cluster.leader();
-        let tracer = Tracer::attach(&cluster.scene, &cluster.servers[old], FOR_EVER);
+        let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[old], FOR_EVER);
         let begun = Instant::now();
         let mut others = cluster.running();
         others.retain(|&port| port != cluster.port(old));
@@ -83,8 +83,11 @@ fn slow_disks_cause_no_election() {
     let before = term(&cluster);
     // A write that waits for the one before it takes longer than the election timeout.
     let slow = "fdatasync:delay_enter=1700ms";
-    let tracers: Vec<_> =
-        cluster.servers.iter().map(|server| Tracer::attach(&cluster.scene, server, slow)).collect();
+    let tracers: Vec<_> = cluster
+        .servers
+        .iter()
+        .map(|server| Tracer::attach(&cluster.test_dir, server, slow))
+        .collect();
     load.wait_for_more(12);
     assert_eq!(term(&cluster), before, "a slow disk caused an election");
     tracers.into_iter().for_each(Tracer::detach);
@@ -97,7 +100,7 @@ fn a_follower_with_a_hanging_disk_causes_no_election() {
     require(&["strace"]);
     let cluster = patient_cluster();
     let (follower, before) = (cluster.follower(), term(&cluster));
-    let tracer = Tracer::attach(&cluster.scene, &cluster.servers[follower], FOR_EVER);
+    let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[follower], FOR_EVER);
     // More data than the leader sends without an acknowledgement.
     let large = |client: usize, count: u64| format!("m{client}-{count}-{}", "x".repeat(200_000));
     let load = Load::of(&cluster.running(), 8, large);
@@ -118,7 +121,7 @@ fn patient_cluster() -> Cluster {
 
 fn term(cluster: &Cluster) -> u64 {
     let list = address_list(&cluster.running());
-    let status = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &list]));
+    let status = run(&cluster.test_dir, raft(["status", "-o", "json", "--endpoints", &list]));
     let status: serde_json::Value = serde_json::from_str(&status.out).expect("JSON");
     let members = status["members"].as_array().expect("members").iter();
     members.filter_map(|member| member["term"].as_u64()).max().expect("a term")

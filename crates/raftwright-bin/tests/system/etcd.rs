@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use raftwright_testkit::e2e::etcd::{etcdctl, start_raft};
-use raftwright_testkit::e2e::{Cluster, Process, Scene, TIMEOUT, clean, require, run};
+use raftwright_testkit::e2e::{Cluster, Process, TIMEOUT, TestDir, clean, require, run};
 
 /// Version 3.4 of `etcdctl`, in Debian 12.
 const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
@@ -35,16 +35,16 @@ fn etcdctl_works_with_every_member() {
     let ports = cluster.add_http_addresses();
     cluster.start_all();
     cluster.leader();
-    let scene = &cluster.scene;
+    let test_dir = &cluster.test_dir;
     let etcdctl = |member: usize, args: &str| etcdctl(&ports[member..=member], args);
-    let done = |member, args| run(scene, etcdctl(member, args)).exits(0).out;
+    let done = |member, args| run(test_dir, etcdctl(member, args)).exits(0).out;
     assert_eq!(done(0, "put beer cold"), "OK\n");
     assert_eq!(done(1, "get beer --print-value-only"), "cold\n");
     // It is the same store that the other commands use.
     let mut get = raftwright_testkit::e2e::raft(["get", "beer", "--endpoints"]);
     get.arg(cluster.servers[2].address());
-    assert_eq!(run(scene, get).exits(0).out, "cold\n");
-    let watcher = Process::spawn(etcdctl(2, "watch beer"), "etcdctl", &scene.record("watch"));
+    assert_eq!(run(test_dir, get).exits(0).out, "cold\n");
+    let watcher = Process::spawn(etcdctl(2, "watch beer"), "etcdctl", &test_dir.record("watch"));
     let until = Instant::now() + TIMEOUT;
     while watcher.seen().out.len() < 3 {
         // The watch may begin after a change.
@@ -63,21 +63,21 @@ fn etcdctl_works_with_every_member() {
 #[test]
 fn the_old_etcdctl_of_debian_works() {
     require(&[OLD_ETCDCTL]);
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     for args in ["put beer cold", "endpoint status", "defrag"] {
         let mut command = clean(OLD_ETCDCTL);
         command.args(etcdctl(&[port], args).get_args());
-        run(&scene, command).exits(0);
+        run(&test_dir, command).exits(0);
     }
 }
 
 #[test]
 fn a_python_program_works() {
     require(&[PYTHON_LIBRARY]);
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     let mut python = clean("/usr/bin/python3");
     python.args(["-c", PYTHON_PROGRAM, &port.to_string()]);
-    assert_eq!(run(&scene, python).exits(0).out, "cold\nTrue\nwarm\nNone\n");
+    assert_eq!(run(&test_dir, python).exits(0).out, "cold\nTrue\nwarm\nNone\n");
 }

@@ -6,12 +6,12 @@ use std::time::Instant;
 use raftwright_testkit::e2e::leases::{
     NO_SPACE, TTL, expect_alarm, hold_leases_through, put, start, wait_until,
 };
-use raftwright_testkit::e2e::{Cluster, Scene, Tracer, require};
+use raftwright_testkit::e2e::{Cluster, TestDir, Tracer, require};
 
 #[test]
 fn leases_outlast_full_disks_and_every_member_has_the_alarm() {
-    let scene = Scene::new();
-    let mut cluster = Cluster::on_images(scene, 3);
+    let test_dir = TestDir::new();
+    let mut cluster = Cluster::on_images(test_dir, 3);
     let ports = start(&mut cluster);
     hold_leases_through(&ports, || {
         let full = [cluster.leader(), cluster.follower()];
@@ -36,8 +36,9 @@ fn leases_outlast_stalled_disks() {
     let ports = start(&mut cluster);
     let leader = cluster.leader();
     hold_leases_through(&ports, || {
-        let stall =
-            |at| Tracer::attach(&cluster.scene, &cluster.servers[at], "fdatasync:delay_enter=9s");
+        let stall = |at| {
+            Tracer::attach(&cluster.test_dir, &cluster.servers[at], "fdatasync:delay_enter=9s")
+        };
         let tracers: Vec<Tracer> = (0..3).filter(|at| *at != leader).map(stall).collect();
         wait_until("a put times out", || !put(ports[leader], 1).is_null());
         tracers.into_iter().for_each(Tracer::detach);

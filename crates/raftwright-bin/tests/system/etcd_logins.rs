@@ -5,13 +5,13 @@ use std::process::{Command, Stdio};
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in, post};
-use raftwright_testkit::e2e::{Ended, Scene, clean, raft, require, run};
+use raftwright_testkit::e2e::{Ended, TestDir, clean, raft, require, run};
 
 #[test]
 fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     require(&["etcdctl", "curl"]);
-    let scene = Scene::new();
-    let (mut server, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (mut server, port) = start_raft(&test_dir);
     let etcdctl = |user: &str, args: &str| -> Ended {
         let mut command = clean("etcdctl");
         // The login must end within the time for dialling, and hashes are slow.
@@ -20,7 +20,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
         if !user.is_empty() {
             command.args(["--user", user]);
         }
-        run(&scene, command)
+        run(&test_dir, command)
     };
     for args in [
         "user add root:pw",
@@ -47,7 +47,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let page = |path: &str| {
         let mut command = clean("curl");
         command.args(["--silent", "--fail", &format!("http://127.0.0.1:{port}{path}")]);
-        run(&scene, command)
+        run(&test_dir, command)
     };
     page("/v1/members").exits(22).shows_nothing();
     page("/").exits(0);
@@ -56,7 +56,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"app/color"}"#);
     let token = log_in(port, "alice");
     server.kill();
-    server.start(&scene).wait_err("this server leads");
+    server.start(&test_dir).wait_err("this server leads");
     assert_eq!(read(&token)["count"], "1", "the token is valid after a restart");
     let create = r#"{"create_request":{"key":"app/color"}}"#;
     let mut watch = post(port, &token, "watch", create).lines().map(|line| line.expect("a line"));
@@ -68,10 +68,10 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
         command.args(["--endpoints", &server.address()]).stdin(Stdio::piped());
         command
     };
-    assert!(run(&scene, raft("user list")).exits(0).out.contains("alice  app"));
-    run(&scene, raft("user set alice")).exits(0);
+    assert!(run(&test_dir, raft("user list")).exits(0).out.contains("alice  app"));
+    run(&test_dir, raft("user set alice")).exits(0);
     assert_eq!(read(&token)["error"], "etcdserver: invalid auth token");
-    run(&scene, raft("put app/color green")).exits(0);
+    run(&test_dir, raft("put app/color green")).exits(0);
     let end = watch.find(|line| line.contains("canceled")).expect("the watch ends");
     assert!(end.contains("permission denied") && !end.contains("events"), "{end}");
     set_password(raft("user password root"), "new");

@@ -12,20 +12,21 @@ fn etcdctl_changes_members_and_the_leader() {
     let newcomer = cluster.newcomer();
     let http = cluster.add_http_addresses();
     for at in 0..3 {
-        cluster.servers[at].start(&cluster.scene);
+        cluster.servers[at].start(&cluster.test_dir);
     }
     cluster.leader();
-    let done =
-        |cluster: &Cluster, args: &str| run(&cluster.scene, etcdctl(&http[..3], args)).exits(0).out;
+    let done = |cluster: &Cluster, args: &str| {
+        run(&cluster.test_dir, etcdctl(&http[..3], args)).exits(0).out
+    };
     let fails = |cluster: &Cluster, args: &str, text: &str| {
-        let failed = run(&cluster.scene, etcdctl(&http[..3], args)).exits(1);
+        let failed = run(&cluster.test_dir, etcdctl(&http[..3], args)).exits(1);
         assert!(failed.err.contains(text), "{failed:?}");
     };
 
     // A server is added when it runs.
     let url = format!("--peer-urls=http://127.0.0.1:{}", cluster.port(newcomer));
     let add = format!("member add n4 {url}");
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
+    cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     assert!(done(&cluster, &add).contains("added to cluster"));
     fails(&cluster, &add, "Peer URLs already exists");
     let id = format!("{:x}", cluster.id_of(cluster.port(newcomer)).expect("a member"));
@@ -34,11 +35,11 @@ fn etcdctl_changes_members_and_the_leader() {
     // A learner gets its vote back. Other members may not know it yet.
     let list = |cluster: &Cluster| {
         let leader = cluster.leader();
-        run(&cluster.scene, etcdctl(&http[leader..=leader], "member list")).exits(0).out
+        run(&cluster.test_dir, etcdctl(&http[leader..=leader], "member list")).exits(0).out
     };
     let address = cluster.servers[newcomer].address();
     let demote = ["member", "demote", &address, "--endpoints", &cluster.list];
-    run(&cluster.scene, raft(demote)).exits(0);
+    run(&cluster.test_dir, raft(demote)).exits(0);
     assert!(list(&cluster).contains(", true"));
     assert!(done(&cluster, &format!("member promote {id}")).contains("promoted in cluster"));
     assert!(!list(&cluster).contains(", true"));
@@ -84,17 +85,17 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     cluster.start_all();
     let leader = cluster.leader();
     // An empty message. The response is in the headers and trailers.
-    std::fs::write(cluster.scene.join("empty"), [0; 5]).expect("written");
+    std::fs::write(cluster.test_dir.join("empty"), [0; 5]).expect("written");
     let call = |method: &str, header: &str| {
         let mut command = clean("curl");
         command.args(["-sS", "--http2-prior-knowledge", "-D", "headers", "-o", "body"]);
         command.args(["-H", "content-type: application/grpc", "-H", header]);
         command.args(["--data-binary", "@empty", "--max-time", "60"]);
         command.arg(format!("http://localhost:{}/{method}", http[1 - leader]));
-        command.current_dir(cluster.scene.path());
-        run(&cluster.scene, command).exits(0);
-        let body = std::fs::read(cluster.scene.join("body")).unwrap_or_default();
-        (std::fs::read_to_string(cluster.scene.join("headers")).expect("headers"), body)
+        command.current_dir(cluster.test_dir.path());
+        run(&cluster.test_dir, command).exits(0);
+        let body = std::fs::read(cluster.test_dir.join("body")).unwrap_or_default();
+        (std::fs::read_to_string(cluster.test_dir.join("headers")).expect("headers"), body)
     };
     let health = "grpc.health.v1.Health/Check";
     assert_eq!(call(health, "hasleader: true").1, [0, 0, 0, 0, 2, 8, 1]);
@@ -115,7 +116,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
 
     // After a start, too, only such a call gets `no leader`: it ends a watch of the Go client for good.
     cluster.servers[1 - leader].kill();
-    cluster.servers[1 - leader].start(&cluster.scene).wait_err("listening at");
+    cluster.servers[1 - leader].start(&cluster.test_dir).wait_err("listening at");
     let (headers, _) = call("etcdserverpb.Watch/Watch", "x: y");
     assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
     let (headers, _) = call("etcdserverpb.Watch/Watch", "hasleader: true");

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 use raftwright_testkit::e2e::{
-    Process, Scene, Server, Signal, clean, free_ports, raft, require, run,
+    Process, Server, Signal, TestDir, clean, free_ports, raft, require, run,
 };
 
 /// Writes keys with values from nothing to 1 MiB, a lease, and a history that is compacted in part.
@@ -35,35 +35,35 @@ pub(crate) fn fill(port: u16) {
 }
 
 /// Runs `etcdctl`, which must succeed. Returns its output.
-pub(crate) fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
+pub(crate) fn etcdctl(test_dir: &TestDir, port: u16, args: &[&str]) -> String {
     let mut command = clean("etcdctl");
     command.args(args).args(["--dial-timeout", "60s", "--command-timeout", "60s"]);
     command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
-    run(scene, command).exits(0).out
+    run(test_dir, command).exits(0).out
 }
 
 /// Runs `etcdutl`, which must succeed.
-pub(crate) fn etcdutl(scene: &Scene, args: &[&str]) {
+pub(crate) fn etcdutl(test_dir: &TestDir, args: &[&str]) {
     let mut command = clean("etcdutl");
     command.args(args);
-    run(scene, command).exits(0);
+    run(test_dir, command).exits(0);
 }
 
 /// Starts a real etcd. Returns its port for clients.
-fn start_etcd(scene: &Scene) -> (Process, u16) {
+fn start_etcd(test_dir: &TestDir) -> (Process, u16) {
     let [port, peers] = free_ports();
     let (url, peer) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{peers}"));
     let mut command = clean("etcd");
-    command.args(["--data-dir", scene.join("etcd").to_str().expect("text")]);
+    command.args(["--data-dir", test_dir.join("etcd").to_str().expect("text")]);
     command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
     command.args(["--listen-peer-urls", &peer]);
-    let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+    let etcd = Process::spawn(command, "etcd", &test_dir.record("etcd"));
     etcd.wait_err("serving client traffic");
     (etcd, port)
 }
 
 /// Creates root, and alice who may read the keys below `2/`, and requires logins.
-pub(crate) fn add_users(scene: &Scene, port: u16) {
+pub(crate) fn add_users(test_dir: &TestDir, port: u16) {
     for line in [
         "user add root:pw",
         "role add app",
@@ -72,15 +72,15 @@ pub(crate) fn add_users(scene: &Scene, port: u16) {
         "user grant-role alice app",
         "auth enable",
     ] {
-        etcdctl(scene, port, &line.split(' ').collect::<Vec<_>>());
+        etcdctl(test_dir, port, &line.split(' ').collect::<Vec<_>>());
     }
 }
 
 /// Returns what clients see of keys, history, the lease and permissions.
-pub(crate) fn state(scene: &Scene, port: u16) -> Vec<Value> {
+pub(crate) fn state(test_dir: &TestDir, port: u16) -> Vec<Value> {
     let ask = |line: &str| {
         let args: Vec<&str> = line.split(' ').chain(["--write-out", "json"]).collect();
-        serde_json::from_str::<Value>(&etcdctl(scene, port, &args)).expect("JSON")
+        serde_json::from_str::<Value>(&etcdctl(test_dir, port, &args)).expect("JSON")
     };
     let all = ask("--user root:pw get 0 z");
     assert_eq!(all["count"], 3922);
@@ -103,65 +103,65 @@ pub(crate) fn state(scene: &Scene, port: u16) -> Vec<Value> {
 }
 
 /// Checks that both servers have the same state, and give the next change the same revision.
-fn check_same(scene: &Scene, ports: [u16; 2]) {
-    assert!(state(scene, ports[0]) == state(scene, ports[1]), "the states differ");
+fn check_same(test_dir: &TestDir, ports: [u16; 2]) {
+    assert!(state(test_dir, ports[0]) == state(test_dir, ports[1]), "the states differ");
     let put = ["--user", "root:pw", "put", "~", "next", "--write-out", "json"];
     for port in ports {
-        assert!(etcdctl(scene, port, &put).contains(r#""revision":66,"#));
+        assert!(etcdctl(test_dir, port, &put).contains(r#""revision":66,"#));
     }
 }
 
 /// Starts a server from a file of etcd. Returns its HTTP port.
-fn restore(scene: &Scene, file: &str) -> (Server, u16) {
+fn restore(test_dir: &TestDir, file: &str) -> (Server, u16) {
     let [port, http] = free_ports();
-    let mut server = Server::new(scene, &format!(":{port}"), port);
+    let mut server = Server::new(test_dir, &format!(":{port}"), port);
     let mut command = raft(["snapshot", "restore", file, "--keep-revisions", "--listen"]);
     command.arg(server.address()).arg("--data-dir").arg(server.dir());
-    run(scene, command).exits(0);
+    run(test_dir, command).exits(0);
     server.add_arguments(&["--http", &format!(":{http}")]);
-    server.start(scene).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server leads");
     (server, http)
 }
 
 #[test]
 fn a_real_etcd_continues_from_a_snapshot() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
     fill(port);
-    add_users(&scene, port);
-    let (file, dir) = (scene.join("snapshot.db"), scene.join("etcd"));
+    add_users(&test_dir, port);
+    let (file, dir) = (test_dir.join("snapshot.db"), test_dir.join("etcd"));
     let (file, dir) = (file.to_str().expect("text"), dir.to_str().expect("text"));
-    etcdctl(&scene, port, &["--user", "root:pw", "snapshot", "save", file]);
+    etcdctl(&test_dir, port, &["--user", "root:pw", "snapshot", "save", file]);
     // This also checks the pages of the file.
-    etcdutl(&scene, &["snapshot", "status", file]);
-    etcdutl(&scene, &["snapshot", "restore", file, "--data-dir", dir]);
-    let (_etcd, etcd) = start_etcd(&scene);
-    check_same(&scene, [port, etcd]);
+    etcdutl(&test_dir, &["snapshot", "status", file]);
+    etcdutl(&test_dir, &["snapshot", "restore", file, "--data-dir", dir]);
+    let (_etcd, etcd) = start_etcd(&test_dir);
+    check_same(&test_dir, [port, etcd]);
 }
 
 #[test]
 fn a_server_continues_from_the_files_of_a_real_etcd() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let scene = Scene::new();
-    let (running, etcd) = start_etcd(&scene);
+    let test_dir = TestDir::new();
+    let (running, etcd) = start_etcd(&test_dir);
     fill(etcd);
-    add_users(&scene, etcd);
-    let paths = ["snapshot.db", "etcd/member/snap/db", "bumped"].map(|name| scene.join(name));
+    add_users(&test_dir, etcd);
+    let paths = ["snapshot.db", "etcd/member/snap/db", "bumped"].map(|name| test_dir.join(name));
     let [file, database, bumped] = paths.each_ref().map(|path| path.to_str().expect("text"));
-    etcdctl(&scene, etcd, &["--user", "root:pw", "snapshot", "save", file]);
-    let (_first, first) = restore(&scene, file);
-    check_same(&scene, [etcd, first]);
+    etcdctl(&test_dir, etcd, &["--user", "root:pw", "snapshot", "save", file]);
+    let (_first, first) = restore(&test_dir, file);
+    check_same(&test_dir, [etcd, first]);
 
-    let inspect = |file: &str| run(&scene, raft(["snapshot", "inspect", file]));
+    let inspect = |file: &str| run(&test_dir, raft(["snapshot", "inspect", file]));
     inspect(database).exits(9).says(["etcd is using it"]);
     running.signal(Signal::TERM);
     running.wait_end();
-    let (_second, second) = restore(&scene, database);
-    assert!(state(&scene, first) == state(&scene, second), "the states differ");
+    let (_second, second) = restore(&test_dir, database);
+    assert!(state(&test_dir, first) == state(&test_dir, second), "the states differ");
 
     let bump = ["--bump-revision", "1000", "--mark-compacted", "--data-dir", bumped];
-    etcdutl(&scene, &[&["snapshot", "restore", file][..], &bump].concat());
+    etcdutl(&test_dir, &[&["snapshot", "restore", file][..], &bump].concat());
     let seen = inspect(&format!("{bumped}/member/snap/db")).exits(0).out;
     assert!(seen.contains("3922, revision 1065"), "{seen}");
 }
@@ -169,10 +169,10 @@ fn a_server_continues_from_the_files_of_a_real_etcd() {
 #[test]
 fn a_snapshot_as_json_is_the_same_file() {
     require(&["etcdctl"]);
-    let scene = Scene::new();
-    let (_raft, port) = start_raft(&scene);
-    let file = scene.join("snapshot.db");
-    etcdctl(&scene, port, &["snapshot", "save", file.to_str().expect("text")]);
+    let test_dir = TestDir::new();
+    let (_raft, port) = start_raft(&test_dir);
+    let file = test_dir.join("snapshot.db");
+    etcdctl(&test_dir, port, &["snapshot", "save", file.to_str().expect("text")]);
     let lines = open(port, "maintenance/snapshot", "{}").lines().map(|line| line.expect("a line"));
     let blob = |line: String| {
         let message: Value = serde_json::from_str(&line).expect("JSON");

@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Load, Report, Scene, TIMEOUT, address_list, agree, append, raft, remove, run,
+    Cluster, Ended, Load, Report, TIMEOUT, TestDir, address_list, agree, append, raft, remove, run,
 };
 
 /// Exit code of a command whose outcome is unknown.
@@ -14,7 +14,7 @@ const UNKNOWN: i32 = 5;
 
 /// Three servers with separate disks.
 fn cluster() -> Cluster {
-    let mut cluster = Cluster::on_images(Scene::new(), 3);
+    let mut cluster = Cluster::on_images(TestDir::new(), 3);
     cluster.start_all();
     cluster.leader();
     (0..3).for_each(|at| wait_for_spare(&cluster, at));
@@ -74,7 +74,7 @@ fn full_disks_everywhere_still_elect_and_change_members() {
     let new = cluster.leader();
     assert_ne!(new, old);
     append_until_refused(&cluster, &mut report);
-    remove(&cluster.scene, cluster.port(old), cluster.port(new)).exits(0);
+    remove(&cluster.test_dir, cluster.port(old), cluster.port(new)).exits(0);
     // The removed server waits for space, and then learns about its removal.
     cluster.start_all();
     (0..3).for_each(|at| cluster.images[at].make_room());
@@ -115,7 +115,7 @@ fn append_large(cluster: &Cluster, report: &mut Report) -> Ended {
     let number = report.acknowledged.len() + report.refused.len() + report.unknown.len();
     let message = format!("m{number}-{}", "x".repeat(100_000));
     let list = address_list(&cluster.running());
-    let ended = run(&cluster.scene, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
+    let ended = run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
     match ended.code {
         Some(0) => drop(report.acknowledged.insert(ended.index(), message)),
         Some(UNKNOWN) => report.unknown.push(message),
@@ -126,7 +126,7 @@ fn append_large(cluster: &Cluster, report: &mut Report) -> Ended {
 
 fn status(cluster: &Cluster) -> Value {
     let list = address_list(&cluster.running());
-    let status = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &list]));
+    let status = run(&cluster.test_dir, raft(["status", "-o", "json", "--endpoints", &list]));
     serde_json::from_str(&status.out).unwrap_or_else(|error| panic!("{error}: {status:?}"))
 }
 
@@ -173,6 +173,6 @@ fn wait_until_well(cluster: &Cluster) {
             return;
         }
         assert!(Instant::now() < deadline, "a server still has a problem: {status}");
-        append(&cluster.scene, "so-far", cluster.running()[0]);
+        append(&cluster.test_dir, "so-far", cluster.running()[0]);
     }
 }

@@ -12,8 +12,8 @@ fn a_disk_that_hangs_is_a_problem_everywhere() {
     require(&["strace"]);
     let mut watched = Watched::start(3, &[]);
     assert_eq!(watched.problems(), (names([]), 200));
-    let tracer = Tracer::attach(&watched.cluster.scene, &watched.cluster.servers[0], FOR_EVER);
-    append(&watched.cluster.scene, "beer", watched.cluster.port(1));
+    let tracer = Tracer::attach(&watched.cluster.test_dir, &watched.cluster.servers[0], FOR_EVER);
+    append(&watched.cluster.test_dir, "beer", watched.cluster.port(1));
     watched.wait_for("disk hangs");
     assert_eq!(watched.problems(), (names(["disk hangs"]), 503));
 

@@ -8,15 +8,15 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    ELECTION_TIMEOUT, Ended, Machines, Process, Scene, TIMEOUT, binary, require, run,
+    ELECTION_TIMEOUT, Ended, Machines, Process, TIMEOUT, TestDir, binary, require, run,
 };
 
 const FIRST: &str = "10.99.0.1:9990";
 
 /// Three machines, each with a home directory for its data and its secret.
-struct Site {
+struct Fixture {
     machines: Machines,
-    scene: Scene,
+    test_dir: TestDir,
 }
 
 /// What a machine loses.
@@ -26,15 +26,15 @@ enum Loss {
     DataAndSecret,
 }
 
-impl Site {
+impl Fixture {
     fn new() -> Self {
         require(&["curl"]);
-        Self { scene: Scene::new(), machines: Machines::new(3) }
+        Self { test_dir: TestDir::new(), machines: Machines::new(3) }
     }
 
     /// Returns a shell command on a machine, in which `raft` is the program.
     fn command(&self, machine: usize, line: &str) -> Command {
-        let home = self.scene.join(format!("home-{machine}"));
+        let home = self.test_dir.join(format!("home-{machine}"));
         fs::create_dir_all(&home).expect("a folder");
         let mut command = self.machines.command(machine, "sh");
         command.args(["-c", &format!("raft() {{ exec '{}' \"$@\"; }}; {line}", binary())]);
@@ -44,7 +44,7 @@ impl Site {
     }
 
     fn run(&self, machine: usize, line: &str) -> Ended {
-        run(&self.scene, self.command(machine, line))
+        run(&self.test_dir, self.command(machine, line))
     }
 
     /// Repeats a command until its standard output contains this text.
@@ -66,7 +66,7 @@ impl Site {
         let mut command = self.command(machine, &line);
         command.env("RAFT_ELECTION_TIMEOUT", ELECTION_TIMEOUT);
         command.envs(join_token.map(|join_token| ("RAFT_JOIN", join_token)));
-        let server = Process::spawn(command, &own, &self.scene.record("server"));
+        let server = Process::spawn(command, &own, &self.test_dir.record("server"));
         server.wait_err("listening at ");
         server
     }
@@ -85,7 +85,7 @@ impl Site {
 
     fn lose(&self, machine: usize, loss: Loss) {
         let path = if loss == Loss::Data { "/data" } else { "" };
-        fs::remove_dir_all(self.scene.join(format!("home-{machine}{path}"))).expect("removed");
+        fs::remove_dir_all(self.test_dir.join(format!("home-{machine}{path}"))).expect("removed");
     }
 
     /// Checks that the server of a machine serves no client.
@@ -109,90 +109,90 @@ impl Site {
 
 #[test]
 fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
-    let site = Site::new();
-    let (first, second) = (site.serve(1, None), site.serve(2, None));
-    site.serves_nobody(1);
+    let fixture = Fixture::new();
+    let (first, second) = (fixture.serve(1, None), fixture.serve(2, None));
+    fixture.serves_nobody(1);
     let hint = format!("raft init --endpoints '{FIRST}'");
-    site.run(1, "raft status").exits(3).says(["no cluster yet", "RAFT_JOIN", &hint]);
-    site.run(2, &hint).exits(6).says(["access denied"]);
-    site.run(1, "raft init --endpoints :9990,:9991").exits(2).says(["exactly one server"]);
-    site.follow(1, &first, "this server belongs to no cluster");
-    site.run(1, "raft put beer cold").exits(0);
-    site.run(1, "raft init").exits(1).says(["already belongs to a cluster"]);
+    fixture.run(1, "raft status").exits(3).says(["no cluster yet", "RAFT_JOIN", &hint]);
+    fixture.run(2, &hint).exits(6).says(["access denied"]);
+    fixture.run(1, "raft init --endpoints :9990,:9991").exits(2).says(["exactly one server"]);
+    fixture.follow(1, &first, "this server belongs to no cluster");
+    fixture.run(1, "raft put beer cold").exits(0);
+    fixture.run(1, "raft init").exits(1).says(["already belongs to a cluster"]);
 
     // The second server has waited with a secret of its own.
     second.wait_err("restart this one with RAFT_JOIN=TOKEN");
     second.kill();
-    let join_token = site.run(1, "raft join-token").exits(0).out;
-    site.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
+    let join_token = fixture.run(1, "raft join-token").exits(0).out;
+    fixture.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
 }
 
 #[test]
 fn a_server_that_lost_its_data_creates_no_second_cluster() {
-    let site = Site::new();
-    let ([first, second, _third], join_token) = site.create_cluster();
+    let fixture = Fixture::new();
+    let ([first, second, _third], join_token) = fixture.create_cluster();
     first.kill();
-    site.lose(1, Loss::Data);
-    let first = site.serve(1, None);
-    site.run(1, "raft init").exits(1).says(["a cluster exists already"]);
-    site.serves_nobody(1);
-    site.wait_for(1, "raft status", "raft member replace 'n1' ");
-    site.follow(1, &first, "waiting to be replaced");
-    assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
+    fixture.lose(1, Loss::Data);
+    let first = fixture.serve(1, None);
+    fixture.run(1, "raft init").exits(1).says(["a cluster exists already"]);
+    fixture.serves_nobody(1);
+    fixture.wait_for(1, "raft status", "raft member replace 'n1' ");
+    fixture.follow(1, &first, "waiting to be replaced");
+    assert_eq!(fixture.run(1, "raft get primary").exits(0).out, "b\n");
 
     // The used join token is still in the settings.
     second.kill();
-    site.lose(2, Loss::Data);
-    let second = site.serve(2, Some(&join_token));
-    site.run(2, "raft init").exits(1).says(["was started to join a cluster"]);
-    site.follow(2, &second, "waiting to be replaced");
-    assert_eq!(site.run(2, "raft get primary").exits(0).out, "b\n");
+    fixture.lose(2, Loss::Data);
+    let second = fixture.serve(2, Some(&join_token));
+    fixture.run(2, "raft init").exits(1).says(["was started to join a cluster"]);
+    fixture.follow(2, &second, "waiting to be replaced");
+    assert_eq!(fixture.run(2, "raft get primary").exits(0).out, "b\n");
 }
 
 #[test]
 fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
-    let site = Site::new();
-    let ([first, _second, _third], _) = site.create_cluster();
+    let fixture = Fixture::new();
+    let ([first, _second, _third], _) = fixture.create_cluster();
     first.kill();
-    site.lose(1, Loss::DataAndSecret);
-    let first = site.serve(1, None);
-    site.run(1, "raft init").exits(1).says(["a cluster exists already"]);
+    fixture.lose(1, Loss::DataAndSecret);
+    let first = fixture.serve(1, None);
+    fixture.run(1, "raft init").exits(1).says(["a cluster exists already"]);
     first.wait_err("nor the secret of the cluster: run raft join-token on one of its servers");
     first.kill();
-    let join_token = site.run(2, "raft join-token").exits(0).out;
-    let first = site.serve(1, Some(join_token.trim()));
-    site.follow(1, &first, "waiting to be replaced");
-    assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
+    let join_token = fixture.run(2, "raft join-token").exits(0).out;
+    let first = fixture.serve(1, Some(join_token.trim()));
+    fixture.follow(1, &first, "waiting to be replaced");
+    assert_eq!(fixture.run(1, "raft get primary").exits(0).out, "b\n");
 }
 
 #[test]
 fn two_clusters_with_one_address_are_reported_on_both_sides() {
     for loss in [Loss::Data, Loss::DataAndSecret] {
-        let site = Site::new();
-        let (servers, join_token) = site.create_cluster();
+        let fixture = Fixture::new();
+        let (servers, join_token) = fixture.create_cluster();
         servers.iter().for_each(|server| drop(server.kill()));
-        site.lose(1, loss);
-        let first = site.serve(1, None);
-        site.run(1, "raft init").exits(0);
-        let _others = [2, 3].map(|machine| site.serve(machine, Some(&join_token)));
+        fixture.lose(1, loss);
+        let first = fixture.serve(1, None);
+        fixture.run(1, "raft init").exits(0);
+        let _others = [2, 3].map(|machine| fixture.serve(machine, Some(&join_token)));
         let metrics = "curl -s localhost:2379/metrics";
         for machine in 1..=3 {
             for command in ["raft status", "raft why"] {
                 let shown =
-                    site.wait_for(machine, command, &format!("both have a member at {FIRST}"));
+                    fixture.wait_for(machine, command, &format!("both have a member at {FIRST}"));
                 shown.exits(3).says(["two clusters claim one address"]);
             }
-            site.wait_for(machine, metrics, "raft_conflicting_clusters 1");
+            fixture.wait_for(machine, metrics, "raft_conflicting_clusters 1");
         }
         first.kill();
-        site.wait_for(2, metrics, "raft_conflicting_clusters 0");
+        fixture.wait_for(2, metrics, "raft_conflicting_clusters 0");
     }
 }
 
 #[test]
 fn commands_say_that_access_was_denied() {
-    let site = Site::new();
-    let _cluster = site.create_cluster();
+    let fixture = Fixture::new();
+    let _cluster = fixture.create_cluster();
     let unknown_peer =
         format!("RAFT_SECRET='not the secret of this cluster' RAFT_ENDPOINTS={FIRST}");
     let verbs = [
@@ -217,7 +217,7 @@ fn commands_say_that_access_was_denied() {
     // Without a login, only the server of this machine answers.
     lines.extend(["HOME=/nowhere raft status".into(), "HOME=/nowhere raft why".into()]);
     for line in lines {
-        let ended = site.run(2, &line).exits(6).says(["access denied"]);
+        let ended = fixture.run(2, &line).exits(6).says(["access denied"]);
         let shown = format!("{}{}", ended.out, ended.err);
         for false_claim in ["no leader", "hint: start", "not answer", "no answer", "recover"] {
             assert!(!shown.contains(false_claim), "{line}: {shown}");

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::package::done;
-use raftwright_testkit::e2e::{Ended, Machines, Process, Scene, Signal, TIMEOUT, run};
+use raftwright_testkit::e2e::{Ended, Machines, Process, Signal, TIMEOUT, TestDir, run};
 use raftwright_testkit::in_project;
 
 /// Host names of the machines in the guide.
@@ -31,7 +31,7 @@ const SECTIONS: [(&str, &str); 6] = [
 /// The machines of the guide. Each server has a file system of its own.
 struct Guide<'a> {
     machines: Machines,
-    scene: Scene,
+    test_dir: TestDir,
     folder: &'a Path,
     package: &'a Path,
     servers: [Option<Process>; NAMES.len()],
@@ -43,7 +43,7 @@ struct Guide<'a> {
 pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
     let mut guide = Guide {
         machines: Machines::new(NAMES.len()),
-        scene: Scene::new(),
+        test_dir: TestDir::new(),
         folder,
         package,
         servers: Default::default(),
@@ -99,7 +99,7 @@ impl Guide<'_> {
     }
 
     fn shell(&self, place: usize, line: &str) -> Ended {
-        run(&self.scene, self.command(place, "root", &["sh", "-ec", line]))
+        run(&self.test_dir, self.command(place, "root", &["sh", "-ec", line]))
     }
 
     /// Causes the loss that the section with this heading repairs. Returns `false` for other lines.
@@ -128,7 +128,7 @@ impl Guide<'_> {
         let mut command = self.machines.command_with_hosts(CLIENT + 1, &hosts, "sh");
         command.args(["-ec", &format!("{scp}; {line}")]).current_dir(self.root(CLIENT));
         command.env("ETCDCTL_DIAL_TIMEOUT", "40s").env("ETCDCTL_COMMAND_TIMEOUT", "40s");
-        run(&self.scene, command).exits(0);
+        run(&self.test_dir, command).exits(0);
     }
 
     fn execute(&mut self, place: usize, command: &str) {
@@ -142,7 +142,7 @@ impl Guide<'_> {
                 self.servers[place] = Some(self.start_server(place));
             }
             ["systemctl", "start", "raft-backup"] => {
-                run(&self.scene, self.unit(place, "raft-backup.service")).exits(0);
+                run(&self.test_dir, self.unit(place, "raft-backup.service")).exits(0);
             }
             ["systemctl", "restart", "raft"] => {
                 self.execute(place, "systemctl stop raft");
@@ -169,7 +169,7 @@ impl Guide<'_> {
     /// Starts the server, and waits until it votes, or needs its operator.
     fn start_server(&self, place: usize) -> Process {
         let unit = self.unit(place, "raft.service");
-        let server = Process::spawn(unit, NAMES[place], &self.scene.record("server"));
+        let server = Process::spawn(unit, NAMES[place], &self.test_dir.record("server"));
         let is_member = server.wait("its state", |seen| {
             let has = |text: &str| seen.err.iter().any(|line| line.contains(text));
             let waits =

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::Command;
 
 use raftwright_testkit::e2e::{
-    Process, Scene, Signal, append, free_ports, raft, require, run, shell,
+    Process, Signal, TestDir, append, free_ports, raft, require, run, shell,
 };
 
 /// An address that no machine has (RFC 5737).
 const NOBODYS: &str = "198.51.100.7";
 
 /// A server with its own data directory.
-fn server(scene: &Scene, list: &str, own: &str, more: &[&str]) -> Command {
-    let dir = scene.join(format!("data-{}", own.replace(':', "-")));
+fn server(test_dir: &TestDir, list: &str, own: &str, more: &[&str]) -> Command {
+    let dir = test_dir.join(format!("data-{}", own.replace(':', "-")));
     let dir = dir.to_str().expect("text");
     raft(["-c", list, "-p", own, "--data-dir", dir].iter().chain(more))
 }
@@ -23,7 +23,7 @@ fn server(scene: &Scene, list: &str, own: &str, more: &[&str]) -> Command {
 struct Isolated(Process);
 
 impl Isolated {
-    fn start(scene: &Scene, command: &Command) -> Self {
+    fn start(test_dir: &TestDir, command: &Command) -> Self {
         require(&["ip", "unshare", "nsenter"]);
         let network = format!(
             "ip link set lo up && ip address add {NOBODYS}/32 dev lo && exec \"$RAFT\" \"$@\""
@@ -31,11 +31,11 @@ impl Isolated {
         let unshare = "exec unshare --map-root-user --net sh -c \"$0\" sh \"$@\"";
         let mut started = shell(unshare);
         started.arg(network).args(command.get_args());
-        Self(Process::spawn(started, "the server", &scene.record("server")))
+        Self(Process::spawn(started, "the server", &test_dir.record("server")))
     }
 
     /// The answer to an HTTP request to [`NOBODYS`], and its status code.
-    fn ask(&self, scene: &Scene, port: u16, request: &str) -> (u16, String) {
+    fn ask(&self, test_dir: &TestDir, port: u16, request: &str) -> (u16, String) {
         let talk = format!(
             "exec 3<>/dev/tcp/{NOBODYS}/{port}; printf '{request} HTTP/1.1\\r\\nhost: a.invalid\\r\\n\
              connection: close\\r\\n\\r\\n' >&3; cat <&3"
@@ -43,7 +43,7 @@ impl Isolated {
         let pid = self.0.pid();
         let mut command = shell("exec nsenter --target \"$0\" --user --net bash -c \"$1\"");
         command.arg(pid.to_string()).arg(talk);
-        let answer = run(scene, command).exits(0).out;
+        let answer = run(test_dir, command).exits(0).out;
         let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
         (code.unwrap_or_else(|| panic!("no status code: {answer}")), answer)
     }
@@ -51,23 +51,23 @@ impl Isolated {
 
 #[test]
 fn other_machines_may_ask_for_health_and_nothing_else() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port, health] = free_ports();
     let own = format!(":{port}");
     let address = format!("0.0.0.0:{health}");
-    let command = server(&scene, &own, &own, &["--health", &address]);
-    let server = Isolated::start(&scene, &command);
+    let command = server(&test_dir, &own, &own, &["--health", &address]);
+    let server = Isolated::start(&test_dir, &command);
     server.0.wait_err(&format!("health checks and metrics are at http://{address}/"));
     server.0.wait_err(" leads in term ");
     for (path, text) in
         [("/livez", "ok"), ("/readyz?verbose", "[+]non_learner ok"), ("/metrics", "raft_term ")]
     {
-        let (code, answer) = server.ask(&scene, health, &format!("GET {path}"));
+        let (code, answer) = server.ask(&test_dir, health, &format!("GET {path}"));
         assert!(code == 200 && answer.contains(text), "{path}: {answer}");
     }
     for request in ["GET /", "GET /v1/members", "GET /v1/status", "GET /v1/events", "POST /v1/log"]
     {
-        let (code, answer) = server.ask(&scene, health, request);
+        let (code, answer) = server.ask(&test_dir, health, request);
         assert_eq!(code, 404, "{request}: {answer}");
     }
 }
@@ -79,9 +79,9 @@ struct Names {
 
 impl Names {
     /// Starts without host names and without a name server.
-    fn new(scene: &Scene) -> Self {
-        fs::write(scene.join("resolv.conf"), "").expect("written");
-        Self { hosts: File::create(scene.join("hosts")).expect("made") }
+    fn new(test_dir: &TestDir) -> Self {
+        fs::write(test_dir.join("resolv.conf"), "").expect("written");
+        Self { hosts: File::create(test_dir.join("hosts")).expect("made") }
     }
 
     /// Adds a host name.
@@ -91,9 +91,9 @@ impl Names {
 }
 
 /// Starts a server that knows only these names.
-fn start(scene: &Scene, list: &str, own: &str) -> Process {
-    let inner = server(scene, list, own, &["--insecure"]);
-    let at = |name: &str| Path::display(&scene.join(name)).to_string();
+fn start(test_dir: &TestDir, list: &str, own: &str) -> Process {
+    let inner = server(test_dir, list, own, &["--insecure"]);
+    let at = |name: &str| Path::display(&test_dir.join(name)).to_string();
     let mount = format!(
         "mount --bind '{}' /etc/hosts && mount --bind '{}' /etc/resolv.conf && exec \"$RAFT\" \"$@\"",
         at("hosts"),
@@ -102,32 +102,32 @@ fn start(scene: &Scene, list: &str, own: &str) -> Process {
     let mut command = shell("exec unshare --map-root-user --mount sh -c \"$0\" sh \"$@\"");
     command.arg(mount);
     command.args(inner.get_args());
-    Process::spawn(command, own, &scene.record("server"))
+    Process::spawn(command, own, &test_dir.record("server"))
 }
 
 #[test]
 fn servers_wait_for_host_names_that_do_not_resolve_yet() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     require(&["unshare", "mount"]);
-    let mut names = Names::new(&scene);
+    let mut names = Names::new(&test_dir);
     let [first_port, second_port] = free_ports();
     let (first, second) = (format!("a.invalid:{first_port}"), format!("b.invalid:{second_port}"));
     let list = format!("{first},{second}");
     // The server can be stopped while it waits.
-    let stopped = start(&scene, &list, &second);
+    let stopped = start(&test_dir, &list, &second);
     stopped.wait_err("waiting for the host name b.invalid to resolve");
     stopped.signal(Signal::TERM);
     assert_eq!(stopped.wait_end().code(), Some(0), "{}", stopped.seen().story());
 
-    let one = start(&scene, &list, &first);
+    let one = start(&test_dir, &list, &first);
     one.wait_err("waiting for the host name a.invalid to resolve");
     names.add("a.invalid", "127.0.0.1");
     one.wait_err(&format!("listening at {first}"));
     let unreached = format!("cannot reach {second}: its host name does not resolve");
     one.wait_err(&unreached);
     names.add("b.invalid", "127.0.0.1");
-    let _other = start(&scene, &list, &second);
-    append(&scene, "beer", first_port);
+    let _other = start(&test_dir, &list, &second);
+    append(&test_dir, "beer", first_port);
     for said in ["waiting for the host name a.invalid", &unreached] {
         let count = one.seen().err.iter().filter(|line| line.contains(said)).count();
         assert_eq!(count, 1, "{}", one.seen().story());
@@ -136,13 +136,13 @@ fn servers_wait_for_host_names_that_do_not_resolve_yet() {
 
 #[test]
 fn a_warning_is_printed_if_the_own_name_means_loopback() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     require(&["unshare", "mount"]);
-    let mut names = Names::new(&scene);
+    let mut names = Names::new(&test_dir);
     names.add("a.invalid", "127.0.0.1");
     names.add("b.invalid", NOBODYS);
     let [port] = free_ports();
     let own = format!("a.invalid:{port}");
-    let process = start(&scene, &format!("{own},b.invalid:{port}"), &own);
+    let process = start(&test_dir, &format!("{own},b.invalid:{port}"), &own);
     process.wait_err(&format!("warning: b.invalid:{port} cannot reach this server"));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::security::copy_for_all_users;
 use raftwright_testkit::e2e::{
-    Company, Process, Scene, binary, clean, free_ports, raft, require_root, run,
+    Ca, Process, TestDir, binary, clean, free_ports, raft, require_root, run,
 };
 
 const NOBODY: u32 = 65534;
@@ -14,17 +14,17 @@ const NOBODY: u32 = 65534;
 #[test]
 fn a_key_that_cannot_be_used_is_named_with_the_reason() {
     require_root();
-    let scene = Scene::new();
-    Company::create(&scene).issue("a", "DNS:a", 9);
+    let test_dir = TestDir::new();
+    Ca::create(&test_dir).issue("a", "DNS:a", 9);
     let (folder, program) = copy_for_all_users(Path::new(binary()));
     for file in ["a.pem", "a.key", "ca.key"] {
-        fs::copy(scene.join(file), folder.path().join(file)).expect("copied");
+        fs::copy(test_dir.join(file), folder.path().join(file)).expect("copied");
     }
     let fails = |user: u32, key: &str| {
         let mut command = clean(&program);
         command.args(["server", "--data-dir", "data", "--cert", "a.pem", "--key", key]);
         command.current_dir(folder.path()).uid(user);
-        run(&scene, command).exits(2)
+        run(&test_dir, command).exits(2)
     };
     fails(0, "ca.key").says(["ca.key is not the key of the first certificate in a.pem; use the"]);
     fails(0, "a.pem").says(["a.pem: there is no private key in it", "PEM"]);
@@ -33,16 +33,16 @@ fn a_key_that_cannot_be_used_is_named_with_the_reason() {
 
 #[test]
 fn a_command_at_an_address_for_https_is_sent_to_the_right_one() {
-    let scene = Scene::new();
-    Company::create(&scene).issue("a", "DNS:localhost", 9);
+    let test_dir = TestDir::new();
+    Ca::create(&test_dir).issue("a", "DNS:localhost", 9);
     let [own, http] = free_ports();
     let line =
         format!("server --listen :{own} --http :{http} --data-dir data --cert a.pem --key a.key");
     let mut command = raft(line.split(' '));
-    command.current_dir(scene.path());
-    let server = Process::spawn(command, "the server", &scene.record("server"));
+    command.current_dir(test_dir.path());
+    let server = Process::spawn(command, "the server", &test_dir.record("server"));
     server.wait_err("this server leads");
     let mut get = raft(["get", "beer", "--endpoints", &format!("https://localhost:{http}")]);
     get.env("RAFT_SECRET", "the secret of this cluster");
-    run(&scene, get).exits(1).says(["this is an address for HTTP", "--listen"]);
+    run(&test_dir, get).exits(1).says(["this is an address for HTTP", "--listen"]);
 }

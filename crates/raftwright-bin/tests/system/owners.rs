@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
-use raftwright_testkit::e2e::{Scene, Server, append, free_ports, raft, require_root, run};
+use raftwright_testkit::e2e::{Server, TestDir, append, free_ports, raft, require_root, run};
 
 const NOBODY: u32 = 65534;
 
@@ -20,28 +20,28 @@ fn assert_all_belongs_to_nobody(path: &Path) {
 #[test]
 fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
     require_root();
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
-    let mut server = Server::new(&scene, &format!(":{port}"), port);
-    server.start(&scene).wait_err("this server leads");
-    append(&scene, "precious", port);
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
+    server.start(&test_dir).wait_err("this server leads");
+    append(&test_dir, "precious", port);
     let succeeds = |line: &str| {
         let mut command = raft(line.split(' '));
-        command.current_dir(scene.path());
-        run(&scene, command).exits(0);
+        command.current_dir(test_dir.path());
+        run(&test_dir, command).exits(0);
     };
     succeeds(&format!("snapshot now --endpoints :{port}"));
     succeeds(&format!("snapshot save data-{port} backup"));
     for name in ["empty", "parent"] {
-        fs::create_dir(scene.join(name)).expect("a new folder");
-        chown(scene.join(name), Some(NOBODY), Some(NOBODY)).expect("allowed");
+        fs::create_dir(test_dir.join(name)).expect("a new folder");
+        chown(test_dir.join(name), Some(NOBODY), Some(NOBODY)).expect("allowed");
     }
     // Only root may read the backup, and write next to the first directory.
     for dir in ["empty", "parent/data"] {
         succeeds(&format!("snapshot restore backup --data-dir {dir} --listen :{port}"));
-        assert_all_belongs_to_nobody(&scene.join(dir));
+        assert_all_belongs_to_nobody(&test_dir.join(dir));
         succeeds(&format!("recover {dir} --force-new-cluster --yes"));
-        assert_all_belongs_to_nobody(&scene.join(dir));
-        assert_all_belongs_to_nobody(&scene.join(format!("{dir}.before-recovery")));
+        assert_all_belongs_to_nobody(&test_dir.join(dir));
+        assert_all_belongs_to_nobody(&test_dir.join(format!("{dir}.before-recovery")));
     }
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::install::follow_the_guide;
 use raftwright_testkit::e2e::{
-    Machines, Process, Scene, Signal, TIMEOUT, binary, clean, free_ports, require, require_root,
+    Machines, Process, Signal, TIMEOUT, TestDir, binary, clean, free_ports, require, require_root,
     run,
 };
 use raftwright_testkit::in_project;
@@ -103,7 +103,7 @@ fn the_package_works_in_a_new_system() {
 
 /// Runs the commands of the units as their user, as systemd would.
 fn serve_and_back_up(system: &System) {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
     let unit = |name: &str| -> Command {
         let text = fs::read_to_string(system.join("usr/lib/systemd/system").join(name));
@@ -123,9 +123,9 @@ fn serve_and_back_up(system: &System) {
         command.envs(values("Environment=").filter_map(|set| set.split_once('=')));
         command
     };
-    let server = Process::spawn(unit("raft.service"), "the server", &scene.record("server"));
+    let server = Process::spawn(unit("raft.service"), "the server", &test_dir.record("server"));
     server.wait_err("this server leads in term ");
-    run(&scene, unit("raft-backup.service")).exits(0);
+    run(&test_dir, unit("raft-backup.service")).exits(0);
     let backups = fs::read_dir(system.join("var/lib/raft-backup")).expect("a folder").flatten();
     assert_eq!(backups.count(), 1);
     server.signal(Signal::TERM);
@@ -158,39 +158,39 @@ fn the_example_for_kubernetes_serves_etcd_clients() {
     let text = fs::read_to_string(in_project("packaging/kubernetes.yml")).expect("the example");
     let arguments = text.lines().map(str::trim).skip_while(|line| *line != "args:").skip(1);
     let arguments: Vec<&str> = arguments.map_while(|line| line.strip_prefix("- ")).collect();
-    let (scene, machines) = (Scene::new(), Machines::new(4));
-    let hosts = scene.join("hosts");
+    let (test_dir, machines) = (TestDir::new(), Machines::new(4));
+    let hosts = test_dir.join("hosts");
     let names = ["raft-0.raft", "raft-1.raft", "raft-2.raft raft-client"];
     fs::write(&hosts, Machines::hosts(&names)).expect("written");
     let shell = |pod: usize, line: &str| {
         let mut command = machines.command_with_hosts(pod + 1, &hosts, "sh");
         command.args(["-c", line]).env("RAFT", binary()).env("RAFT_TIMEOUT", "40s");
         command.env("RAFT_SECRET", "the secret of this cluster");
-        command.env("RAFT_DATA_DIR", scene.join(format!("data-{pod}")));
+        command.env("RAFT_DATA_DIR", test_dir.join(format!("data-{pod}")));
         command
     };
     let servers = [0, 1, 2].map(|pod| {
         let arguments = arguments.join(" ").replace("$(POD_NAME)", &format!("raft-{pod}"));
         let command = shell(pod, &format!("exec \"$RAFT\" {arguments}"));
-        Process::spawn(command, &format!("raft-{pod}"), &scene.record("server"))
+        Process::spawn(command, &format!("raft-{pod}"), &test_dir.record("server"))
     });
     servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
     let comments = text.lines().filter_map(|line| line.strip_prefix("#   "));
     for line in comments.filter(|line| line.contains("kubectl exec")) {
         let line = line.replace(" -i ", " ").replace("kubectl exec raft-0 -- raft", "\"$RAFT\"");
-        run(&scene, shell(0, &line)).exits(0);
+        run(&test_dir, shell(0, &line)).exits(0);
     }
     // This waits until the server has applied those commands.
-    run(&scene, shell(2, "\"$RAFT\" get beer")).exits(3);
+    run(&test_dir, shell(2, "\"$RAFT\" get beer")).exits(3);
     let put = "etcdctl --endpoints http://raft-client:2379 --dial-timeout 40s --command-timeout 40s put beer cold";
-    run(&scene, shell(3, &format!("{put} --user admin:PASSWORD"))).exits(0);
-    run(&scene, shell(3, put)).exits(1).says(["user name is empty"]);
+    run(&test_dir, shell(3, &format!("{put} --user admin:PASSWORD"))).exits(0);
+    run(&test_dir, shell(3, put)).exits(1).says(["user name is empty"]);
     for line in text.lines().filter(|line| line.contains("httpGet")) {
         let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/')).expect("a path");
         for pod in 0..3 {
             let probe = format!("curl --fail raft-{pod}.raft:9991{path}");
             let deadline = Instant::now() + TIMEOUT;
-            while run(&scene, shell(3, &probe)).code != Some(0) {
+            while run(&test_dir, shell(3, &probe)).code != Some(0) {
                 assert!(Instant::now() < deadline, "{probe} does not succeed");
             }
         }

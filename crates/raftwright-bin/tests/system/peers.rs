@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use raftwright_testkit::e2e::peers::Peer;
-use raftwright_testkit::e2e::{Company, Process, Scene, clean, raft, require, run};
+use raftwright_testkit::e2e::{Ca, Process, TestDir, clean, raft, require, run};
 
 /// Returns the options of a server with the certificate of this name.
 fn with_certificate(name: &str, state: &str) -> String {
@@ -14,21 +14,21 @@ fn with_certificate(name: &str, state: &str) -> String {
 
 #[test]
 fn a_cluster_with_peer_certificates_grows_and_its_port_serves_no_clients() {
-    let scene = Scene::new();
-    let company = Company::create(&scene);
-    let login = company.issue("peer", "IP:127.0.0.1,DNS:localhost", 9);
+    let test_dir = TestDir::new();
+    let ca = Ca::create(&test_dir);
+    let login = ca.issue("peer", "IP:127.0.0.1,DNS:localhost", 9);
     let peers = [(); 3].map(|()| Peer::reserve());
     let a = peers[0];
     // Even with these options, the port is for members only.
     let options = with_certificate("peer", "new") + " --insecure --local-users all";
-    let mut servers = vec![a.start(&scene, "m0", &[a], &options)];
+    let mut servers = vec![a.start(&test_dir, "m0", &[a], &options)];
     servers[0].wait_err("this server leads");
     for (at, peer) in peers.iter().enumerate().skip(1) {
         let (name, urls) = (format!("m{at}"), json!([format!("https://{}", peer.address())]));
         let added = a.call("cluster/member/add", json!({ "peerURLs": urls, "isLearner": true }));
         let id = &added["member"]["ID"];
         servers.push(peer.start(
-            &scene,
+            &test_dir,
             &name,
             &peers[..=at],
             &with_certificate("peer", "existing"),
@@ -39,25 +39,25 @@ fn a_cluster_with_peer_certificates_grows_and_its_port_serves_no_clients() {
         a.promote(id);
     }
     let put = || raft(["put", "beer", "cold", "--endpoints", &a.address()]);
-    run(&scene, put()).exits(6).says(["members need a peer certificate"]);
+    run(&test_dir, put()).exits(6).says(["members need a peer certificate"]);
     let mut with_login = put();
     with_login.arg("--secret-file").arg(login);
-    assert_ne!(run(&scene, with_login).err, "");
+    assert_ne!(run(&test_dir, with_login).err, "");
     assert!(a.call("kv/range", json!({ "key": "beer", "serializable": true }))["kvs"].is_null());
 }
 
 #[test]
 fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
-    let (scene, elsewhere) = (Scene::new(), Scene::new());
-    let company = Company::create(&scene);
-    company.issue("good", "IP:127.0.0.1", 9);
-    company.issue("named", "DNS:localhost", 9);
-    company.issue("unlisted", "IP:127.0.0.1", 9);
-    company.issue("far", "IP:192.0.2.1", 9);
-    Company::create(&elsewhere).issue("good", "IP:127.0.0.1", 9);
-    let copy = |from: &Scene, name: &str, to: &str| {
+    let (test_dir, elsewhere) = (TestDir::new(), TestDir::new());
+    let ca = Ca::create(&test_dir);
+    ca.issue("good", "IP:127.0.0.1", 9);
+    ca.issue("named", "DNS:localhost", 9);
+    ca.issue("unlisted", "IP:127.0.0.1", 9);
+    ca.issue("far", "IP:192.0.2.1", 9);
+    Ca::create(&elsewhere).issue("good", "IP:127.0.0.1", 9);
+    let copy = |from: &TestDir, name: &str, to: &str| {
         for end in ["pem", "key"] {
-            fs::copy(from.join(format!("{name}.{end}")), scene.join(format!("{to}.{end}")))
+            fs::copy(from.join(format!("{name}.{end}")), test_dir.join(format!("{to}.{end}")))
                 .expect("copied");
         }
     };
@@ -66,7 +66,7 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     // Neither list is compared with the other kind of name.
     let names = " --peer-allowed-name good,far,127.0.0.1 --peer-allowed-host localhost,unlisted";
     let options = with_certificate("good", "new") + names;
-    let server = a.start(&scene, "a", &[a], &options);
+    let server = a.start(&test_dir, "a", &[a], &options);
     server.wait_err("this server leads");
     let join = |name: &str| {
         let peer = Peer::reserve();
@@ -74,7 +74,7 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
             "cluster/member/add",
             json!({ "peerURLs": [format!("https://{}", peer.address())] }),
         );
-        peer.start(&scene, name, &[a, peer], &with_certificate(name, "existing"))
+        peer.start(&test_dir, name, &[a, peer], &with_certificate(name, "existing"))
     };
     let _foreign = join("foreign");
     server.wait_err("invalid peer certificate");
@@ -82,7 +82,7 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     let far = join("far");
     far.wait_err("neither the address 127.0.0.1 nor a name that leads there");
     // A new certificate counts without a restart.
-    copy(&scene, "good", "far");
+    copy(&test_dir, "good", "far");
     far.wait_err("leads in term");
     // Its name leads to the address from which it dials. But it is dialled by its IP address.
     let _named = join("named");
@@ -93,8 +93,8 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
 fn etcd_and_this_server_refuse_each_other() {
     require(&["etcd"]);
     for scheme in ["http", "https"] {
-        let (scene, ours, theirs) = (Scene::new(), Peer::reserve(), Peer::reserve());
-        Company::create(&scene).issue("peer", "IP:127.0.0.1", 9);
+        let (test_dir, ours, theirs) = (TestDir::new(), Peer::reserve(), Peer::reserve());
+        Ca::create(&test_dir).issue("peer", "IP:127.0.0.1", 9);
         let [own, other] = [theirs, ours].map(|peer| format!("{scheme}://{}", peer.address()));
         let mut args = format!(
             "--name e --data-dir e --initial-cluster e={own},r={other} --listen-peer-urls {own} \
@@ -108,9 +108,9 @@ fn etcd_and_this_server_refuse_each_other() {
             options = with_certificate("peer", "new");
         }
         let mut command = clean("etcd");
-        command.args(args.split(' ')).current_dir(scene.path());
-        let _etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
-        let server = ours.start(&scene, "r", &[ours, theirs], &options);
+        command.args(args.split(' ')).current_dir(test_dir.path());
+        let _etcd = Process::spawn(command, "etcd", &test_dir.record("etcd"));
+        let server = ours.start(&test_dir, "r", &[ours, theirs], &options);
         server.wait_err("it is a member of the etcd cluster");
         // Without TLS, etcd gives no answer by which it could be recognised.
         if scheme == "https" {

@@ -12,13 +12,13 @@ use std::time::Instant;
 use raftwright_log::{Disk, RealDisk};
 
 use raftwright_testkit::e2e::{
-    Cluster, Dice, Image, Load, Scene, Tracer, agree, append, messages_at_the_end, require,
+    Cluster, Image, Load, Rng, TestDir, Tracer, agree, append, messages_at_the_end, require,
 };
 
 #[test]
 fn a_power_cut_removes_only_unsynced_data() {
-    let scene = Scene::new();
-    let image = Image::new(&scene, "disk", 16);
+    let test_dir = TestDir::new();
+    let image = Image::new(&test_dir, "disk", 16);
     let path = |name: &str| image.path().join(name);
     let directory = File::open(image.path()).unwrap();
     let mut synced = File::create(path("synced")).unwrap();
@@ -46,8 +46,8 @@ fn a_power_cut_removes_only_unsynced_data() {
 /// The log is written past the page cache. Stopping only the file system would not lose such data.
 #[test]
 fn a_power_cut_removes_data_that_was_not_flushed() {
-    let scene = Scene::new();
-    let image = Image::new(&scene, "disk", 16);
+    let test_dir = TestDir::new();
+    let image = Image::new(&test_dir, "disk", 16);
     let data = image.path().join("data");
     let disk = RealDisk::open(&data).unwrap();
     let [synced, written] = ["synced", "written"].map(|name| {
@@ -70,17 +70,17 @@ fn a_power_cut_removes_data_that_was_not_flushed() {
 /// If the syncs of a server do nothing, it loses acknowledged data on these disks.
 #[test]
 fn a_server_without_syncs_loses_acknowledged_data() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     require(&["strace"]);
-    let mut cluster = Cluster::on_images(scene, 1);
+    let mut cluster = Cluster::on_images(test_dir, 1);
     cluster.start_all();
     let port = cluster.port(0);
-    append(&cluster.scene, "synced", port);
+    append(&cluster.test_dir, "synced", port);
     cluster.servers[0].terminate();
-    let record = cluster.scene.record("strace");
+    let record = cluster.test_dir.record("strace");
     let command = Tracer::command(&cluster.servers[0], "fdatasync,fsync:retval=0", &record);
-    cluster.servers[0].start_as(command, &cluster.scene);
-    append(&cluster.scene, "written", port);
+    cluster.servers[0].start_as(command, &cluster.test_dir);
+    append(&cluster.test_dir, "written", port);
     Image::cut([&cluster.images[0]], 0);
     cluster.servers[0].kill();
     cluster.images[0].mount_anew();
@@ -97,41 +97,46 @@ fn a_power_cut_of_all_servers_loses_no_data() {
 
 #[test]
 fn a_power_cut_of_one_or_two_servers_loses_no_data() {
-    lose_power(25, |dice| {
-        let first = dice.below(3) as usize;
-        let second = dice.below(3) as usize;
+    lose_power(25, |rng| {
+        let first = rng.below(3) as usize;
+        let second = rng.below(3) as usize;
         if first == second { vec![first] } else { vec![first, second] }
     });
 }
 
 /// Cuts the power of the servers that `choose` selects, `rounds` times, under load and during
 /// starts.
-fn lose_power(rounds: u64, choose: fn(&mut Dice) -> Vec<usize>) {
+fn lose_power(rounds: u64, choose: fn(&mut Rng) -> Vec<usize>) {
     // The disks are small and the log only grows, so more cuts need more clusters.
     let clusters = if raftwright_testkit::is_long() { 25 } else { 1 };
-    let mut dice = Dice::new();
+    let mut rng = Rng::new();
     for _ in 0..clusters {
-        let scene = Scene::new();
-        lose_power_of(scene, rounds, choose, &mut dice);
+        let test_dir = TestDir::new();
+        lose_power_of(test_dir, rounds, choose, &mut rng);
     }
 }
 
-fn lose_power_of(scene: Scene, rounds: u64, choose: fn(&mut Dice) -> Vec<usize>, dice: &mut Dice) {
+fn lose_power_of(
+    test_dir: TestDir,
+    rounds: u64,
+    choose: fn(&mut Rng) -> Vec<usize>,
+    rng: &mut Rng,
+) {
     let begun = Instant::now();
-    let mut cluster = Cluster::on_images(scene, 3);
+    let mut cluster = Cluster::on_images(test_dir, 3);
     cluster.start_all();
     cluster.leader();
     let load = Load::start(&cluster.running(), 4);
     for _ in 0..rounds {
         // One in four cuts happens while the servers start or recover from the last one.
-        if dice.below(4) > 0 {
-            load.wait_for_more(1 + dice.below(40));
+        if rng.below(4) > 0 {
+            load.wait_for_more(1 + rng.below(40));
         }
-        let victims = choose(dice);
+        let victims = choose(rng);
         let images = victims.iter().map(|&at| &cluster.images[at]);
-        Image::cut(images, dice.below(20_000));
-        if victims.len() == 1 && dice.below(2) == 0 {
-            load.wait_for_more(1 + dice.below(20));
+        Image::cut(images, rng.below(20_000));
+        if victims.len() == 1 && rng.below(2) == 0 {
+            load.wait_for_more(1 + rng.below(20));
         }
         for at in victims {
             cluster.servers[at].kill();

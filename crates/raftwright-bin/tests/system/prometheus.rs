@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, TIMEOUT, Tracer, clean, free_ports, http, require,
+    Cluster, Process, TIMEOUT, TestDir, Tracer, clean, free_ports, http, require,
 };
 use serde_json::json;
 
@@ -76,21 +76,21 @@ struct Prometheus {
 
 impl Prometheus {
     /// Starts it with etcd's rules and those of the package. JSON is valid YAML.
-    fn start(scene: &Scene, ports: &[u16]) -> Self {
+    fn start(test_dir: &TestDir, ports: &[u16]) -> Self {
         let targets: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let config = json!({
             "global": { "scrape_interval": "2s", "evaluation_interval": "1s" },
-            "rule_files": [scene.join("rules.yml"), raftwright_testkit::in_project("packaging/alerts.yml")],
+            "rule_files": [test_dir.join("rules.yml"), raftwright_testkit::in_project("packaging/alerts.yml")],
             "scrape_configs": [{ "job_name": "etcd", "static_configs": [{ "targets": targets }] }],
         });
-        fs::write(scene.join("rules.yml"), rules()).expect("written");
-        fs::write(scene.join("prometheus.yml"), config.to_string()).expect("written");
+        fs::write(test_dir.join("rules.yml"), rules()).expect("written");
+        fs::write(test_dir.join("prometheus.yml"), config.to_string()).expect("written");
         let [port] = free_ports();
         let mut command = clean("prometheus");
-        command.arg("--config.file").arg(scene.join("prometheus.yml"));
-        command.arg("--storage.tsdb.path").arg(scene.join("prometheus"));
+        command.arg("--config.file").arg(test_dir.join("prometheus.yml"));
+        command.arg("--storage.tsdb.path").arg(test_dir.join("prometheus"));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
-        let process = Process::spawn(command, "prometheus", &scene.record("prometheus"));
+        let process = Process::spawn(command, "prometheus", &test_dir.record("prometheus"));
         process.wait_err("Server is ready to receive web requests");
         Self { process, port }
     }
@@ -138,7 +138,7 @@ fn etcds_alerts_fire_when_they_are_caused() {
     cluster.start_all();
     let slow = cluster.follower();
     let (other, last) = ((slow + 1) % 3, (slow + 2) % 3);
-    let prometheus = Prometheus::start(&cluster.scene, &ports);
+    let prometheus = Prometheus::start(&cluster.test_dir, &ports);
     let put_everywhere = || ports.iter().for_each(|port| put(*port, 0, 1));
     prometheus
         .wait_while(r#"count(grpc_server_handled_total{grpc_code="OK"} > 0) == 3"#, put_everywhere);
@@ -153,7 +153,7 @@ fn etcds_alerts_fire_when_they_are_caused() {
         .wait_for(r#"absent(ALERTS{alertname=~"etcd.*", alertname!="etcdHighFsyncDurations"})"#);
 
     let tracer =
-        Tracer::attach(&cluster.scene, &cluster.servers[slow], "fdatasync:delay_enter=900ms");
+        Tracer::attach(&cluster.test_dir, &cluster.servers[slow], "fdatasync:delay_enter=900ms");
     let slow_syncs = firing("etcdHighFsyncDurations", Some(ports[slow]));
     prometheus.wait_while(&slow_syncs, || put(ports[other], 0, 1));
     tracer.detach();

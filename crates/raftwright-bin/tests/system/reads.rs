@@ -8,7 +8,7 @@ const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 /// Runs a command with these endpoints.
 fn asked(cluster: &Cluster, endpoints: &str, words: &[&str]) -> Ended {
-    run(&cluster.scene, raft(words.iter().copied().chain(["--endpoints", endpoints])))
+    run(&cluster.test_dir, raft(words.iter().copied().chain(["--endpoints", endpoints])))
 }
 
 #[test]
@@ -18,13 +18,13 @@ fn a_hanging_member_does_not_block_reads_or_a_watch() {
     asked(&cluster, &cluster.list, &["put", "beer", "cold"]).exits(0);
     // Without its disk, this member cannot follow the next leader.
     let hung = cluster.leader();
-    let tracer = Tracer::attach(&cluster.scene, &cluster.servers[hung], FOR_EVER);
+    let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[hung], FOR_EVER);
     let others: Vec<u16> =
         cluster.running().into_iter().filter(|port| *port != cluster.port(hung)).collect();
     let others = others.iter().map(|port| format!(":{port}")).collect::<Vec<_>>().join(",");
     let all = format!(":{},{others}", cluster.port(hung));
     let watch = raft(["watch", "beer", "-o", "plain", "--endpoints", &all]);
-    let watch = Process::spawn(watch, "watch", &cluster.scene.record("watch"));
+    let watch = Process::spawn(watch, "watch", &cluster.test_dir.record("watch"));
     // A new leader answers.
     asked(&cluster, &others, &["put", "beer", "warm"]).exits(0);
     for _ in 0..12 {

@@ -12,7 +12,7 @@ use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
 use raftwright_testkit::e2e::peers::Peer;
 use raftwright_testkit::e2e::{
-    Cluster, Company, Process, Scene, TIMEOUT, clean, http, raft, remove, require, run, shell,
+    Ca, Cluster, Process, TIMEOUT, TestDir, clean, http, raft, remove, require, run, shell,
 };
 
 /// The files that name the routes, so that a new one is tested, too.
@@ -44,7 +44,7 @@ fn routes() -> BTreeSet<String> {
 
 /// Three members. The last one has the gate.
 struct Life {
-    scene: Scene,
+    test_dir: TestDir,
     peers: [Peer; 3],
     /// The options of `raft server` that make the gate, or nothing for etcd's flags.
     gate: &'static str,
@@ -71,16 +71,16 @@ impl Life {
         };
         let name = format!("member-{place}");
         let mut command = raft(line.split(' ').chain(["--data-dir", &name]));
-        command.current_dir(self.scene.path()).env("RAFT_SECRET_FILE", "secret");
+        command.current_dir(self.test_dir.path()).env("RAFT_SECRET_FILE", "secret");
         command.envs(source.map(|url| ("RAFT_SOURCE", url)));
-        let process = Process::spawn(command, &name, &self.scene.record(&name));
+        let process = Process::spawn(command, &name, &self.test_dir.record(&name));
         process.wait_err("listening at");
         process
     }
 
     fn wipe(&self, server: &Process) {
         server.kill();
-        fs::remove_dir_all(self.scene.join("member-2")).expect("removed");
+        fs::remove_dir_all(self.test_dir.join("member-2")).expect("removed");
     }
 
     fn wait_for_leader(&self) {
@@ -92,8 +92,8 @@ impl Life {
         wait_until("the member is in its next state", || {
             let mut command =
                 raft(["status", "-o", "json", "--endpoints", &self.peers[2].address()]);
-            command.env("RAFT_SECRET_FILE", self.scene.join("secret"));
-            is_reached(&run(&self.scene, command).out)
+            command.env("RAFT_SECRET_FILE", self.test_dir.join("secret"));
+            is_reached(&run(&self.test_dir, command).out)
         });
     }
 
@@ -108,14 +108,14 @@ impl Life {
     fn request(&self, routes: &[String]) -> Vec<(u16, String)> {
         let scheme = if self.gate.contains("--cert") { "https" } else { "http" };
         let mut command = clean("curl");
-        command.current_dir(self.scene.path());
+        command.current_dir(self.test_dir.path());
         command.args(["-Z", "--parallel-immediate", "--parallel-max", "24"]);
         for (number, route) in routes.iter().enumerate() {
             let options =
                 "-s --http1.1 -m 20 --cacert ca.pem --cert stranger.pem --key stranger.key -i -o";
             command.args((number > 0).then_some("--next")).args(options.split(' '));
             command.arg(format!("answer-{number}"));
-            fs::write(self.scene.join(format!("answer-{number}")), "").expect("written");
+            fs::write(self.test_dir.join(format!("answer-{number}")), "").expect("written");
             let body = match &**route {
                 "/v3/kv/range" => r#"{"key":"czNjcmV0","serializable":true}"#,
                 "/v3/watch" => r#"{"create_request":{"key":"czNjcmV0","start_revision":1}}"#,
@@ -126,9 +126,9 @@ impl Life {
             }
             command.arg(format!("{scheme}://127.0.0.1:{}{route}", self.peers[2].http));
         }
-        run(&self.scene, command);
+        run(&self.test_dir, command);
         let read = |number| {
-            let answer = fs::read(self.scene.join(format!("answer-{number}"))).expect("a file");
+            let answer = fs::read(self.test_dir.join(format!("answer-{number}"))).expect("a file");
             let answer = String::from_utf8_lossy(&answer).into_owned();
             (answer.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0), answer)
         };
@@ -165,11 +165,11 @@ impl Life {
 
 fn live_behind(gate: &'static str) {
     require(&["curl"]);
-    let life = Life { scene: Scene::new(), peers: [(); 3].map(|()| Peer::reserve()), gate };
-    let company = Company::create(&life.scene);
-    company.issue("server", "IP:127.0.0.1", 9);
-    company.issue("stranger", "DNS:stranger", 9);
-    raftwright::Secret::create_file(life.scene.join("secret")).expect("a secret");
+    let life = Life { test_dir: TestDir::new(), peers: [(); 3].map(|()| Peer::reserve()), gate };
+    let ca = Ca::create(&life.test_dir);
+    ca.issue("server", "IP:127.0.0.1", 9);
+    ca.issue("stranger", "DNS:stranger", 9);
+    raftwright::Secret::create_file(life.test_dir.join("secret")).expect("a secret");
     let start = |place, state| life.start(place, &life.peers, state, None);
     let healthy = life.peers[0].http;
 
@@ -193,7 +193,7 @@ fn live_behind(gate: &'static str) {
     let server = start(2, "new");
     life.shows_nothing("restarted without a leader");
     server.kill();
-    Block::with(SECRETS[2], &life.scene.join("member-2")).flip();
+    Block::with(SECRETS[2], &life.test_dir.join("member-2")).flip();
     let server = start(2, "new");
     server.wait_err("until a leader repairs it");
     life.shows_nothing("damaged");
@@ -270,8 +270,8 @@ fn a_member_that_is_cut_off_shows_no_later_names_and_its_events_end_when_it_is_r
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     // As in `raft dev`, a byte on its standard input cuts a server off from its peers, but not from clients.
-    let pipe = cluster.scene.join("faults");
-    run(&cluster.scene, shell(&format!("mkfifo {}", pipe.display()))).exits(0);
+    let pipe = cluster.test_dir.join("faults");
+    run(&cluster.test_dir, shell(&format!("mkfifo {}", pipe.display()))).exits(0);
     let mut faults = fs::File::options().read(true).write(true).open(&pipe).expect("a pipe");
     let last = &mut cluster.servers[2];
     let line = format!(
@@ -282,7 +282,7 @@ fn a_member_that_is_cut_off_shows_no_later_names_and_its_events_end_when_it_is_r
         last.dir().display(),
         pipe.display()
     );
-    last.start_as(shell(&line), &cluster.scene).wait_err("listening at");
+    last.start_as(shell(&line), &cluster.test_dir).wait_err("listening at");
     cluster.start_all();
     let is_ready = |place: usize| http::get(ports[place], "/readyz").status == 200;
     wait_until("it is a member", || is_ready(2));
@@ -306,6 +306,6 @@ fn a_member_that_is_cut_off_shows_no_later_names_and_its_events_end_when_it_is_r
     wait_until("it is back", || is_ready(2));
     let mut lines = events(ports[2]);
     assert!(lines.any(|line| line.starts_with("data:")));
-    remove(&cluster.scene, cluster.port(2), cluster.port(0)).exits(0);
+    remove(&cluster.test_dir, cluster.port(2), cluster.port(0)).exits(0);
     wait_until("the events end", || lines.next().is_none());
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use raftwright_testkit::e2e::etcd::etcdctl;
 use raftwright_testkit::e2e::{
-    Machines, Process, Scene, Server, append, binary, clean, etcd_folder, free_ports, raft,
+    Machines, Process, Server, TestDir, append, binary, clean, etcd_folder, free_ports, raft,
     require, require_root, run,
 };
 
@@ -31,17 +31,17 @@ fn raft_on(machines: &Machines, machine: usize, secret: Option<&str>, args: &[&s
 #[test]
 fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     require_root();
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let machines = Machines::new(4);
     let address = |machine| format!("{}:9990", Machines::address(machine));
     let list = [1, 2, 3].map(address).join(",");
     let start = |machine: usize, secret| {
-        let dir = scene.join(format!("data-{machine}"));
+        let dir = test_dir.join(format!("data-{machine}"));
         let dir = dir.to_str().expect("text");
         let own = address(machine);
         let args = ["-c", &list, "-p", &own, "--data-dir", dir];
         let command = raft_on(&machines, machine, Some(secret), &args);
-        Process::spawn(command, "the server", &scene.record("server"))
+        Process::spawn(command, "the server", &test_dir.record("server"))
     };
     let mut servers = vec![start(1, SECRET), start(2, SECRET)];
     let wrong = start(3, "another secret than theirs");
@@ -51,11 +51,11 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     servers.push(start(3, SECRET));
 
     let put = |machine, secret, text: &str| {
-        run(&scene, raft_on(&machines, machine, secret, &["append", text, "--endpoints", &list]))
+        run(&test_dir, raft_on(&machines, machine, secret, &["append", text, "--endpoints", &list]))
     };
     put(4, Some(SECRET), "from another machine").exits(0);
     let own = ["append", "at home", "--endpoints", "10.99.0.1:9990"];
-    run(&scene, raft_on(&machines, 1, None, &own)).exits(0);
+    run(&test_dir, raft_on(&machines, 1, None, &own)).exits(0);
     put(4, Some("another secret than theirs"), "x")
         .exits(6)
         .says(["did not accept the secret: it has another one", "--secret-file"]);
@@ -66,7 +66,7 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     ]);
     let mut plain = raft_on(&machines, 4, None, &["append", "x", "--endpoints", &list]);
     plain.env("RAFT_INSECURE", "true");
-    run(&scene, plain).exits(6).says(["must encrypt their connections"]);
+    run(&test_dir, plain).exits(6).says(["must encrypt their connections"]);
 
     // A new secret, without an interruption: first every server accepts both.
     let both = format!("{SECRET}\nthe new secret of this cluster");
@@ -81,11 +81,11 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
 #[test]
 fn three_machines_need_one_command_each() {
     require_root();
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let machines = Machines::new(4);
     let on = |machine: usize, args: &[&str]| {
         let mut command = raft_on(&machines, machine, None, args);
-        let home = scene.join(format!("home-{machine}"));
+        let home = test_dir.join(format!("home-{machine}"));
         fs::create_dir_all(&home).expect("a folder");
         command.env("HOME", home);
         command
@@ -94,10 +94,10 @@ fn three_machines_need_one_command_each() {
     let serve = |machine: usize, more: &[&str]| {
         let own = address(machine);
         let args = [&["server", "--listen", &own], more].concat();
-        Process::spawn(on(machine, &args), &own, &scene.record("server"))
+        Process::spawn(on(machine, &args), &own, &test_dir.record("server"))
     };
     let first = serve(1, &[]);
-    let line = run(&scene, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
+    let line = run(&test_dir, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
     let join_token = line.split('\'').nth(1).expect("a join token in quotes");
     let second = serve(2, &["--join", join_token]);
     let third = serve(3, &["--join", join_token]);
@@ -105,21 +105,21 @@ fn three_machines_need_one_command_each() {
         server.wait_err(" leads in term ");
     }
     // The join token was for two. A restart with it does no harm.
-    run(&scene, on(4, &["login", join_token])).exits(6).says(["raft join-token"]);
+    run(&test_dir, on(4, &["login", join_token])).exits(6).says(["raft join-token"]);
     second.kill();
     let _second = serve(2, &["--join", join_token]);
 
     let own = address(3);
-    let shown = run(&scene, on(3, &["join-token", "--endpoints", &own])).exits(0).out;
-    run(&scene, on(4, &["login", shown.trim()])).exits(0);
-    run(&scene, on(4, &["login", shown.trim()])).exits(10).says(["exists already"]);
+    let shown = run(&test_dir, on(3, &["join-token", "--endpoints", &own])).exits(0).out;
+    run(&test_dir, on(4, &["login", shown.trim()])).exits(0);
+    run(&test_dir, on(4, &["login", shown.trim()])).exits(10).says(["exists already"]);
     // The login has stored the addresses of the members, too.
-    run(&scene, on(4, &["append", "I like beer."])).exits(0);
+    run(&test_dir, on(4, &["append", "I like beer."])).exits(0);
     first.kill();
-    run(&scene, on(4, &["append", "Me too."])).exits(0);
-    let file = scene.join("another-secret");
+    run(&test_dir, on(4, &["append", "Me too."])).exits(0);
+    let file = test_dir.join("another-secret");
     let file = file.to_str().expect("text");
-    run(&scene, on(4, &["login", "nonsense", "--secret-file", file])).exits(2);
+    run(&test_dir, on(4, &["login", "nonsense", "--secret-file", file])).exits(2);
 }
 
 /// Copies a program to a folder that other users can reach.
@@ -136,25 +136,25 @@ pub(crate) fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
 #[test]
 fn other_users_of_this_machine_need_permission() {
     require_root();
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port] = free_ports();
     let (_dir, program) = copy_for_all_users(Path::new(binary()));
     let ask = |user: u32| {
         let mut command = clean(&program);
         command.args(["count", "--endpoints", &format!(":{port}")]).uid(user).gid(user);
         command.current_dir("/");
-        run(&scene, command)
+        run(&test_dir, command)
     };
     let start = |more: &[&str]| {
-        let (own, data) = (format!(":{port}"), scene.join("data"));
+        let (own, data) = (format!(":{port}"), test_dir.join("data"));
         let data = data.to_str().expect("text");
         let args = ["-c", &own, "-p", &own, "--data-dir", data];
         let server = raft(args.iter().chain(more));
-        Process::spawn(server, "the server", &scene.record("server"))
+        Process::spawn(server, "the server", &test_dir.record("server"))
     };
     const NOBODY: u32 = 65534;
     let server = start(&[]);
-    append(&scene, "from root", port);
+    append(&test_dir, "from root", port);
     ask(NOBODY).exits(6).shows_nothing().says(["user nobody may not use this server"]);
     server.wait_err("refused a connection from 127.0.0.1: user nobody may not use this server");
     server.kill();
@@ -167,14 +167,14 @@ fn other_users_of_this_machine_need_permission() {
 fn other_users_of_this_machine_need_permission_for_http() {
     require_root();
     require(&["curl", "etcdctl"]);
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let [port, http] = free_ports();
-    let mut server = Server::new(&scene, &format!(":{port}"), port);
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}"), "--local-users", "nobody"]);
-    server.start(&scene).wait_err("this server leads");
+    server.start(&test_dir).wait_err("this server leads");
     let as_user = |user: u32, mut command: Command| {
         command.uid(user).gid(user).current_dir("/");
-        run(&scene, command)
+        run(&test_dir, command)
     };
     let get = |user, path: &str| {
         let mut curl = clean("curl");

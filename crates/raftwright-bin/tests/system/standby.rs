@@ -11,27 +11,27 @@ use serde_json::{Value, json};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::ask;
 use raftwright_testkit::e2e::{
-    Ended, Process, Scene, TIMEOUT, clean, free_ports, raft, require, run,
+    Ended, Process, TIMEOUT, TestDir, clean, free_ports, raft, require, run,
 };
 
 use crate::etcd_snapshot::etcdctl;
 
 /// The ports and files of one etcd, which always gets the same cluster id, and of its standby.
-struct Site {
-    scene: Scene,
+struct Fixture {
+    test_dir: TestDir,
     etcd: u16,
     etcd_peer: u16,
     standby: u16,
     standby_peer: u16,
 }
 
-impl Site {
+impl Fixture {
     fn new() -> Self {
         require(&["etcd", "etcdctl", "etcdutl"]);
         let [etcd, etcd_peer, standby, standby_peer] = free_ports();
-        let scene = Scene::new();
-        fs::write(scene.join("password"), "pw").expect("written");
-        Self { scene, etcd, etcd_peer, standby, standby_peer }
+        let test_dir = TestDir::new();
+        fs::write(test_dir.join("password"), "pw").expect("written");
+        Self { test_dir, etcd, etcd_peer, standby, standby_peer }
     }
 
     fn member_flags(&self, dir: &str) -> String {
@@ -45,7 +45,7 @@ impl Site {
         let [client, peer] =
             [self.etcd, self.etcd_peer].map(|port| format!("http://127.0.0.1:{port}"));
         let mut command = clean("etcd");
-        command.args(self.member_flags(dir).split(' ')).current_dir(self.scene.path());
+        command.args(self.member_flags(dir).split(' ')).current_dir(self.test_dir.path());
         command.args([
             "--listen-client-urls",
             &client,
@@ -54,20 +54,20 @@ impl Site {
             "--listen-peer-urls",
             &peer,
         ]);
-        let etcd = Process::spawn(command, "etcd", &self.scene.record("etcd"));
+        let etcd = Process::spawn(command, "etcd", &self.test_dir.record("etcd"));
         etcd.wait_err("serving client traffic insecurely");
         etcd
     }
 
     fn back_up(&self) {
-        self.etcdctl(&format!("snapshot save {}", self.scene.join("backup").display()));
+        self.etcdctl(&format!("snapshot save {}", self.test_dir.join("backup").display()));
     }
 
     fn start_restored(&self, options: &str) -> Process {
         let line = format!("snapshot restore backup {} {options}", self.member_flags("restored"));
         let mut command = clean("etcdutl");
-        command.args(line.split_whitespace()).current_dir(self.scene.path());
-        run(&self.scene, command).exits(0);
+        command.args(line.split_whitespace()).current_dir(self.test_dir.path());
+        run(&self.test_dir, command).exits(0);
         self.start_etcd("restored")
     }
 
@@ -78,12 +78,12 @@ impl Site {
              --source-user root --source-password-file password"
         );
         let mut command = raft(line.split(' '));
-        command.current_dir(self.scene.path());
-        Process::spawn(command, "standby", &self.scene.record("standby"))
+        command.current_dir(self.test_dir.path());
+        Process::spawn(command, "standby", &self.test_dir.record("standby"))
     }
 
     fn etcdctl(&self, line: &str) {
-        etcdctl(&self.scene, self.etcd, &Vec::from_iter(line.split(' ')));
+        etcdctl(&self.test_dir, self.etcd, &Vec::from_iter(line.split(' ')));
     }
 
     fn put(&self, keys: &[&str]) {
@@ -92,7 +92,7 @@ impl Site {
 
     fn raft(&self, line: &str) -> Ended {
         let line = format!("{line} --endpoints :{}", self.standby_peer);
-        run(&self.scene, raft(line.split(' ')))
+        run(&self.test_dir, raft(line.split(' ')))
     }
 
     fn wait_status(&self, field: &str, text: &str) {
@@ -113,39 +113,39 @@ impl Site {
 }
 
 /// `replace` starts another etcd while the standby is down. That has revision 4 by then.
-fn keeps_its_copy_until_the_command(replace: impl Fn(&Site) -> Process, problem: &str) {
-    let site = Site::new();
-    let etcd = site.start_etcd("old");
-    site.put(&["early"]);
-    site.back_up();
-    site.put(&["precious", "heartbeat"]);
-    site.etcdctl("lease grant 1000");
-    let standby = site.start_standby(site.etcd);
-    site.wait_status("revision", "4");
-    wait_until("the lease is copied", || site.read()[1]["leases"].is_array());
-    let kept = site.read();
+fn keeps_its_copy_until_the_command(replace: impl Fn(&Fixture) -> Process, problem: &str) {
+    let fixture = Fixture::new();
+    let etcd = fixture.start_etcd("old");
+    fixture.put(&["early"]);
+    fixture.back_up();
+    fixture.put(&["precious", "heartbeat"]);
+    fixture.etcdctl("lease grant 1000");
+    let standby = fixture.start_standby(fixture.etcd);
+    fixture.wait_status("revision", "4");
+    wait_until("the lease is copied", || fixture.read()[1]["leases"].is_array());
+    let kept = fixture.read();
     standby.kill();
     etcd.kill();
 
-    let _etcd = replace(&site);
-    let _standby = site.start_standby(site.etcd);
-    site.wait_status("problem", problem);
-    assert!(site.raft("why").exits(3).out.contains("may be the only copy"));
-    let dry_run = format!("take-over --dry-run --source 127.0.0.1:{}", site.etcd);
-    site.raft(&dry_run).exits(7).says(["may be the only copy"]);
-    assert_eq!(site.read(), kept);
+    let _etcd = replace(&fixture);
+    let _standby = fixture.start_standby(fixture.etcd);
+    fixture.wait_status("problem", problem);
+    assert!(fixture.raft("why").exits(3).out.contains("may be the only copy"));
+    let dry_run = format!("take-over --dry-run --source 127.0.0.1:{}", fixture.etcd);
+    fixture.raft(&dry_run).exits(7).says(["may be the only copy"]);
+    assert_eq!(fixture.read(), kept);
 
-    site.raft("reimport --yes").exits(0);
-    site.put(&["next"]);
-    site.raft(&dry_run).exits(0);
+    fixture.raft("reimport --yes").exits(0);
+    fixture.put(&["next"]);
+    fixture.raft(&dry_run).exits(0);
 }
 
 #[test]
 fn a_wiped_and_compacted_etcd_does_not_erase_its_standby() {
-    let wipe = |site: &Site| {
-        let etcd = site.start_etcd("wiped");
-        site.put(&["heartbeat"; 6]);
-        site.etcdctl("compact 7");
+    let wipe = |fixture: &Fixture| {
+        let etcd = fixture.start_etcd("wiped");
+        fixture.put(&["heartbeat"; 6]);
+        fixture.etcdctl("compact 7");
         etcd
     };
     keeps_its_copy_until_the_command(wipe, "the source has compacted revision 4");
@@ -153,9 +153,9 @@ fn a_wiped_and_compacted_etcd_does_not_erase_its_standby() {
 
 #[test]
 fn the_history_of_a_restored_etcd_is_not_appended_even_if_the_last_copied_change_is_equal() {
-    let restore = |site: &Site| {
-        let etcd = site.start_restored("");
-        site.put(&["other", "heartbeat", "more"]);
+    let restore = |fixture: &Fixture| {
+        let etcd = fixture.start_restored("");
+        fixture.put(&["other", "heartbeat", "more"]);
         etcd
     };
     keeps_its_copy_until_the_command(restore, "the key 'other' differs");
@@ -167,20 +167,20 @@ fn a_backup_from_before_auth_enable_does_not_open_the_standby() {
         ("--bump-revision 1000000000 --mark-compacted", "has compacted revision 2"),
         ("", "the users and roles of the source went back"),
     ] {
-        let site = Site::new();
-        let etcd = site.start_etcd("old");
-        site.put(&["secret"]);
-        site.etcdctl("user add root:pw");
-        site.etcdctl("role add root");
-        site.etcdctl("user grant-role root root");
-        site.back_up();
-        site.etcdctl("auth enable");
-        let _standby = site.start_standby(site.etcd);
-        site.wait_status("revision", "2");
+        let fixture = Fixture::new();
+        let etcd = fixture.start_etcd("old");
+        fixture.put(&["secret"]);
+        fixture.etcdctl("user add root:pw");
+        fixture.etcdctl("role add root");
+        fixture.etcdctl("user grant-role root root");
+        fixture.back_up();
+        fixture.etcdctl("auth enable");
+        let _standby = fixture.start_standby(fixture.etcd);
+        fixture.wait_status("revision", "2");
         etcd.kill();
-        let _etcd = site.start_restored(options);
-        site.wait_status("problem", problem);
-        assert_eq!(site.read()[0]["error"], "etcdserver: user name is empty");
+        let _etcd = fixture.start_restored(options);
+        fixture.wait_status("problem", problem);
+        assert_eq!(fixture.read()[0]["error"], "etcdserver: user name is empty");
     }
 }
 
@@ -213,36 +213,36 @@ fn link(target: u16, mut goes_on: impl FnMut() -> bool + Send + 'static) -> u16 
 }
 
 /// Starts an etcd with two megabytes, at revision 21.
-fn start_large_etcd(site: &Site) -> Process {
-    let etcd = site.start_etcd("old");
-    (0..20).for_each(|key| site.etcdctl(&format!("put {key} {}", "x".repeat(100_000))));
+fn start_large_etcd(fixture: &Fixture) -> Process {
+    let etcd = fixture.start_etcd("old");
+    (0..20).for_each(|key| fixture.etcdctl(&format!("put {key} {}", "x".repeat(100_000))));
     etcd
 }
 
 #[test]
 fn a_compaction_during_the_import_needs_no_second_one() {
-    let site = Site::new();
-    let _etcd = start_large_etcd(&site);
+    let fixture = Fixture::new();
+    let _etcd = start_large_etcd(&fixture);
     // The link waits until both of its messages are received.
     let (sender, download) = mpsc::sync_channel(0);
     let standby =
-        site.start_standby(link(site.etcd, move || (0..2).all(|_| sender.send(()).is_ok())));
+        fixture.start_standby(link(fixture.etcd, move || (0..2).all(|_| sender.send(()).is_ok())));
     download.recv_timeout(TIMEOUT).expect("the download has begun");
-    site.put(&["hot"; 3]);
-    site.etcdctl("compact 24");
+    fixture.put(&["hot"; 3]);
+    fixture.etcdctl("compact 24");
     download.recv_timeout(TIMEOUT).expect("the download goes on");
-    site.wait_status("revision", "24");
+    fixture.wait_status("revision", "24");
     assert_eq!(standby.seen().story().matches("downloading a snapshot").count(), 1);
 }
 
 #[test]
 fn an_import_that_always_breaks_backs_off_and_is_a_problem() {
-    let site = Site::new();
-    let _etcd = start_large_etcd(&site);
+    let fixture = Fixture::new();
+    let _etcd = start_large_etcd(&fixture);
     let (sender, cuts) = mpsc::channel();
     let _standby =
-        site.start_standby(link(site.etcd, move || sender.send(Instant::now()).is_err()));
+        fixture.start_standby(link(fixture.etcd, move || sender.send(Instant::now()).is_err()));
     let times = [(); 6].map(|()| cuts.recv_timeout(TIMEOUT).expect("another download"));
     assert!(times[5] - times[4] >= Duration::from_secs(4), "{times:?}");
-    assert!(site.raft("why").exits(3).out.contains("cannot use the source"));
+    assert!(fixture.raft("why").exits(3).out.contains("cannot use the source"));
 }

@@ -17,12 +17,12 @@ fn a_second_signal_ends_a_server_whose_disk_hangs() {
     require(&["strace"]);
     let cluster = Cluster::start(1);
     let server = &cluster.servers[0];
-    let tracer = Tracer::attach(&cluster.scene, server, "fdatasync:delay_enter=600s");
+    let tracer = Tracer::attach(&cluster.test_dir, server, "fdatasync:delay_enter=600s");
     let append = raft(["append", "beer", "--endpoints", &server.address()]);
-    let _client = Process::spawn(append, "append", &cluster.scene.record("append"));
+    let _client = Process::spawn(append, "append", &cluster.test_dir.record("append"));
     let hangs = |problems: &str| problems.contains("disk hangs");
     let status = || raft(["status", "--endpoints", &server.address()]);
-    while !hangs(&raftwright_testkit::e2e::run(&cluster.scene, status()).out) {}
+    while !hangs(&raftwright_testkit::e2e::run(&cluster.test_dir, status()).out) {}
     server.process().signal(Signal::TERM);
     server.process().wait_err("stopping; a second signal stops at once");
     let deadline = Instant::now() + TIMEOUT;

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use raftwright_testkit::e2e::{
-    Company, Process, Scene, as_etcd, clean, free_ports, raft, require, run,
+    Ca, Process, TestDir, as_etcd, clean, free_ports, raft, require, run,
 };
 
 use crate::etcd_snapshot::{add_users, etcdctl, etcdutl, fill, state};
@@ -25,10 +25,10 @@ fn flags(dir: &str, peer: u16, [secure, plain]: [u16; 2]) -> String {
     )
 }
 
-fn start_etcd(scene: &Scene, flags: &str) -> Process {
+fn start_etcd(test_dir: &TestDir, flags: &str) -> Process {
     let mut command = clean("etcd");
-    command.args(flags.split_whitespace()).current_dir(scene.path());
-    let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+    command.args(flags.split_whitespace()).current_dir(test_dir.path());
+    let etcd = Process::spawn(command, "etcd", &test_dir.record("etcd"));
     etcd.wait_err("serving client traffic insecurely");
     etcd
 }
@@ -36,16 +36,16 @@ fn start_etcd(scene: &Scene, flags: &str) -> Process {
 #[test]
 fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_back() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let (scene, [old_peer, new_peer, secure, plain]) = (Scene::new(), free_ports());
-    let company = Company::create(&scene);
+    let (test_dir, [old_peer, new_peer, secure, plain]) = (TestDir::new(), free_ports());
+    let ca = Ca::create(&test_dir);
     for name in ["server", "client"] {
-        company.issue(name, "IP:127.0.0.1", 9);
+        ca.issue(name, "IP:127.0.0.1", 9);
     }
-    fs::write(scene.join("password"), "pw\n").expect("written");
-    fs::write(scene.join("wrong"), "beer\n").expect("written");
+    fs::write(test_dir.join("password"), "pw\n").expect("written");
+    fs::write(test_dir.join("wrong"), "beer\n").expect("written");
     let url = format!("https://127.0.0.1:{secure}");
     let configured = |mut command: Command| {
-        command.current_dir(scene.path()).envs([
+        command.current_dir(test_dir.path()).envs([
             ("RAFT_ENDPOINTS", &*format!("127.0.0.1:{new_peer}")),
             ("RAFT_SECRET_FILE", "secret"),
             ("RAFT_SOURCE", &url),
@@ -57,60 +57,61 @@ fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_
         ]);
         command
     };
-    let own = |args: &[&str]| run(&scene, configured(raft(args)));
+    let own = |args: &[&str]| run(&test_dir, configured(raft(args)));
     let put_gets = |revision: u64| {
         let mut command = clean("etcdctl");
         command.args(["put", "~", "next", "--endpoints", &url]).args(CLIENT.split_whitespace());
-        command.current_dir(scene.path());
-        let out = run(&scene, command).exits(0).out;
+        command.current_dir(test_dir.path());
+        let out = run(&test_dir, command).exits(0).out;
         assert!(out.contains(&format!(r#""revision":{revision},"#)), "{out}");
     };
 
-    let old = start_etcd(&scene, &flags("old", old_peer, [secure, plain]));
+    let old = start_etcd(&test_dir, &flags("old", old_peer, [secure, plain]));
     fill(plain);
     own(&["secret"]).exits(0);
-    let command = configured(as_etcd::command(&scene, &flags("new", new_peer, [secure, plain])));
-    let new = Process::spawn(command, "standby", &scene.record("standby"));
+    let command = configured(as_etcd::command(&test_dir, &flags("new", new_peer, [secure, plain])));
+    let new = Process::spawn(command, "standby", &test_dir.record("standby"));
     own(&["take-over", "--dry-run"]).exits(0).says(["compared 3922 keys"]);
     // These reach the standby after its import.
-    add_users(&scene, plain);
+    add_users(&test_dir, plain);
     put_gets(66);
     own(&["take-over", "--source-password-file", "wrong"]).exits(4).says(["authentication failed"]);
     own(&["take-over", "--source-ca", "client.pem"]).exits(4).says(["certificate"]);
 
-    let before = state(&scene, plain);
+    let before = state(&test_dir, plain);
     own(&["take-over", "--stop", &format!("kill -KILL {}", old.pid())]).exits(0);
     old.wait_end();
-    assert!(state(&scene, plain) == before, "the take-over has changed the state");
+    assert!(state(&test_dir, plain) == before, "the take-over has changed the state");
     put_gets(67);
 
-    let before = state(&scene, plain);
+    let before = state(&test_dir, plain);
     own(&["fence"]).exits(0);
-    let paths = ["back.db", "back"].map(|name| scene.join(name));
+    let paths = ["back.db", "back"].map(|name| test_dir.join(name));
     let [file, dir] = paths.each_ref().map(|path| path.to_str().expect("text"));
-    etcdctl(&scene, plain, &["--user", "root:pw", "snapshot", "save", file]);
+    etcdctl(&test_dir, plain, &["--user", "root:pw", "snapshot", "save", file]);
     new.kill();
-    etcdutl(&scene, &["snapshot", "restore", file, "--data-dir", dir]);
-    let _back = start_etcd(&scene, &flags("back", old_peer, [secure, plain]));
-    assert!(state(&scene, plain) == before, "the way back has changed the state");
+    etcdutl(&test_dir, &["snapshot", "restore", file, "--data-dir", dir]);
+    let _back = start_etcd(&test_dir, &flags("back", old_peer, [secure, plain]));
+    assert!(state(&test_dir, plain) == before, "the way back has changed the state");
     put_gets(68);
 }
 
 #[test]
 fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_standby() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let (scene, [peer, own, secure, plain]) = (Scene::new(), free_ports());
-    Company::create(&scene).issue("server", "IP:127.0.0.1", 9);
-    let paths = ["old.db", "restored", "standby"].map(|name| scene.join(name));
+    let (test_dir, [peer, own, secure, plain]) = (TestDir::new(), free_ports());
+    Ca::create(&test_dir).issue("server", "IP:127.0.0.1", 9);
+    let paths = ["old.db", "restored", "standby"].map(|name| test_dir.join(name));
     let [file, restored, dir] = paths.each_ref().map(|path| path.to_str().expect("text"));
     let (own, source) = (&*format!(":{own}"), &*format!("http://127.0.0.1:{plain}"));
 
-    let old = start_etcd(&scene, &flags("old", peer, [secure, plain]));
-    etcdctl(&scene, plain, &["snapshot", "save", file]);
-    etcdctl(&scene, plain, &["put", "precious", "beer"]);
+    let old = start_etcd(&test_dir, &flags("old", peer, [secure, plain]));
+    etcdctl(&test_dir, plain, &["snapshot", "save", file]);
+    etcdctl(&test_dir, plain, &["put", "precious", "beer"]);
     let command = raft(["server", "--listen", own, "--data-dir", dir, "--source", source]);
-    let standby = Process::spawn(command, "standby", &scene.record("standby"));
-    run(&scene, raft(["take-over", "--dry-run", "--endpoints", own, "--source", source])).exits(0);
+    let standby = Process::spawn(command, "standby", &test_dir.record("standby"));
+    run(&test_dir, raft(["take-over", "--dry-run", "--endpoints", own, "--source", source]))
+        .exits(0);
     old.kill();
 
     // The same member and token give the same cluster id, and the revision is higher.
@@ -118,8 +119,11 @@ fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_stand
     let member = ["--name", "a", "--initial-advertise-peer-urls", url];
     let cluster = ["--initial-cluster", &format!("a={url}"), "--data-dir", restored];
     let restore = ["snapshot", "restore", file, "--bump-revision", "1000", "--mark-compacted"];
-    etcdutl(&scene, &[&restore[..], &member, &cluster].concat());
-    let _restored = start_etcd(&scene, &flags("restored", peer, [secure, plain]));
+    etcdutl(&test_dir, &[&restore[..], &member, &cluster].concat());
+    let _restored = start_etcd(&test_dir, &flags("restored", peer, [secure, plain]));
     standby.wait_err("the source was restored from a backup");
-    assert_eq!(run(&scene, raft(["get", "precious", "--endpoints", own])).exits(0).out, "beer\n");
+    assert_eq!(
+        run(&test_dir, raft(["get", "precious", "--endpoints", own])).exits(0).out,
+        "beer\n"
+    );
 }

@@ -12,16 +12,16 @@ use serde_json::Value;
 use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
-    Company, Ended, Process, Scene, Signal, as_etcd, clean, free_ports, raft, require, run,
+    Ca, Ended, Process, Signal, TestDir, as_etcd, clean, free_ports, raft, require, run,
 };
 
 const SERVER: &str = "--cert-file server.pem --key-file server.key";
 const CLIENTS: &str = "--trusted-ca-file ca.pem --client-cert-auth";
 
 /// An etcd, and the settings of a standby on its machine.
-struct Site {
+struct Fixture {
     etcd: Process,
-    scene: Scene,
+    test_dir: TestDir,
     port: u16,
     url: String,
     /// Peer ports of the standby.
@@ -44,43 +44,43 @@ fn member_flags(peer: u16, all: &[u16]) -> String {
     )
 }
 
-impl Site {
+impl Fixture {
     /// With `https`, etcd demands client certificates. The files `other*` are of another CA with the same name.
     fn new(scheme: &str, members: usize) -> Self {
         require(&["etcd", "etcdctl"]);
-        let scene = Scene::new();
-        Company::create(&scene).issue("other", "IP:127.0.0.1", 9);
-        fs::rename(scene.join("ca.pem"), scene.join("other-ca.pem")).expect("renamed");
-        let company = Company::create(&scene);
-        company.issue("server", "IP:127.0.0.1", 9);
-        company.issue("root", "DNS:root", 9);
-        company.openssl("req -x509 -nodes -subj /CN=Foreign -keyout foreign.key -out foreign.pem");
+        let test_dir = TestDir::new();
+        Ca::create(&test_dir).issue("other", "IP:127.0.0.1", 9);
+        fs::rename(test_dir.join("ca.pem"), test_dir.join("other-ca.pem")).expect("renamed");
+        let ca = Ca::create(&test_dir);
+        ca.issue("server", "IP:127.0.0.1", 9);
+        ca.issue("root", "DNS:root", 9);
+        ca.openssl("req -x509 -nodes -subj /CN=Foreign -keyout foreign.key -out foreign.pem");
         let both =
-            ["ca.pem", "foreign.pem"].map(|file| fs::read(scene.join(file)).expect("a file"));
-        fs::write(scene.join("both.pem"), both.concat()).expect("written");
-        fs::write(scene.join("password"), "pw").expect("written");
-        raftwright::Secret::create_file(scene.join("secret")).expect("a secret");
+            ["ca.pem", "foreign.pem"].map(|file| fs::read(test_dir.join(file)).expect("a file"));
+        fs::write(test_dir.join("both.pem"), both.concat()).expect("written");
+        fs::write(test_dir.join("password"), "pw").expect("written");
+        raftwright::Secret::create_file(test_dir.join("secret")).expect("a secret");
         let [peer, port] = free_ports();
         let url = format!("{scheme}://127.0.0.1:{port}");
         let tls = if scheme == "https" { format!("{SERVER} {CLIENTS}") } else { String::new() };
         let flags = format!("{} {} {tls}", member_flags(peer, &[peer]), client_flags(&url));
         let mut command = clean("etcd");
-        command.args(flags.split_whitespace()).current_dir(scene.path());
-        let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+        command.args(flags.split_whitespace()).current_dir(test_dir.path());
+        let etcd = Process::spawn(command, "etcd", &test_dir.record("etcd"));
         etcd.wait_err("serving client traffic");
         let peers = (0..members).map(|_| free_ports::<1>()[0]).collect();
-        Self { etcd, scene, port, url, peers }
+        Self { etcd, test_dir, port, url, peers }
     }
 
     fn spawn(&self, mut command: Command, source: Option<&str>) -> Process {
-        command.current_dir(self.scene.path()).env("RAFT_SECRET_FILE", "secret");
+        command.current_dir(self.test_dir.path()).env("RAFT_SECRET_FILE", "secret");
         command.envs(source.map(|url| ("RAFT_SOURCE", url)));
         command.envs([("RAFT_SOURCE_USER", "root"), ("RAFT_SOURCE_PASSWORD_FILE", "password")]);
         if source.is_some_and(|url| url.starts_with("https")) {
             command.env("RAFT_SOURCE_CA", "ca.pem");
             command.envs([("RAFT_SOURCE_CERT", "root.pem"), ("RAFT_SOURCE_KEY", "root.key")]);
         }
-        Process::spawn(command, "raft", &self.scene.record("raft"))
+        Process::spawn(command, "raft", &self.test_dir.record("raft"))
     }
 
     fn start_member(&self, place: usize, urls: &str, flags: &str, source: &str) -> Process {
@@ -89,7 +89,7 @@ impl Site {
             member_flags(self.peers[place], &self.peers),
             client_flags(urls)
         );
-        let member = self.spawn(as_etcd::command(&self.scene, &flags), Some(source));
+        let member = self.spawn(as_etcd::command(&self.test_dir, &flags), Some(source));
         member.wait_err("listening at");
         member
     }
@@ -109,7 +109,7 @@ impl Site {
 
     fn etcdctl(&self, line: &str) {
         let mut command = clean("etcdctl");
-        command.current_dir(self.scene.path()).args(line.split(' '));
+        command.current_dir(self.test_dir.path()).args(line.split(' '));
         command.args([
             "--endpoints",
             &self.url,
@@ -121,7 +121,7 @@ impl Site {
         if self.url.starts_with("https") {
             command.args("--cacert ca.pem --cert root.pem --key root.key".split(' '));
         }
-        run(&self.scene, command).exits(0);
+        run(&self.test_dir, command).exits(0);
     }
 
     fn enable_auth(&self) {
@@ -173,9 +173,9 @@ fn is_fenced(port: u16) -> bool {
 
 #[test]
 fn a_standby_that_is_more_open_or_locks_clients_out_is_refused() {
-    let site = Site::new("https", 1);
-    site.enable_auth();
-    let url = &*site.url;
+    let fixture = Fixture::new("https", 1);
+    fixture.enable_auth();
+    let url = &*fixture.url;
     let same = format!("{SERVER} {CLIENTS}");
     for (urls, flags, text) in [
         (url, SERVER, "it asks for no client certificate"),
@@ -188,103 +188,109 @@ fn a_standby_that_is_more_open_or_locks_clients_out_is_refused() {
         (url, &same.replace("server.", "other."), "refuse its certificate"),
         (url, &same.replace("--client-cert-auth", ""), "has to log in here, but can read"),
     ] {
-        let member = site.start_member(0, urls, flags, url);
-        site.take_over(&["--dry-run"]).exits(1).says([text]);
-        site.take_over(&["--stop", &site.kill_command()]).exits(1).says([text]);
-        site.take_over(&["--dry-run", "--allow-differences"]).exits(0).says(["warning", text]);
+        let member = fixture.start_member(0, urls, flags, url);
+        fixture.take_over(&["--dry-run"]).exits(1).says([text]);
+        fixture.take_over(&["--stop", &fixture.kill_command()]).exits(1).says([text]);
+        fixture.take_over(&["--dry-run", "--allow-differences"]).exits(0).says(["warning", text]);
         member.kill();
     }
-    let _member = site.start_member(0, url, &same, url);
-    let no_certificate = site.begin(&["--source", url, "--source-ca", "ca.pem"], None);
+    let _member = fixture.start_member(0, url, &same, url);
+    let no_certificate = fixture.begin(&["--source", url, "--source-ca", "ca.pem"], None);
     ended(&no_certificate).exits(4).says(["it needs a client certificate"]);
-    let done = site.take_over(&["--stop", &site.kill_command()]).exits(0);
+    let done = fixture.take_over(&["--stop", &fixture.kill_command()]).exits(0);
     assert!(!done.err.contains("warning"), "{done:?}");
-    site.etcdctl("put beer cold");
+    fixture.etcdctl("put beer cold");
 }
 
 #[test]
 fn each_member_of_the_standby_is_checked() {
-    let site = Site::new("http", 3);
-    let url = &*site.url;
-    let _right = [0, 1].map(|place| site.start_member(place, &free_url("http"), "", url));
-    let last = format!("member 127.0.0.1:{}", site.peers[2]);
+    let fixture = Fixture::new("http", 3);
+    let url = &*fixture.url;
+    let _right = [0, 1].map(|place| fixture.start_member(place, &free_url("http"), "", url));
+    let last = format!("member 127.0.0.1:{}", fixture.peers[2]);
     let elsewhere = format!("--listen-client-urls {}", free_url("http"));
     for (urls, flags, text) in [
         (&*url.replace("127.0.0.1", "0.0.0.0"), "", "other machines reach it"),
         (&url.replace("http", "https"), SERVER, "it has https in the place of http"),
         (url, &elsewhere, "where this server would not listen"),
     ] {
-        let member = site.start_member(2, urls, flags, url);
-        site.take_over(&["--stop", &site.kill_command()]).exits(1).says([&*last, text]);
+        let member = fixture.start_member(2, urls, flags, url);
+        fixture.take_over(&["--stop", &fixture.kill_command()]).exits(1).says([&*last, text]);
         member.kill();
     }
-    site.take_over(&["--dry-run"]).exits(1).says([format!("{last} cannot be checked")]);
-    site.etcdctl("put never fenced");
+    fixture.take_over(&["--dry-run"]).exits(1).says([format!("{last} cannot be checked")]);
+    fixture.etcdctl("put never fenced");
 }
 
 #[test]
 fn a_source_that_answers_with_an_error_is_not_lost() {
     for (scheme, flags) in [("http", String::new()), ("https", format!("{SERVER} {CLIENTS}"))] {
-        let site = Site::new(scheme, 1);
-        site.enable_auth();
-        let member = site.start_member(0, &site.url, &flags, &site.url);
-        site.take_over(&["--dry-run"]).exits(0);
+        let fixture = Fixture::new(scheme, 1);
+        fixture.enable_auth();
+        let member = fixture.start_member(0, &fixture.url, &flags, &fixture.url);
+        fixture.take_over(&["--dry-run"]).exits(0);
         member.kill();
         let wrong = if scheme == "http" { "password" } else { "ca.pem" };
-        fs::copy(site.scene.join("foreign.pem"), site.scene.join(wrong)).expect("replaced");
-        let _member = site.start_member(0, &site.url, &flags, &site.url);
-        site.take_over(&["--source-lost"]).exits(1).says(["answers this command, with an error"]);
-        ended(&site.begin(&["--source-lost"], None)).exits(1).says(["answers the member"]);
+        fs::copy(fixture.test_dir.join("foreign.pem"), fixture.test_dir.join(wrong))
+            .expect("replaced");
+        let _member = fixture.start_member(0, &fixture.url, &flags, &fixture.url);
+        fixture
+            .take_over(&["--source-lost"])
+            .exits(1)
+            .says(["answers this command, with an error"]);
+        ended(&fixture.begin(&["--source-lost"], None)).exits(1).says(["answers the member"]);
         // The system still accepts its connections.
-        site.etcd.signal(Signal::STOP);
-        site.take_over(&["--source-lost"]).exits(0);
+        fixture.etcd.signal(Signal::STOP);
+        fixture.take_over(&["--source-lost"]).exits(0);
     }
 }
 
 #[test]
 fn a_stop_command_that_hangs_does_not_delay_the_promotion() {
-    let site = Site::new("http", 1);
-    let _member = site.start_member(0, &site.url, "", &site.url);
-    let stop = format!("{}; exec tail -f /dev/null --pid $PPID", site.kill_command());
-    site.take_over(&["--stop", &stop]).exits(0).says(["the stop command still runs"]);
-    site.etcdctl("put beer cold");
+    let fixture = Fixture::new("http", 1);
+    let _member = fixture.start_member(0, &fixture.url, "", &fixture.url);
+    let stop = format!("{}; exec tail -f /dev/null --pid $PPID", fixture.kill_command());
+    fixture.take_over(&["--stop", &stop]).exits(0).says(["the stop command still runs"]);
+    fixture.etcdctl("put beer cold");
 }
 
 #[test]
 fn a_source_is_not_fenced_while_the_lag_is_too_large_for_the_maximum_pause() {
-    let site = Site::new("http", 1);
-    let _member = site.start_member(0, &site.url, "", &site.url);
+    let fixture = Fixture::new("http", 1);
+    let _member = fixture.start_member(0, &fixture.url, "", &fixture.url);
     // Each message of the command takes as long as a whole etcdctl.
-    let url = site.url.clone();
-    let slow = site.link(move || {
+    let url = fixture.url.clone();
+    let slow = fixture.link(move || {
         let _written = clean("etcdctl").args(["put", "beer", "cold", "--endpoints", &url]).output();
     });
-    let command = site.begin(&["--max-pause", "10ms", "--stop", &site.kill_command()], Some(&slow));
+    let command =
+        fixture.begin(&["--max-pause", "10ms", "--stop", &fixture.kill_command()], Some(&slow));
     let refused = ended(&command).exits(1).says(["waiting for a smaller lag", "was not fenced"]);
-    assert!(!refused.err.contains("writes pause") && !is_fenced(site.port), "{refused:?}");
+    assert!(!refused.err.contains("writes pause") && !is_fenced(fixture.port), "{refused:?}");
 }
 
 #[test]
 fn the_maximum_pause_holds_even_if_the_standby_freezes_after_the_fence() {
-    let site = Site::new("http", 1);
-    let member = Arc::new(site.start_member(0, &site.url, "", &site.url));
+    let fixture = Fixture::new("http", 1);
+    let member = Arc::new(fixture.start_member(0, &fixture.url, "", &fixture.url));
     let to_freeze = Arc::new(Mutex::new(Some(Arc::downgrade(&member))));
-    let port = site.port;
-    let link = site.link(move || {
+    let port = fixture.port;
+    let link = fixture.link(move || {
         let frozen = to_freeze.lock().expect("no panic").take_if(|_| is_fenced(port));
         frozen.and_then(|member| member.upgrade()).inspect(|member| member.signal(Signal::STOP));
     });
-    let command = site.begin(&["--max-pause", "3s", "--stop", &site.kill_command()], Some(&link));
+    let command =
+        fixture.begin(&["--max-pause", "3s", "--stop", &fixture.kill_command()], Some(&link));
     command.wait_err("lifted the fence");
-    site.etcdctl("put beer cold");
+    fixture.etcdctl("put beer cold");
     member.signal(Signal::CONT);
     ended(&command).exits(1).says(["aborted", "maximum pause of 3000 ms"]);
 
     // From the phase stopping on, the maximum does not count.
-    let command = site.begin(&["--max-pause", "3s"], Some(&site.url));
+    let command = fixture.begin(&["--max-pause", "3s"], Some(&fixture.url));
     command.wait_err("now disable and kill");
     assert!(command.ends_within(Duration::from_secs(4)).is_none() && is_fenced(port));
-    site.etcd.kill();
+    fixture.etcd.kill();
     ended(&command).exits(0);
     wait_until("the write is there", || ask(port, "kv/range", r#"{"key":"beer"}"#)["count"] == "1");
 }

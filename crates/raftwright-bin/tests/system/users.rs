@@ -6,48 +6,48 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Company, Ended, Machines, Process, Scene, TIMEOUT, binary, require, require_root, run,
+    Ca, Ended, Machines, Process, TIMEOUT, TestDir, binary, require, require_root, run,
 };
 
 #[test]
 fn clients_log_in_with_certificates_of_their_company() {
     require_root();
     require(&["openssl", "curl", "etcdctl"]);
-    let scene = Scene::new();
-    let company = Company::create(&scene);
+    let test_dir = TestDir::new();
+    let ca = Ca::create(&test_dir);
     let machines = Machines::new(2);
     let (own, http) = ("10.99.0.1:9990", "10.99.0.1:9980");
-    company.issue("server", "IP:10.99.0.1", 9);
+    ca.issue("server", "IP:10.99.0.1", 9);
     let mut server = machines.command(1, binary());
-    server.current_dir(scene.path()).env("HOME", scene.path());
+    server.current_dir(test_dir.path()).env("HOME", test_dir.path());
     server.args(["server", "--listen", own, "--data-dir", "data", "--http", http]);
     server.args(["--cert", "server.pem", "--key", "server.key", "--client-ca", "ca.pem"]);
-    let server = Process::spawn(server, "the server", &scene.record("server"));
+    let server = Process::spawn(server, "the server", &test_dir.record("server"));
 
     let ask = |login: Option<&PathBuf>, args: &[&str]| -> Ended {
         let machine = if login.is_some() { 2 } else { 1 };
         let mut command = machines.command(machine, binary());
         command.args(args).env("RAFT_ENDPOINTS", own).env("RAFT_TIMEOUT", "40s");
         command.envs(login.map(|login| ("RAFT_SECRET_FILE", login)));
-        run(&scene, command)
+        run(&test_dir, command)
     };
     server.wait_err("listening at ");
     ask(None, &["init"]).exits(0);
     server.wait_err("this server leads");
-    let bob = company.issue("bob", "DNS:bob.example", 9);
+    let bob = ca.issue("bob", "DNS:bob.example", 9);
     ask(Some(&bob), &["append", "x"]).exits(6).says(["no such user"]);
     ask(None, &["role", "set", "writer", "--write", "log"]).exits(0);
     ask(None, &["user", "set", "cert:bob.example", "--role", "writer"]).exits(0);
     ask(Some(&bob), &["append", "x"]).exits(0);
     ask(Some(&bob), &["get", "x"]).exits(6).says(["user cert:bob.example has no permission"]);
-    let nobody = company.issue("nobody", "email:bob.example", 9);
+    let nobody = ca.issue("nobody", "email:bob.example", 9);
     ask(Some(&nobody), &["append", "x"]).exits(6).says(["the certificate names no user"]);
 
     let with_certificate = |program: &str, name: &str, args: &[&str]| {
         let mut command = machines.command(2, program);
         command.args(["--cacert", "ca.pem", "--cert", &format!("{name}.pem")]);
-        command.args(["--key", &format!("{name}.key")]).args(args).current_dir(scene.path());
-        run(&scene, command).exits(0).out
+        command.args(["--key", &format!("{name}.key")]).args(args).current_dir(test_dir.path());
+        run(&test_dir, command).exits(0).out
     };
     // These paths show all data, so they need an administrator.
     let page = |name: &str, path: &str| {
@@ -70,18 +70,18 @@ fn clients_log_in_with_certificates_of_their_company() {
     ask(None, &["status"]).exits(3).says(["not well"]);
     let mut plain = machines.command(2, "curl");
     plain.args(["--silent", "--fail", &format!("http://{http}/metrics")]);
-    run(&scene, plain).exits(22);
+    run(&test_dir, plain).exits(22);
 
     // A new issuer is accepted without a restart, and the old one no longer.
-    let company = Company::create(&scene);
-    company.issue("server", "IP:10.99.0.1", 90);
-    let carol = company.issue("carol", "URI:spiffe://company/carol", 9);
+    let ca = Ca::create(&test_dir);
+    ca.issue("server", "IP:10.99.0.1", 90);
+    let carol = ca.issue("carol", "URI:spiffe://ca/carol", 9);
     let until = Instant::now() + TIMEOUT;
     while !server.seen().err.iter().any(|line| line.contains("were read again")) {
         assert!(Instant::now() < until, "the certificates were not read again");
         ask(None, &["status"]);
     }
-    ask(None, &["user", "set", "cert:spiffe://company/carol", "--role", "writer"]).exits(0);
+    ask(None, &["user", "set", "cert:spiffe://ca/carol", "--role", "writer"]).exits(0);
     ask(Some(&carol), &["append", "x"]).exits(0);
     ask(Some(&bob), &["append", "x"]).exits(6);
     ask(None, &["status"]).exits(0);
@@ -91,25 +91,25 @@ fn clients_log_in_with_certificates_of_their_company() {
 fn other_machines_log_in_with_https_and_a_password() {
     require_root();
     require(&["openssl", "curl", "etcdctl"]);
-    let scene = Scene::new();
-    Company::create(&scene).issue("server", "IP:10.99.0.1", 9);
+    let test_dir = TestDir::new();
+    Ca::create(&test_dir).issue("server", "IP:10.99.0.1", 9);
     let machines = Machines::new(2);
     let command = |machine, program: &str, args: &str| {
         let mut command = machines.command(machine, program);
-        command.args(args.split(' ')).current_dir(scene.path()).env("HOME", scene.path());
+        command.args(args.split(' ')).current_dir(test_dir.path()).env("HOME", test_dir.path());
         command
     };
     let serve = |http: &str| {
         let args =
             format!("server --data-dir data --cert server.pem --key server.key --http {http}");
         let server =
-            Process::spawn(command(1, binary(), &args), "the server", &scene.record("server"));
+            Process::spawn(command(1, binary(), &args), "the server", &test_dir.record("server"));
         server.wait_err("this server leads");
         server
     };
     let server = serve(":2379");
     for args in ["user add root:pw", "user grant-role root root", "auth enable"] {
-        run(&scene, command(1, "etcdctl", args)).exits(0);
+        run(&test_dir, command(1, "etcdctl", args)).exits(0);
     }
     drop(server);
     let _server = serve("10.99.0.1:2379");
@@ -117,11 +117,11 @@ fn other_machines_log_in_with_https_and_a_password() {
     let as_root = |args: &str| {
         let options =
             "--endpoints https://10.99.0.1:2379 --cacert ca.pem --user root:pw --dial-timeout 60s";
-        run(&scene, command(2, "etcdctl", &format!("{options} {args}")))
+        run(&test_dir, command(2, "etcdctl", &format!("{options} {args}")))
     };
     let post = |scheme: &str, path: &str, body: &str| {
         let args = format!("-sS --cacert ca.pem -d {body} {scheme}://10.99.0.1:2379{path}");
-        run(&scene, command(2, "curl", &args)).exits(0).out
+        run(&test_dir, command(2, "curl", &args)).exits(0).out
     };
     let (read, login) = (r#"{"key":"YQ=="}"#, r#"{"name":"root","password":"pw"}"#);
     let refusal = "other machines need https";
@@ -138,22 +138,22 @@ fn other_machines_log_in_with_https_and_a_password() {
 fn plain_http_with_passwords_opens_nothing_else() {
     require_root();
     require(&["curl"]);
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let machines = Machines::new(2);
     let command = |machine, program: &str, args: &str| {
         let mut command = machines.command(machine, program);
-        command.args(args.split(' ')).current_dir(scene.path());
+        command.args(args.split(' ')).current_dir(test_dir.path());
         command.envs((machine == 1).then_some(("RAFT_SECRET", "the secret of this cluster")));
         command
     };
     let serve = |own: u16, http: &str| {
         let list = "10.99.0.1:9990,10.99.0.1:9991";
         let args = format!("-c {list} -p 10.99.0.1:{own} --data-dir {own} --http {http}");
-        Process::spawn(command(1, binary(), &args), "the server", &scene.record("server"))
+        Process::spawn(command(1, binary(), &args), "the server", &test_dir.record("server"))
     };
     let servers = [serve(9990, "0.0.0.0:2379 --http-allow-plaintext"), serve(9991, ":2381")];
     servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
-    let curl = |machine, args: String| run(&scene, command(machine, "curl", &args)).exits(0).out;
+    let curl = |machine, args: String| run(&test_dir, command(machine, "curl", &args)).exits(0).out;
     let remote =
         |path: &str, args: &str| curl(2, format!("-sS {args} http://10.99.0.1:2379{path}"));
     let read = r#"-d {"key":"YQ=="}"#;
@@ -166,7 +166,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
         curl(1, format!("-sS --fail -d {body} http://127.0.0.1:2381/v3/auth/{path}"));
     }
     // This waits until the first server has applied those commands.
-    run(&scene, command(1, binary(), "get a --endpoints 10.99.0.1:9990")).exits(3);
+    run(&test_dir, command(1, binary(), "get a --endpoints 10.99.0.1:9990")).exits(3);
 
     let login = remote("/v3/auth/authenticate", r#"-d {"name":"root","password":"pw"}"#);
     let login: Value = serde_json::from_str(&login).expect("JSON");
@@ -180,5 +180,5 @@ fn plain_http_with_passwords_opens_nothing_else() {
     assert!(remote("/v1/status", &format!("-H authorization:{token}")).contains("applied_index"));
     let mut other_port = command(2, binary(), "user list --endpoints 10.99.0.1:9990");
     other_port.env("RAFT_INSECURE", "true");
-    run(&scene, other_port).exits(6).says(["must encrypt their connections"]);
+    run(&test_dir, other_port).exits(6).says(["must encrypt their connections"]);
 }

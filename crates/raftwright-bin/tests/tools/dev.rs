@@ -8,17 +8,17 @@ use rustix::fs::{Mode, OFlags};
 use rustix::termios::{LocalModes, tcgetattr};
 use serde_json::Value;
 
-use crate::support::{Running, Scene, terminal, wait_until_free};
+use crate::support::{Running, TestDir, terminal, wait_until_free};
 
 /// Starts `raft dev` and waits for its table.
-fn begin(scene: &Scene, args: &[&str]) -> Running {
-    let mut dev = scene.start(args, Stdio::null());
+fn begin(test_dir: &TestDir, args: &[&str]) -> Running {
+    let mut dev = test_dir.start(args, Stdio::null());
     dev.wait_for("Ctrl-C");
     dev
 }
 
-fn rows(scene: &Scene, dir: &str) -> Vec<Value> {
-    let servers = scene.json(&["dev", "ls", "--dir", dir, "-o", "json"]);
+fn rows(test_dir: &TestDir, dir: &str) -> Vec<Value> {
+    let servers = test_dir.json(&["dev", "ls", "--dir", dir, "-o", "json"]);
     servers["servers"].as_array().expect("servers").clone()
 }
 
@@ -32,28 +32,28 @@ fn endpoints(rows: &[Value]) -> String {
 
 #[test]
 fn subcommands_control_the_local_cluster() {
-    let scene = Scene::new();
-    assert_eq!(scene.run(&["dev", "ls"]).code, Some(3), "there is no local cluster");
-    let mut dev = begin(&scene, &["dev", "--dir", "kept"]);
+    let test_dir = TestDir::new();
+    assert_eq!(test_dir.run(&["dev", "ls"]).code, Some(3), "there is no local cluster");
+    let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
     // The servers may elect a leader before the table is printed.
     dev.wait_until_said(" leads in term ");
-    let all = rows(&scene, "kept");
+    let all = rows(&test_dir, "kept");
     assert_eq!(all.len(), 3);
     assert_eq!(all.iter().filter(|row| row["role"] == "leader").count(), 1);
 
-    let killed = scene.json(&["dev", "kill", "leader", "-o", "json"]);
+    let killed = test_dir.json(&["dev", "kill", "leader", "-o", "json"]);
     let killed = killed["server"].as_str().expect("text").to_owned();
     dev.wait_for(&format!("{killed} has ended (signal 9), 2 left"));
     dev.wait(|line| line.contains(" leads in term ") && !line.contains(&killed));
-    let down = rows(&scene, "kept").into_iter().find(|row| row["address"] == *killed);
+    let down = rows(&test_dir, "kept").into_iter().find(|row| row["address"] == *killed);
     assert_eq!(down.map(|row| row["process"].clone()), Some(Value::Null));
-    assert_eq!(scene.run(&["dev", "kill", &killed]).code, Some(1), "the server is not running");
-    scene.ok(&["append", "beer", "--endpoints", &endpoints(&all)]);
+    assert_eq!(test_dir.run(&["dev", "kill", &killed]).code, Some(1), "the server is not running");
+    test_dir.ok(&["append", "beer", "--endpoints", &endpoints(&all)]);
 
     // The id of a stopped server is still known.
     let id = all.iter().find(|row| row["address"] == *killed).expect("a row of this server")["id"]
         .clone();
-    scene.ok(&["dev", "restart", &format!("n{id}")]);
+    test_dir.ok(&["dev", "restart", &format!("n{id}")]);
     dev.wait_for(&format!("{killed} is started again"));
     let line = dev.wait_for("listening at ");
     assert_eq!(
@@ -61,94 +61,94 @@ fn subcommands_control_the_local_cluster() {
         format!("{killed}  listening at {killed}, this machine only"),
         "no escape codes"
     );
-    scene.ok(&["dev", "restart", &killed]);
-    let added = scene.json(&["dev", "add", "-o", "json"]);
+    test_dir.ok(&["dev", "restart", &killed]);
+    let added = test_dir.json(&["dev", "add", "-o", "json"]);
     dev.wait_for("is a member, n");
-    assert_eq!(rows(&scene, "kept").len(), 4);
-    let log = scene.ok(&["dev", "logs", added["server"].as_str().expect("text")]).out;
+    assert_eq!(rows(&test_dir, "kept").len(), 4);
+    let log = test_dir.ok(&["dev", "logs", added["server"].as_str().expect("text")]).out;
     assert!(log.contains("listening at "));
-    assert_eq!(scene.run(&["dev", "kill", ":1"]).code, Some(3));
-    assert_eq!(scene.run(&["dev", "logs", "leader", "--dir", "other"]).code, Some(3));
+    assert_eq!(test_dir.run(&["dev", "kill", ":1"]).code, Some(3));
+    assert_eq!(test_dir.run(&["dev", "logs", "leader", "--dir", "other"]).code, Some(3));
 }
 
 #[test]
 fn a_server_is_added_although_the_leader_is_cut_off() {
-    let scene = Scene::new();
-    let mut dev = begin(&scene, &["dev", "--dir", "kept"]);
+    let test_dir = TestDir::new();
+    let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
     dev.wait_until_said(" leads in term ");
-    scene.ok(&["dev", "cut", "leader"]);
-    scene.ok(&["dev", "add"]);
+    test_dir.ok(&["dev", "cut", "leader"]);
+    test_dir.ok(&["dev", "add"]);
 }
 
 #[test]
 fn clients_find_the_servers_by_default() {
-    let scene = Scene::new();
-    let mut dev = begin(&scene, &["dev", "--dir", "kept"]);
-    let first = field(&rows(&scene, "kept")[0], "address").to_owned();
-    scene.ok(&["dev", "kill", &first]);
+    let test_dir = TestDir::new();
+    let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
+    let first = field(&rows(&test_dir, "kept")[0], "address").to_owned();
+    test_dir.ok(&["dev", "kill", &first]);
     dev.wait_for(&format!("{first} has ended"));
-    scene.ok(&["append", "again"]);
-    scene.ok(&["-C", "clientcommand", "-m", "count"]);
+    test_dir.ok(&["append", "again"]);
+    test_dir.ok(&["-C", "clientcommand", "-m", "count"]);
     dev.wait_for(" Count 2");
     // A server that was added later is also an endpoint.
-    scene.ok(&["dev", "add"]);
-    let listed = scene.run(&["status", "-o", "json"]).out;
+    test_dir.ok(&["dev", "add"]);
+    let listed = test_dir.run(&["status", "-o", "json"]).out;
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     assert_eq!(listed["members"].as_array().map(Vec::len), Some(4), "{listed}");
     // Of a long log, only the ends are shown.
     for _ in 0..3 {
-        scene.ok(&["append", &"x".repeat(3000)]);
+        test_dir.ok(&["append", &"x".repeat(3000)]);
     }
-    scene.ok(&["print"]);
+    test_dir.ok(&["print"]);
     dev.wait_for("Logs [again count ... 3 more ... print]");
 }
 
 #[test]
 fn a_kept_directory_can_be_started_again() {
-    let scene = Scene::alone();
-    let dev = begin(&scene, &["dev", "-n", "2", "--dir", "kept"]);
-    let before = rows(&scene, "kept");
-    scene.ok(&["append", "beer", "--endpoints", &endpoints(&before)]);
-    scene.ok(&["dev", "add"]);
+    let test_dir = TestDir::alone();
+    let dev = begin(&test_dir, &["dev", "-n", "2", "--dir", "kept"]);
+    let before = rows(&test_dir, "kept");
+    test_dir.ok(&["append", "beer", "--endpoints", &endpoints(&before)]);
+    test_dir.ok(&["dev", "add"]);
 
-    let second = scene.run(&["dev", "--dir", "kept"]);
+    let second = test_dir.run(&["dev", "--dir", "kept"]);
     assert_eq!(second.code, Some(9));
     assert!(second.err.contains("runs in") && second.err.contains("kept already (process "));
 
     // The servers end even if the parent is killed.
     dev.kill();
     before.iter().for_each(|row| wait_until_free(Path::new(field(row, "data"))));
-    assert_eq!(scene.run(&["dev", "ls"]).code, Some(3));
-    let mut dev = begin(&scene, &["dev", "--dir", "kept"]);
-    let after = rows(&scene, "kept");
+    assert_eq!(test_dir.run(&["dev", "ls"]).code, Some(3));
+    let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
+    let after = rows(&test_dir, "kept");
     assert_eq!(after.len(), 3);
     assert!(endpoints(&after).starts_with(&endpoints(&before)));
-    scene.ok(&["count", "--endpoints", &endpoints(&after)]);
+    test_dir.ok(&["count", "--endpoints", &endpoints(&after)]);
     dev.wait_for(" Count 2");
 }
 
 #[test]
 fn subcommands_use_the_newest_local_cluster() {
-    let scene = Scene::new();
-    let _first = begin(&scene, &["dev", "-n", "1", "--dir", "first"]);
-    let second = begin(&scene, &["dev", "-n", "1", "--dir", "second"]);
-    let newest = scene.ok(&["dev", "ls", "-o", "json"]);
+    let test_dir = TestDir::new();
+    let _first = begin(&test_dir, &["dev", "-n", "1", "--dir", "first"]);
+    let second = begin(&test_dir, &["dev", "-n", "1", "--dir", "second"]);
+    let newest = test_dir.ok(&["dev", "ls", "-o", "json"]);
     assert!(newest.out.contains("second") && !newest.out.contains("first"));
     assert!(newest.err.contains("newest of 2"));
-    assert_ne!(endpoints(&rows(&scene, "first")), endpoints(&rows(&scene, "second")));
+    assert_ne!(endpoints(&rows(&test_dir, "first")), endpoints(&rows(&test_dir, "second")));
     second.kill();
-    assert!(scene.ok(&["dev", "ls"]).out.contains("first"));
+    assert!(test_dir.ok(&["dev", "ls"]).out.contains("first"));
 }
 
 #[test]
 fn keys_in_the_foreground() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     let (mut ours, name) = terminal();
     let open = || rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty());
     let (theirs, stdin) = (open().expect("the terminal"), open().expect("the terminal"));
     let mode = || tcgetattr(&theirs).expect("settings").local_modes;
     let before = mode();
-    let mut dev = scene.start(&["dev"], Stdio::from(stdin));
+    let mut dev = test_dir.start(&["dev"], Stdio::from(stdin));
     dev.wait_for("keys: ");
     assert!(!mode().intersects(LocalModes::ICANON | LocalModes::ECHO));
     let mut press = |key: &[u8]| ours.write_all(key).expect("pressed");
@@ -165,7 +165,7 @@ fn keys_in_the_foreground() {
     assert_eq!(dev.wait_end().code(), Some(0));
     assert_eq!(mode(), before, "the mode of the terminal is restored");
 
-    let mut dev = scene.start(&["dev", "-n", "1"], Stdio::from(open().expect("the terminal")));
+    let mut dev = test_dir.start(&["dev", "-n", "1"], Stdio::from(open().expect("the terminal")));
     dev.wait_for("keys: ");
     dev.interrupt();
     dev.wait_end();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{Scene, copy_dir, golden, kept};
+use crate::support::{TestDir, copy_dir, golden, kept};
 
 const PAGE: usize = 4096;
 
@@ -16,8 +16,8 @@ fn text(path: &Path) -> &str {
 }
 
 /// A copy of the stored directory with one changed byte.
-fn damaged(scene: &Scene, name: &str, file: &str, at: usize) -> String {
-    let dir = scene.path(name);
+fn damaged(test_dir: &TestDir, name: &str, file: &str, at: usize) -> String {
+    let dir = test_dir.path(name);
     copy_dir(&golden(), &dir);
     let path = dir.join(file);
     let mut bytes = fs::read(&path).expect("read");
@@ -28,11 +28,11 @@ fn damaged(scene: &Scene, name: &str, file: &str, at: usize) -> String {
 
 #[test]
 fn the_stored_directory_is_printed() {
-    let (scene, dir) = (Scene::new(), golden());
+    let (test_dir, dir) = (TestDir::new(), golden());
     let dir = text(&dir);
-    assert_eq!(scene.ok(&["log", "verify", dir]).out, "intact: 10 entries, last 10@2\n");
+    assert_eq!(test_dir.ok(&["log", "verify", dir]).out, "intact: 10 entries, last 10@2\n");
 
-    let stat = scene.ok(&["log", "stat", dir]).out;
+    let stat = test_dir.ok(&["log", "stat", dir]).out;
     for line in [
         "node         n1, :9990, member",
         "starts       2",
@@ -45,19 +45,19 @@ fn the_stored_directory_is_printed() {
     ] {
         assert!(stat.lines().any(|found| found == line), "{line}");
     }
-    let stat = scene.json(&["log", "stat", dir, "-o", "json"]);
+    let stat = test_dir.json(&["log", "stat", dir, "-o", "json"]);
     assert_eq!(
         (&stat["v"], &stat["last_index"], &stat["starts"]),
         (&1.into(), &10.into(), &2.into())
     );
     assert_eq!(stat["segments"].as_array().map(Vec::len), Some(3));
 
-    let blocks = scene.ok(&["log", "dump", "--blocks", dir]).out;
+    let blocks = test_dir.ok(&["log", "dump", "--blocks", dir]).out;
     assert!(blocks.contains(
         "  block 11 at 12288, 4 KiB: truncate from 6, entries 6 to 7; synced 9, commit 5\n"
     ));
     assert!(!blocks.contains("command"));
-    let void = scene.ok(&["log", "dump", dir, "--from", "6", "--to", "6", "-o", "plain"]).out;
+    let void = test_dir.ok(&["log", "dump", dir, "--from", "6", "--to", "6", "-o", "plain"]).out;
     let columns = |line: &str| line.split('\t').take(5).collect::<Vec<_>>().join(" ");
     let rows: Vec<String> = void.lines().map(columns).collect();
     assert_eq!(rows, ["6 1 command void 1000", "6 2 command - 500"]);
@@ -65,15 +65,15 @@ fn the_stored_directory_is_printed() {
 
 #[test]
 fn both_json_formats_have_the_same_fields() {
-    let (scene, dir) = (Scene::new(), golden());
-    let document = scene.json(&["log", "dump", text(&dir), "-o", "json"]);
+    let (test_dir, dir) = (TestDir::new(), golden());
+    let document = test_dir.json(&["log", "dump", text(&dir), "-o", "json"]);
     let mut entries = Vec::new();
     for segment in document["segments"].as_array().expect("segments") {
         for block in segment["blocks"].as_array().expect("blocks") {
             entries.extend(block["entries"].as_array().expect("entries").clone());
         }
     }
-    let lines = scene.ok(&["log", "dump", text(&dir), "-o", "jsonl"]).out;
+    let lines = test_dir.ok(&["log", "dump", text(&dir), "-o", "jsonl"]).out;
     let lines: Vec<Value> =
         lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert!(lines.iter().all(|line| line["v"] == 1));
@@ -89,12 +89,12 @@ fn both_json_formats_have_the_same_fields() {
 
 #[test]
 fn damage_is_reported_and_a_torn_end_is_not_an_error() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     // The header and the body of block 7, which later blocks prove.
     for (name, at) in [("header", 3 * PAGE + 40), ("body", 3 * PAGE + 1000)] {
-        let dir = damaged(&scene, name, "wal/01.seg", at);
+        let dir = damaged(&test_dir, name, "wal/01.seg", at);
         let before = fs::read(Path::new(&dir).join("wal/01.seg")).expect("read");
-        let done = scene.run(&["log", "verify", &dir]);
+        let done = test_dir.run(&["log", "verify", &dir]);
         assert_eq!(done.code, Some(7));
         assert!(
             done.out.starts_with("damaged: ")
@@ -103,7 +103,7 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
         assert!(
             done.err.contains("a member does not serve with it") && done.err.contains("hint: ")
         );
-        let object = scene.run(&["log", "verify", &dir, "-o", "json"]);
+        let object = test_dir.run(&["log", "verify", &dir, "-o", "json"]);
         let object: Value = serde_json::from_str(&object.out).expect("JSON");
         assert_eq!(
             (&object["intact"], &object["damages"][0]["offset"]),
@@ -111,82 +111,82 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
         );
         assert_eq!(object["damages"][0]["first_index"], 2);
         // All readable entries are still printed.
-        let dump = scene.run(&["log", "dump", &dir, "-o", "plain"]);
+        let dump = test_dir.run(&["log", "dump", &dir, "-o", "plain"]);
         assert_eq!(dump.code, Some(7));
         assert!(dump.out.lines().any(|line| line.starts_with("10\t2\tcommand")));
         assert_eq!(fs::read(Path::new(&dir).join("wal/01.seg")).expect("read"), before);
     }
-    let dir = damaged(&scene, "last", "wal/03.seg", 6 * PAGE + 40);
-    assert_eq!(scene.run(&["log", "verify", &dir]).code, Some(7));
+    let dir = damaged(&test_dir, "last", "wal/03.seg", 6 * PAGE + 40);
+    assert_eq!(test_dir.run(&["log", "verify", &dir]).code, Some(7));
     let dir = text(&kept("v2-torn")).to_owned();
-    let done = scene.ok(&["log", "verify", &dir]);
+    let done = test_dir.ok(&["log", "verify", &dir]);
     assert_eq!(done.out, "intact: 2 entries, last 2@1\n");
     assert!(done.err.contains("incomplete last write: "));
-    let entries = scene.ok(&["log", "dump", &dir, "-o", "jsonl"]);
+    let entries = test_dir.ok(&["log", "dump", &dir, "-o", "jsonl"]);
     assert!(entries.err.contains("incomplete last write: "), "{}", entries.err);
-    let dir = damaged(&scene, "headers", "wal/03.seg", 100);
-    let object = scene.json(&["log", "verify", &dir, "-o", "json"]);
+    let dir = damaged(&test_dir, "headers", "wal/03.seg", 100);
+    let object = test_dir.json(&["log", "verify", &dir, "-o", "json"]);
     let copies = serde_json::json!([{ "file": format!("{dir}/wal/03.seg"), "offset": 0 }]);
     assert_eq!((&object["intact"], &object["damaged_copies"]), (&true.into(), &copies));
-    let dir = damaged(&scene, "node", "NODE", 30);
-    assert_eq!(scene.run(&["log", "stat", &dir]).code, Some(7));
+    let dir = damaged(&test_dir, "node", "NODE", 30);
+    assert_eq!(test_dir.run(&["log", "stat", &dir]).code, Some(7));
 }
 
 #[test]
 fn directories_without_a_log_are_reported() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     for dir in ["absent", "."] {
-        let done = scene.run(&["log", "verify", dir]);
+        let done = test_dir.run(&["log", "verify", dir]);
         assert_eq!(done.code, Some(3), "{dir}");
         assert!(done.err.contains("no log there"), "{dir}");
-        assert!(!scene.path("absent").exists());
+        assert!(!test_dir.path("absent").exists());
     }
-    copy_dir(&golden(), &scene.path("host_9990"));
-    assert!(scene.run(&["log", "stat", "."]).err.contains("host_9990"));
+    copy_dir(&golden(), &test_dir.path("host_9990"));
+    assert!(test_dir.run(&["log", "stat", "."]).err.contains("host_9990"));
     for args in [&["log", "verify"][..], &["log", "dump", ".", "--from", "2", "--to", "1"]] {
-        assert_eq!(scene.run(args).code, Some(2), "{args:?}");
+        assert_eq!(test_dir.run(args).code, Some(2), "{args:?}");
     }
 }
 
 /// The server appends entries during the test.
 #[test]
 fn a_directory_in_use() {
-    let scene = Scene::new();
-    let mut dev = scene.start(&["dev", "-n", "1", "--dir", "kept"], std::process::Stdio::null());
+    let test_dir = TestDir::new();
+    let mut dev = test_dir.start(&["dev", "-n", "1", "--dir", "kept"], std::process::Stdio::null());
     dev.wait_for("Ctrl-C");
-    let servers = scene.json(&["dev", "ls", "-o", "json"]);
+    let servers = test_dir.json(&["dev", "ls", "-o", "json"]);
     let row = &servers["servers"][0];
     let (address, data) =
         (row["address"].as_str().expect("text"), row["data"].as_str().expect("text"));
-    scene.ok(&["append", "\u{1b}[2Jbeer\u{202e}\n", "--endpoints", address]);
+    test_dir.ok(&["append", "\u{1b}[2Jbeer\u{202e}\n", "--endpoints", address]);
     let mut last = BTreeSet::new();
     std::thread::scope(|scope| {
         let appending = scope.spawn(|| {
             for _ in 0..30 {
-                scene.ok(&["append", "beer", "--endpoints", address]);
+                test_dir.ok(&["append", "beer", "--endpoints", address]);
             }
         });
         while !appending.is_finished() {
-            let seen = scene.json(&["log", "verify", data, "-o", "json"]);
+            let seen = test_dir.json(&["log", "verify", data, "-o", "json"]);
             assert_eq!(seen["intact"], true);
             last.insert(seen["last_index"].as_u64().expect("a number"));
         }
     });
     assert!(last.len() > 1, "the log did not grow: {last:?}");
-    let dump = scene.ok(&["log", "dump", data]).out;
+    let dump = test_dir.ok(&["log", "dump", data]).out;
     assert!(dump.contains(r"\u{1b}[2Jbeer\u{202e}\n"), "control characters are escaped");
     assert!(!dump.contains('\u{1b}'));
-    scene.ok(&["append", "and it runs", "--endpoints", address]);
+    test_dir.ok(&["append", "and it runs", "--endpoints", address]);
 }
 
 #[test]
 fn the_data_of_a_development_version_is_refused_and_not_changed() {
-    let scene = Scene::new();
-    copy_dir(&kept("v1"), &scene.path("d"));
-    fs::copy(kept("v1.snapshot"), scene.path("backup")).expect("copied");
+    let test_dir = TestDir::new();
+    copy_dir(&kept("v1"), &test_dir.path("d"));
+    fs::copy(kept("v1.snapshot"), test_dir.path("backup")).expect("copied");
     // Git does not store the modes.
     for (name, mode) in [("d", 0o700), ("d/NODE", 0o600), ("backup", 0o600)] {
-        fs::set_permissions(scene.path(name), fs::Permissions::from_mode(mode)).expect("set");
+        fs::set_permissions(test_dir.path(name), fs::Permissions::from_mode(mode)).expect("set");
     }
     for (file, line) in [
         ("NODE", "server --listen :1 --data-dir d"),
@@ -196,11 +196,11 @@ fn the_data_of_a_development_version_is_refused_and_not_changed() {
         ("backup", "snapshot inspect backup"),
         ("backup", "snapshot restore backup --data-dir new --listen :1"),
     ] {
-        let done = scene.run(&line.split(' ').collect::<Vec<_>>());
+        let done = test_dir.run(&line.split(' ').collect::<Vec<_>>());
         let what = format!("{file}: written in disk format 1 by a development version");
         let is_told = done.err.contains(&what) && done.err.contains("the program that wrote it");
         assert!(done.code == Some(11) && is_told, "{line}: {:?}: {}", done.code, done.err);
-        let files = fs::read_dir(scene.path("d")).expect("listed").count();
-        assert_eq!((files, scene.path("new").exists()), (1, false), "{line}");
+        let files = fs::read_dir(test_dir.path("d")).expect("listed").count();
+        assert_eq!((files, test_dir.path("new").exists()), (1, false), "{line}");
     }
 }

@@ -18,7 +18,7 @@ use serde_json::Value;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The directory of a test, which is also used for the environment of its programs.
-pub(crate) struct Scene {
+pub(crate) struct TestDir {
     dir: tempfile::TempDir,
     /// The lock for the ports of `raft dev`, from the first start of a program on.
     dev_ports: OnceLock<File>,
@@ -38,12 +38,12 @@ pub(crate) struct Running {
     seen: Vec<String>,
 }
 
-impl Scene {
+impl TestDir {
     pub(crate) fn new() -> Self {
         Self { dir: tempfile::tempdir().expect("a directory"), dev_ports: OnceLock::new() }
     }
 
-    /// Creates a scene whose ports no other test takes while its local cluster is stopped.
+    /// Creates a directory whose ports no other test takes while its local cluster is stopped.
     pub(crate) fn alone() -> Self {
         Self { dev_ports: own_dev_ports().into(), ..Self::new() }
     }

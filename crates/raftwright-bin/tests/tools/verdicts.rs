@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Scene, copy_dir, kept};
+use crate::support::{TestDir, copy_dir, kept};
 
 const PAGE: usize = 4096;
 const TABLE: &str = "tests/tools/verdicts.txt";
@@ -158,11 +158,11 @@ fn newer_segment(dir: &Path, name: &str) {
 }
 
 /// The output for one state.
-fn verdict(scene: &Scene, (what, from, change): (&str, &str, Change)) -> String {
-    let dir = scene.path("d");
+fn verdict(test_dir: &TestDir, (what, from, change): (&str, &str, Change)) -> String {
+    let dir = test_dir.path("d");
     copy_dir(&kept(from), &dir);
     change(&dir);
-    let done = scene.run(&["log", "verify", "d"]);
+    let done = test_dir.run(&["log", "verify", "d"]);
     fs::remove_dir_all(dir).expect("removed");
     let code = done.code.expect("an exit code");
     let mut text = format!("## {what}\n");
@@ -174,8 +174,8 @@ fn verdict(scene: &Scene, (what, from, change): (&str, &str, Change)) -> String 
 
 #[test]
 fn the_output_for_every_state_is_as_expected() {
-    let scene = Scene::new();
-    let found: String = STATES.iter().map(|state| verdict(&scene, *state)).collect();
+    let test_dir = TestDir::new();
+    let found: String = STATES.iter().map(|state| verdict(&test_dir, *state)).collect();
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(TABLE);
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         fs::write(&path, &found).expect("written");
@@ -190,9 +190,9 @@ fn the_output_for_every_state_is_as_expected() {
 /// Every error names the file, the offset, and the next step.
 #[test]
 fn every_error_contains_a_next_step() {
-    let scene = Scene::new();
+    let test_dir = TestDir::new();
     for state in STATES {
-        let text = verdict(&scene, state);
+        let text = verdict(&test_dir, state);
         let refused = ["exit 7\n", "exit 10\n", "exit 11\n"].iter().any(|exit| text.contains(exit));
         assert_eq!(!refused, text.contains("exit 0\n") || text.contains("exit 3\n"), "{text}");
         let advice = [

@@ -43,7 +43,7 @@ impl StatusArgs {
         let config = &self.client.load(context)?;
         let output = &context.output;
         let Some(interval) = self.watch else {
-            let report = look(config, output)?;
+            let report = read_report(config, output)?;
             show_status_report(&report, output)?;
             return report.problem().map_or(Ok(()), Err);
         };
@@ -51,13 +51,13 @@ impl StatusArgs {
             Format::Plain => view::member_table(report).format_plain(),
             _ => view::report_json_line(report),
         };
-        let look = || look(config, output);
-        let report = watch::run(look, view::format_report, document, interval, output)?;
+        let poll = || read_report(config, output);
+        let report = watch::run(poll, view::format_report, document, interval, output)?;
         report.problem().map_or(Ok(()), Err)
     }
 }
 
-fn look(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
+fn read_report(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
     let report = StatusReport::of(survey::survey_servers(config, Sections::STATUS)?);
     Ok(StatusReport { store: StoreState::of(&report, config, output), ..report })
 }

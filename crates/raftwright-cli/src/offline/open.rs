@@ -6,10 +6,9 @@ use std::{fmt, fs, io};
 
 use bytes::Bytes;
 use raftwright::{Failure, FailureClass};
-use raftwright_log::is_data_dir;
 use raftwright_log::{
     Disk, InspectError, Inspection, OtherStateMachine, RealDisk, SnapshotError, SnapshotReader,
-    Snapshots, inspect, snapshots_of,
+    Snapshots, inspect, is_data_dir, snapshots_of,
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::{Index, Membership};

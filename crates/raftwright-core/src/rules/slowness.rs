@@ -14,7 +14,7 @@ const FASTER: u64 = 6;
 const LEAD_MAX: u64 = 10;
 
 /// Election timeouts for which slow disks are an excuse while a voter is silent.
-const PATIENCE: u64 = 5;
+const STALL_TIMEOUTS: u64 = 5;
 
 impl Raft {
     /// Returns the time at which a leader compares its disk with the others: from T after the start of a write on.
@@ -68,7 +68,8 @@ impl Raft {
         // A voter that this leader does not reach may have a good disk, and another leader may reach it.
         let hears_all =
             membership.all_voters().all(|id| id == self.id || leader.answered_since(id, recently));
-        let is_recent = self.now < leader.progressed + PATIENCE * self.config.election_timeout;
+        let is_recent =
+            self.now < leader.progressed + STALL_TIMEOUTS * self.config.election_timeout;
         if membership.is_quorum(has_entries) && !is_obstacle && (hears_all || is_recent) {
             leader.excused = self.now;
         }

@@ -73,7 +73,8 @@ pub fn read_database(
 /// An open database, each of whose parts can be read once.
 pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
-    pub(crate) file: FileHash,
+    /// Checksum of the file.
+    pub file: FileHash,
     /// Revision up to which etcd may have removed history.
     pub compacted: u64,
 }

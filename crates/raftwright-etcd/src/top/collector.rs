@@ -23,7 +23,7 @@ use crate::services::Shared;
 const WAITING_MAX: usize = 64;
 
 /// Maximum time for which a report waits for the sizes.
-const PATIENCE: Duration = Duration::from_millis(300);
+const SIZES_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The pause after a count of the sizes, as a multiple of its duration. So counting takes 1 % of a core at most.
 const PAUSES: u32 = 100;
@@ -69,7 +69,7 @@ impl Collector {
         let own = Arc::new(Recorder::new(epoch));
         let (asked, requests) = sync_channel(WAITING_MAX);
         let collector = Arc::new(Self {
-            node: node.with_timeout(PATIENCE),
+            node: node.with_timeout(SIZES_TIMEOUT),
             started,
             epoch,
             recorders: Mutex::new(vec![Arc::clone(&own)]),
@@ -137,7 +137,7 @@ impl Collector {
         for (record, size) in present.chain(past) {
             prefixes.add_key(record.key(), &size);
             records += 1;
-            if records % SLICE_RECORDS == 0 && since.elapsed() > PATIENCE {
+            if records % SLICE_RECORDS == 0 && since.elapsed() > SIZES_TIMEOUT {
                 meanwhile();
                 since = Instant::now();
             }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
 use super::throttle::{self, Throttle};
-use super::{Connection, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Site, Stream};
+use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Stream};
 
 /// Memory of a call, besides its headers and its messages.
 const CALL_BYTES: usize = 6 * 1024;
@@ -74,7 +74,7 @@ pub(super) async fn serve(
     connection: &Connection,
     closing: impl Future<Output = ()>,
 ) {
-    let socket = Socket::new(stream, connection.place.account().empty_charge());
+    let socket = Socket::new(stream, connection.permit.account().empty_charge());
     let mut builder = Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
@@ -87,7 +87,7 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(None);
     let handshake = tokio::select! {
         handshake = timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone())) => handshake,
-        () = connection.place.displaced() => return,
+        () = connection.permit.displaced() => return,
     };
     let Ok(Ok(h2)) = handshake else { return };
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
@@ -97,7 +97,7 @@ pub(super) async fn serve(
     let is_displaced = tokio::select! {
         biased;
         () = session.serve(closing) => false,
-        () = connection.place.displaced() => true,
+        () = connection.permit.displaced() => true,
     };
     session.close(is_displaced).await;
 }
@@ -174,11 +174,11 @@ where
         let headers =
             head.headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + head.uri.path().len() + headers.sum::<usize>();
-        match self.connection.place.account().charge(bytes) {
+        match self.connection.permit.account().charge(bytes) {
             Ok(charge) => self.calls.push((self.begin)(head, body, respond, charge)),
             Err(error) => {
                 // A body could wait for ever, and so would need memory.
-                let refusal = Site::refuse_at_once(self.connection, &head, error.into());
+                let refusal = Endpoint::refuse_at_once(self.connection, &head, error.into());
                 let _sent = respond.send_response(refusal.map(drop), true);
                 self.throttle.add(throttle::REFUSED);
             }
@@ -194,7 +194,7 @@ async fn run_call(
     mut respond: SendResponse<Chunk>,
     _charge: Charge,
 ) -> Duration {
-    let account = connection.place.account();
+    let account = connection.permit.account();
     let first = poll_fn(|context| Poll::Ready(poll_piece(&mut stream, context))).await;
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
@@ -206,7 +206,7 @@ async fn run_call(
     let answer = async {
         let response = tokio::select! {
             biased;
-            response = connection.site.answer(connection, head, body) => response,
+            response = connection.endpoint.answer(connection, head, body) => response,
             _ = poll_fn(|context| respond.poll_reset(context)) => return throttle::CANCELLED,
         };
         let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS

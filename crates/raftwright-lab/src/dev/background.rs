@@ -18,7 +18,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const END_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which the end of a server is checked.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Local cluster without output, for the benchmark. Dropping this value ends the servers and
 /// removes a temporary directory.
@@ -73,7 +73,7 @@ impl Drop for BackgroundCluster {
                     let _ = server.kill();
                     let _ = server.wait();
                 }
-                thread::sleep(LOOK_AGAIN);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         self.cluster_dir.remove_if_temporary(&self.output);

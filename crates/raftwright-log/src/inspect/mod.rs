@@ -44,7 +44,7 @@ use snapshots::snapshot_list_error;
 pub use snapshots::snapshots_of;
 
 /// Highest number of passes; without agreement the last one counts.
-const LOOKS_MAX: usize = 8;
+const PASSES_MAX: usize = 8;
 
 /// Result of reading a data directory without changing it: identity, log, snapshots and damage.
 #[derive(Debug)]
@@ -177,7 +177,7 @@ pub fn inspect(
             Ok(inspection) => inspection.unconfirmed_findings(),
             Err(error) => vec![error.to_string()],
         };
-        if troubles.is_empty() || before.as_ref() == Some(&troubles) || looks == LOOKS_MAX {
+        if troubles.is_empty() || before.as_ref() == Some(&troubles) || looks == PASSES_MAX {
             return found;
         }
         before = Some(troubles);

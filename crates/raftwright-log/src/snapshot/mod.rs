@@ -7,7 +7,7 @@
 //! them. Files are written under temporary names, synced, and renamed. A snapshot's own name comes
 //! last, so that every file it refers to is durable before it.
 
-mod look;
+mod inspect;
 mod reader;
 mod receiver;
 mod save;
@@ -26,7 +26,7 @@ use crate::error::{SnapshotError, is_full};
 use crate::format::le;
 use section::{EndSection, FileId, FileKind, SectionReader};
 
-pub use look::InspectedSnapshot;
+pub use inspect::InspectedSnapshot;
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
 pub use writer::SnapshotWriter;

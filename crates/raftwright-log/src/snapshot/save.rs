@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use raftwright_core::LogId;
 
-use super::section::SectionWriter;
-use super::section::{FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader};
+use super::section::{
+    FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader, SectionWriter,
+};
 use super::writer::write_part_list;
 use super::{PartRow, SnapshotPart, SnapshotReader, Snapshots};
 use crate::disk::{Disk, remove_file_if_exists};
@@ -15,7 +16,7 @@ use crate::error::{SnapshotError, is_full};
 use crate::snapshot::ReadProgress;
 
 /// Highest number of attempts. The list of snapshots is read again if it changed during one.
-const LOOKS_MAX: usize = 8;
+const PASSES_MAX: usize = 8;
 
 impl Snapshots {
     /// Saves the newest sound snapshot as the file `name` on the disk `to`, replacing an existing
@@ -42,7 +43,7 @@ impl Snapshots {
                     Err(fault) => faults.push(fault),
                 }
             }
-            if look == LOOKS_MAX || self.list()? == ids {
+            if look == PASSES_MAX || self.list()? == ids {
                 return faults.into_iter().next().map_or(Ok(None), Err);
             }
         }

@@ -13,7 +13,7 @@ const SECTOR: usize = 512;
 const LAST: LogId = LogId::new(251, 1);
 
 /// A disk right after its last write.
-struct Scene {
+struct Fixture {
     disk: MemDisk,
     segment: String,
     /// The segment before that write.
@@ -21,7 +21,7 @@ struct Scene {
     written: Range<usize>,
 }
 
-impl Scene {
+impl Fixture {
     fn new(layout: Layout, is_reused: bool, last: Write) -> Self {
         let disk = MemDisk::default();
         let (_dir, mut log) = open(&disk, 1).unwrap();
@@ -69,10 +69,10 @@ fn has_or_misses_last_entry(log: &RecoveredLog) -> bool {
 #[test]
 fn no_torn_write_counts_as_a_loss() {
     for is_reused in [false, true] {
-        let scene = Scene::with_entry(Layout::Trailers, is_reused);
+        let fixture = Fixture::with_entry(Layout::Trailers, is_reused);
         for missing in 1..=u8::MAX {
-            let disk = scene.changed(|page| {
-                let old = scene.before[scene.written.clone()].chunks(SECTOR);
+            let disk = fixture.changed(|page| {
+                let old = fixture.before[fixture.written.clone()].chunks(SECTOR);
                 for (number, (sector, old)) in page.chunks_mut(SECTOR).zip(old).enumerate() {
                     if missing >> number & 1 == 1 {
                         sector.copy_from_slice(old);
@@ -88,9 +88,9 @@ fn no_torn_write_counts_as_a_loss() {
 fn no_flipped_bit_passes_for_a_torn_write() {
     for layout in [Layout::Plain, Layout::Trailers] {
         for is_reused in [false, true] {
-            let scene = Scene::with_entry(layout, is_reused);
+            let fixture = Fixture::with_entry(layout, is_reused);
             for at in (0..160).chain((160..PAGE).step_by(23)) {
-                let log = start(&scene.changed(|page| page[at] ^= 1 << (at % 8)));
+                let log = start(&fixture.changed(|page| page[at] ^= 1 << (at % 8)));
                 assert!(has_or_misses_last_entry(&log), "{layout:?} {is_reused} {at}");
             }
         }
@@ -100,11 +100,11 @@ fn no_flipped_bit_passes_for_a_torn_write() {
 #[test]
 fn no_overwritten_sectors_pass_for_a_torn_write() {
     for is_reused in [false, true] {
-        let scene = Scene::with_entry(Layout::Trailers, is_reused);
+        let fixture = Fixture::with_entry(Layout::Trailers, is_reused);
         for first in 0..8 {
             for end in first + 1..=8 {
                 let log =
-                    start(&scene.changed(|page| page[first * SECTOR..end * SECTOR].fill(0x5a)));
+                    start(&fixture.changed(|page| page[first * SECTOR..end * SECTOR].fill(0x5a)));
                 assert!(has_or_misses_last_entry(&log), "{is_reused} {first}..{end}");
             }
         }
@@ -113,7 +113,7 @@ fn no_overwritten_sectors_pass_for_a_torn_write() {
 
 #[test]
 fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
-    let disk = Scene::with_entry(Layout::Trailers, false).changed(|page| page[300] ^= 1);
+    let disk = Fixture::with_entry(Layout::Trailers, false).changed(|page| page[300] ^= 1);
     for (seed, writes) in [(2, 0), (3, 1), (4, 20), (5, 0)] {
         let (_dir, mut log) = open(&disk, seed).unwrap();
         assert_eq!(log.recovered.lost_through, Some(LAST));
@@ -143,11 +143,11 @@ fn old_damage_in_a_reused_segment_is_no_new_loss() {
 
 #[test]
 fn a_vote_survives_one_damaged_copy_and_is_never_forgotten() {
-    let scene = Scene::new(Layout::Trailers, false, vote(2, Some(3)));
+    let fixture = Fixture::new(Layout::Trailers, false, vote(2, Some(3)));
     for copy in [0, PAGE] {
-        let log = start(&scene.changed(|pages| pages[copy + 90] ^= 1));
+        let log = start(&fixture.changed(|pages| pages[copy + 90] ^= 1));
         assert_eq!(log.hard_state.voted_for, Some(NodeId(3)));
     }
-    let both = scene.changed(|pages| pages.chunks_mut(PAGE).for_each(|page| page[90] ^= 1));
+    let both = fixture.changed(|pages| pages.chunks_mut(PAGE).for_each(|page| page[90] ^= 1));
     assert!(matches!(open(&both, 2), Err(OpenError::Damaged { .. })));
 }

@@ -14,7 +14,7 @@ const HARD_STATE: u16 = 2;
 
 /// A log with two full segments and a third one. The last commit is a vote and two entries of 5000
 /// bytes. No ATTEST block follows it.
-struct Scene {
+struct Fixture {
     disk: MemDisk,
     last: u64,
     /// The segments in use, oldest first.
@@ -29,7 +29,7 @@ fn fill(writer: &mut LogWriter, first: u64, count: u64) {
     }
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let disk = MemDisk::default();
         let (_dir, mut log) = open(&disk, 1).unwrap();
@@ -116,23 +116,23 @@ fn damaged(
 
 #[test]
 fn the_test_directories_are_as_described() {
-    let scene = Scene::new();
-    assert_eq!(scene.segments.len(), 3);
-    assert_eq!(scene.last_commit().map(|block| block.flags), [HARD_STATE, HARD_STATE, ENTRIES]);
-    assert!(scene.tail.len() > 5, "{:?}", scene.tail);
-    scene.whole(&scene.disk, "undamaged");
-    let attested = Scene::attested();
+    let fixture = Fixture::new();
+    assert_eq!(fixture.segments.len(), 3);
+    assert_eq!(fixture.last_commit().map(|block| block.flags), [HARD_STATE, HARD_STATE, ENTRIES]);
+    assert!(fixture.tail.len() > 5, "{:?}", fixture.tail);
+    fixture.whole(&fixture.disk, "undamaged");
+    let attested = Fixture::attested();
     attested.whole(&attested.disk, "undamaged and attested");
 }
 
 #[test]
 fn a_flipped_bit_in_a_block_that_later_blocks_prove_is_damage() {
-    let scene = Scene::new();
-    let name = scene.newest();
-    for block in [&scene.tail[0], &scene.tail[2]] {
+    let fixture = Fixture::new();
+    let name = fixture.newest();
+    for block in [&fixture.tail[0], &fixture.tail[2]] {
         for (field, at, length) in BLOCK_FIELDS {
             for byte in at..at + length {
-                let disk = scene.with(name, |segment| flip(segment, block.offset + byte));
+                let disk = fixture.with(name, |segment| flip(segment, block.offset + byte));
                 let case = format!("{field} byte {byte}");
                 let (first, last) = damaged(&disk, name, block.offset, &case);
                 assert_eq!(first, Some(Index(block.first)), "{case}");
@@ -140,7 +140,7 @@ fn a_flipped_bit_in_a_block_that_later_blocks_prove_is_damage() {
             }
         }
         for byte in [128, 128 + 32, 128 + block.body - 1] {
-            let disk = scene.with(name, |segment| flip(segment, block.offset + byte));
+            let disk = fixture.with(name, |segment| flip(segment, block.offset + byte));
             damaged(&disk, name, block.offset, &format!("body byte {byte}"));
         }
     }
@@ -148,13 +148,13 @@ fn a_flipped_bit_in_a_block_that_later_blocks_prove_is_damage() {
 
 #[test]
 fn a_flipped_bit_in_a_block_that_the_next_segment_certifies_is_damage() {
-    let scene = Scene::new();
-    let name = &scene.segments[1];
-    let blocks = format::blocks(&scene.disk.read(name));
+    let fixture = Fixture::new();
+    let name = &fixture.segments[1];
+    let blocks = format::blocks(&fixture.disk.read(name));
     // The first block, one in the middle, the last one with entries, and the SEAL block.
     for block in [&blocks[0], &blocks[4], &blocks[blocks.len() - 2], &blocks[blocks.len() - 1]] {
         for (field, at, length) in BLOCK_FIELDS {
-            let disk = scene.with(name, |segment| flip(segment, block.offset + at + length - 1));
+            let disk = fixture.with(name, |segment| flip(segment, block.offset + at + length - 1));
             damaged(&disk, name, block.offset, field);
         }
     }
@@ -171,61 +171,61 @@ fn exchange(segment: &mut [u8], block: &BlockPlace) {
 
 #[test]
 fn a_valid_block_that_does_not_match_the_next_one_is_damage() {
-    let scene = Scene::new();
-    let (name, block) = (scene.newest(), &scene.tail[2]);
-    let disk = scene.with(name, |segment| exchange(segment, block));
+    let fixture = Fixture::new();
+    let (name, block) = (fixture.newest(), &fixture.tail[2]);
+    let disk = fixture.with(name, |segment| exchange(segment, block));
     damaged(&disk, name, block.offset + block.length, "in the newest segment");
-    let name = &scene.segments[1];
-    let last = format::blocks(&scene.disk.read(name)).pop().unwrap();
-    let disk = scene.with(name, |segment| exchange(segment, &last));
+    let name = &fixture.segments[1];
+    let last = format::blocks(&fixture.disk.read(name)).pop().unwrap();
+    let disk = fixture.with(name, |segment| exchange(segment, &last));
     damaged(&disk, name, last.offset + last.length, "the last of a segment");
 }
 
 #[test]
 fn a_flipped_bit_in_the_last_block_cuts_it_and_says_so() {
-    let scene = Scene::new();
-    let [_, _, last] = scene.last_commit();
+    let fixture = Fixture::new();
+    let [_, _, last] = fixture.last_commit();
     let vote = HardState { term: Term(2), voted_for: Some(NodeId(2)) };
     for (field, at, length) in BLOCK_FIELDS {
         for byte in at..at + length {
-            let disk = scene.with(scene.newest(), |segment| flip(segment, last.offset + byte));
-            assert_eq!(scene.cut(&disk, last.first - 1, true, field), vote);
+            let disk = fixture.with(fixture.newest(), |segment| flip(segment, last.offset + byte));
+            assert_eq!(fixture.cut(&disk, last.first - 1, true, field), vote);
         }
     }
     for byte in [128, PAGE + 5, 128 + last.body - 1] {
-        let disk = scene.with(scene.newest(), |segment| flip(segment, last.offset + byte));
-        assert_eq!(scene.cut(&disk, last.first - 1, true, "body"), vote);
+        let disk = fixture.with(fixture.newest(), |segment| flip(segment, last.offset + byte));
+        assert_eq!(fixture.cut(&disk, last.first - 1, true, "body"), vote);
     }
 }
 
 #[test]
 fn damage_of_an_attested_last_block_is_detected() {
-    let scene = Scene::attested();
-    for block in scene.last_commit() {
+    let fixture = Fixture::attested();
+    for block in fixture.last_commit() {
         for (field, at, length) in BLOCK_FIELDS {
-            let disk =
-                scene.with(scene.newest(), |segment| flip(segment, block.offset + at + length - 1));
-            damaged(&disk, scene.newest(), block.offset, field);
+            let disk = fixture
+                .with(fixture.newest(), |segment| flip(segment, block.offset + at + length - 1));
+            damaged(&disk, fixture.newest(), block.offset, field);
         }
     }
-    let attest = scene.tail.last().unwrap();
-    let disk = scene.with(scene.newest(), |segment| flip(segment, attest.offset + 9));
-    scene.cut(&disk, scene.last, true, "the ATTEST block contains no data");
+    let attest = fixture.tail.last().unwrap();
+    let disk = fixture.with(fixture.newest(), |segment| flip(segment, attest.offset + 9));
+    fixture.cut(&disk, fixture.last, true, "the ATTEST block contains no data");
 }
 
 #[test]
 fn one_damaged_page_never_loses_a_vote() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let vote = HardState { term: Term(2), voted_for: Some(NodeId(2)) };
-    let [one, two, _] = scene.last_commit();
+    let [one, two, _] = fixture.last_commit();
     for copy in [&one, &two] {
         for (field, at, length) in BLOCK_FIELDS {
-            let disk =
-                scene.with(scene.newest(), |segment| flip(segment, copy.offset + at + length - 1));
-            assert_eq!(scene.cut(&disk, one.first - 1, true, field), vote, "{field}");
+            let disk = fixture
+                .with(fixture.newest(), |segment| flip(segment, copy.offset + at + length - 1));
+            assert_eq!(fixture.cut(&disk, one.first - 1, true, field), vote, "{field}");
         }
-        let disk = scene.with(scene.newest(), |s| s[copy.offset..copy.offset + PAGE].fill(0));
-        assert_eq!(scene.cut(&disk, one.first - 1, true, "zeroed"), vote);
+        let disk = fixture.with(fixture.newest(), |s| s[copy.offset..copy.offset + PAGE].fill(0));
+        assert_eq!(fixture.cut(&disk, one.first - 1, true, "zeroed"), vote);
     }
 }
 
@@ -250,90 +250,90 @@ fn a_header_page_of_an_interrupted_start_is_ignored() {
 
 #[test]
 fn one_valid_copy_of_a_header_is_sufficient() {
-    let scene = Scene::new();
-    for name in &scene.segments {
+    let fixture = Fixture::new();
+    for name in &fixture.segments {
         for (field, at, length) in SEGMENT_FIELDS {
             for copy in [0, PAGE] {
-                let disk = scene.with(name, |segment| flip(segment, copy + at + length - 1));
-                scene.whole(&disk, field);
+                let disk = fixture.with(name, |segment| flip(segment, copy + at + length - 1));
+                fixture.whole(&disk, field);
             }
-            let disk = scene.with(name, |segment| {
+            let disk = fixture.with(name, |segment| {
                 flip(segment, at);
                 flip(segment, PAGE + at);
             });
             damaged(&disk, name, 0, field);
         }
-        let disk = scene.with(name, |segment| segment[..PAGE].fill(0));
-        scene.whole(&disk, "first copy zeroed");
-        let disk = scene.with(name, |segment| segment.copy_within(PAGE..DATA, 0));
-        scene.whole(&disk, "a copy written over the other");
+        let disk = fixture.with(name, |segment| segment[..PAGE].fill(0));
+        fixture.whole(&disk, "first copy zeroed");
+        let disk = fixture.with(name, |segment| segment.copy_within(PAGE..DATA, 0));
+        fixture.whole(&disk, "a copy written over the other");
     }
 }
 
 #[test]
 fn a_torn_last_commit_is_cut() {
-    let scene = Scene::new();
-    let [one, _, last] = scene.last_commit();
+    let fixture = Fixture::new();
+    let [one, _, last] = fixture.last_commit();
     let end = last.offset + last.length;
     for sector in [512, PAGE] {
         for from in (one.offset..end).step_by(sector) {
-            let disk = scene.with(scene.newest(), |segment| segment[from..end].fill(0));
+            let disk = fixture.with(fixture.newest(), |segment| segment[from..end].fill(0));
             let case = format!("nothing from byte {from} on");
             // The entries end before the block, whose last sectors are padding.
             if from >= last.offset + 128 + last.body {
-                scene.whole(&disk, &case);
+                fixture.whole(&disk, &case);
                 continue;
             }
             // The block of a vote consists only of its header, so it is still complete.
             let empty = from <= last.offset;
-            scene.cut(&disk, one.first - 1, !empty, &case);
+            fixture.cut(&disk, one.first - 1, !empty, &case);
         }
     }
     // The device wrote later pages before earlier ones.
-    let disk = scene.with(scene.newest(), |s| s[one.offset..last.offset + PAGE].fill(0));
-    scene.cut(&disk, one.first - 1, false, "only a body is left");
-    let disk = scene.with(scene.newest(), |segment| segment[one.offset..last.offset].fill(0));
-    scene.cut(&disk, one.first - 1, true, "only the last block is left");
+    let disk = fixture.with(fixture.newest(), |s| s[one.offset..last.offset + PAGE].fill(0));
+    fixture.cut(&disk, one.first - 1, false, "only a body is left");
+    let disk = fixture.with(fixture.newest(), |segment| segment[one.offset..last.offset].fill(0));
+    fixture.cut(&disk, one.first - 1, true, "only the last block is left");
 }
 
 #[test]
 fn blocks_in_wrong_places_are_ignored_or_refused() {
-    let scene = Scene::new();
-    let name = scene.newest();
-    let end = scene.last_commit()[2].offset + scene.last_commit()[2].length;
-    let older = scene.disk.read(&scene.segments[1]);
+    let fixture = Fixture::new();
+    let name = fixture.newest();
+    let end = fixture.last_commit()[2].offset + fixture.last_commit()[2].length;
+    let older = fixture.disk.read(&fixture.segments[1]);
     let stale = format::blocks(&older)[1].offset;
-    let disk = scene.with(name, |segment| {
+    let disk = fixture.with(name, |segment| {
         segment[end..end + PAGE].copy_from_slice(&older[stale..stale + PAGE]);
     });
-    scene.cut(&disk, scene.last, true, "a block of another segment behind the end");
-    let own = scene.tail[2].offset;
-    let disk = scene.with(name, |segment| segment.copy_within(own..own + PAGE, end));
-    scene.cut(&disk, scene.last, true, "an own block behind the end");
-    let other = scene.tail[1].offset;
-    let disk = scene.with(name, |segment| segment.copy_within(own..own + PAGE, other));
+    fixture.cut(&disk, fixture.last, true, "a block of another segment behind the end");
+    let own = fixture.tail[2].offset;
+    let disk = fixture.with(name, |segment| segment.copy_within(own..own + PAGE, end));
+    fixture.cut(&disk, fixture.last, true, "an own block behind the end");
+    let other = fixture.tail[1].offset;
+    let disk = fixture.with(name, |segment| segment.copy_within(own..own + PAGE, other));
     damaged(&disk, name, other, "an own block over another");
-    let disk = scene.with(name, |segment| {
+    let disk = fixture.with(name, |segment| {
         let page = segment[own..own + PAGE].to_vec();
         segment.copy_within(other..other + PAGE, own);
         segment[other..other + PAGE].copy_from_slice(&page);
     });
     damaged(&disk, name, other, "two blocks swapped");
-    let [_, _, last] = scene.last_commit();
-    let disk = scene.with(name, |segment| {
+    let [_, _, last] = fixture.last_commit();
+    let disk = fixture.with(name, |segment| {
         let page = segment[last.offset + PAGE..last.offset + 2 * PAGE].to_vec();
         segment.copy_within(last.offset + 2 * PAGE..last.offset + 3 * PAGE, last.offset + PAGE);
         segment[last.offset + 2 * PAGE..last.offset + 3 * PAGE].copy_from_slice(&page);
     });
-    scene.cut(&disk, last.first - 1, true, "two body pages of the last block swapped");
+    fixture.cut(&disk, last.first - 1, true, "two body pages of the last block swapped");
 }
 
 #[test]
 fn zeroed_pages() {
-    let scene = Scene::new();
-    for block in &scene.tail[..4] {
-        let disk = scene.with(scene.newest(), |s| s[block.offset..block.offset + PAGE].fill(0));
-        let (first, last) = damaged(&disk, scene.newest(), block.offset, "zeroed");
+    let fixture = Fixture::new();
+    for block in &fixture.tail[..4] {
+        let disk = fixture.with(fixture.newest(), |s| s[block.offset..block.offset + PAGE].fill(0));
+        let (first, last) = damaged(&disk, fixture.newest(), block.offset, "zeroed");
         assert_eq!(first, Some(Index(block.first)));
         assert_eq!(
             last,
@@ -345,42 +345,42 @@ fn zeroed_pages() {
 
 #[test]
 fn missing_and_truncated_files_are_detected() {
-    let scene = Scene::new();
-    for name in &scene.segments {
+    let fixture = Fixture::new();
+    for name in &fixture.segments {
         for length in [0, 100, PAGE, 32 << 10, (64 << 10) - 1, (64 << 10) - PAGE] {
-            let disk = scene.with(name, |segment| segment.truncate(length));
+            let disk = fixture.with(name, |segment| segment.truncate(length));
             damaged(&disk, name, 0, &format!("{name} cut to {length}"));
         }
     }
-    for (at, name) in scene.segments.iter().enumerate() {
-        let disk = scene.disk.fork();
+    for (at, name) in fixture.segments.iter().enumerate() {
+        let disk = fixture.disk.fork();
         disk.take_away(name);
-        let newest = at + 1 == scene.segments.len();
+        let newest = at + 1 == fixture.segments.len();
         damaged(&disk, if newest { name } else { "wal" }, 0, name);
     }
-    let disk = scene.disk.fork();
-    scene.segments.iter().for_each(|name| disk.take_away(name));
+    let disk = fixture.disk.fork();
+    fixture.segments.iter().for_each(|name| disk.take_away(name));
     damaged(&disk, "wal", 0, "all segments");
-    let disk = scene.disk.fork();
+    let disk = fixture.disk.fork();
     disk.take_away("NODE");
     damaged(&disk, "NODE", 0, "NODE");
 }
 
 #[test]
 fn a_missing_segment_of_the_last_start_is_detected() {
-    let scene = Scene::attested();
-    drop(open(&scene.disk, 2).unwrap());
-    let newest = format::segments(&scene.disk).pop().unwrap();
-    assert!(!scene.segments.contains(&newest));
-    scene.disk.take_away(&newest);
-    damaged(&scene.disk, "wal", 0, "the newest segment");
+    let fixture = Fixture::attested();
+    drop(open(&fixture.disk, 2).unwrap());
+    let newest = format::segments(&fixture.disk).pop().unwrap();
+    assert!(!fixture.segments.contains(&newest));
+    fixture.disk.take_away(&newest);
+    damaged(&fixture.disk, "wal", 0, "the newest segment");
 }
 
 #[test]
 fn a_copied_or_foreign_segment_is_refused() {
-    let scene = Scene::new();
-    let disk = scene.disk.fork();
-    disk.put("wal/07.seg", disk.read(&scene.segments[0]));
+    let fixture = Fixture::new();
+    let disk = fixture.disk.fork();
+    disk.put("wal/07.seg", disk.read(&fixture.segments[0]));
     damaged(&disk, "wal/07.seg", 0, "a copy");
     let other = MemDisk::default();
     let mut dir = raftwright_log::DataDir::open_seeded(
@@ -395,16 +395,16 @@ fn a_copied_or_foreign_segment_is_refused() {
     )))
     .unwrap();
     drop(dir.open_log(raftwright_testkit::log::small(1)).unwrap());
-    let disk = scene.disk.fork();
+    let disk = fixture.disk.fork();
     disk.put("wal/00.seg", other.read("wal/00.seg"));
     assert!(matches!(open(&disk, 2), Err(OpenError::OtherIdentity { .. })));
 }
 
 #[test]
 fn the_error_for_a_newer_format_names_it() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     for (at, version) in [(8, "2.0"), (16, "1.0 with features 0x2")] {
-        let disk = scene.with(scene.newest(), |segment| {
+        let disk = fixture.with(fixture.newest(), |segment| {
             for copy in [0, PAGE] {
                 segment[copy + at] = 2;
                 let page = &segment[copy..copy + PAGE];
@@ -434,10 +434,10 @@ fn old_bytes_in_a_reused_segment_are_ignored() {
 
 #[test]
 fn opening_twice_changes_nothing_but_the_epoch() {
-    let scene = Scene::new();
-    let mut before = open(&scene.disk, 2).unwrap().1.recovered;
+    let fixture = Fixture::new();
+    let mut before = open(&fixture.disk, 2).unwrap().1.recovered;
     for start in 3..7 {
-        let (_dir, log) = open(&scene.disk, start).unwrap();
+        let (_dir, log) = open(&fixture.disk, start).unwrap();
         let mut now = log.recovered.clone();
         assert_eq!(now.boot.epoch, before.boot.epoch + 1);
         assert_ne!(now.boot.nonce, before.boot.nonce);

@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
-use raftwright_etcd::Database;
-use raftwright_etcd::Method;
 use raftwright_etcd::messages::SnapshotResponse;
-use raftwright_etcd::new_token_key;
+use raftwright_etcd::{Database, Method, new_token_key};
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;

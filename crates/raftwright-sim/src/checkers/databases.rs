@@ -14,7 +14,7 @@ impl Checkers {
     }
 
     /// Reads a server's database again. Returns `true` if it has changed.
-    pub(crate) fn look_at_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
+    pub(crate) fn inspect_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
         let durable = sim_disk.durable_files(|name| name == DATABASE);
         let (seen, at) = self.databases.entry(host).or_default();
         if seen.is_same(&durable) {
@@ -26,7 +26,7 @@ impl Checkers {
 
     /// Checks the database of a running member, which may have been committed. Returns `true` if it was.
     pub(crate) fn check_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
-        if !self.look_at_database(host, sim_disk) {
+        if !self.inspect_database(host, sim_disk) {
             return false;
         }
         let at = self.entry_in_database(host);

@@ -186,7 +186,7 @@ impl Process {
             Action::Answer { request, reply } => {
                 self.local.clients.handle_reply(world.now(), request, *reply);
             }
-            Action::Log(notice) => self.tell(world, &notice),
+            Action::Log(notice) => self.log_notice(world, &notice),
             Action::LogRefusal(refused) => {
                 world.trace(format_args!("{}: {refused}", self.address));
                 world.checkers.probe(Probe::HelloRefused);
@@ -208,7 +208,7 @@ impl Process {
     }
 
     /// Adds a notice to the trace. The clients inside the process learn of a new leader from it.
-    fn tell(&mut self, world: &mut World, notice: &Notice) {
+    fn log_notice(&mut self, world: &mut World, notice: &Notice) {
         if matches!(notice, Notice::Leads { .. }) {
             self.local.clients.handle_new_leader(world.now());
         }
@@ -222,7 +222,7 @@ impl Process {
         if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
             return world.checkers.fail("conversation", what);
         }
-        world.checkers.probe(Probe::NonsenseRefused);
+        world.checkers.probe(Probe::ProtocolErrorRefused);
         world.trace(format_args!("{what}"));
     }
 

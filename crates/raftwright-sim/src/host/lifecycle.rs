@@ -162,7 +162,7 @@ impl ProcessResources {
         world.checkers.probe_if(log.recovered.last_index > last, Probe::RepairKeepsState);
         record_misdirected_write(world, self.index, &self.sim_disk);
         probe_newest_segment(world, &self.sim_disk);
-        world.checkers.look_at_database(self.index, &self.sim_disk);
+        world.checkers.inspect_database(self.index, &self.sim_disk);
         match load_state(&log.recovered, &log.snapshots, &mut machine) {
             Ok(damaged) => {
                 self.sim_disk.clear_read_errors();

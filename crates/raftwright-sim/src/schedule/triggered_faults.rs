@@ -10,7 +10,7 @@ use crate::network::{LinkFault, Participant, WireEnd};
 use crate::world::clock::ScheduledEvent;
 
 /// Time between two checks for a trigger, in milliseconds.
-const LOOK_EVERY: u64 = 10;
+const POLL_INTERVAL: u64 = 10;
 
 /// Result of a triggered fault: a description of what was done, and the next trigger, if the fault
 /// has several steps.
@@ -78,7 +78,7 @@ impl Cluster {
             let time_limit = 8 * self.world.settings.t;
             (fault.trigger, fault.until) = (next, self.world.time() + time_limit);
         }
-        let pause = if fault.trigger.is_short() { 1 } else { LOOK_EVERY };
+        let pause = if fault.trigger.is_short() { 1 } else { POLL_INTERVAL };
         self.world.injected_faults.triggered_faults.insert(number, fault);
         self.world.clock.schedule_after(pause, ScheduledEvent::CheckTrigger(number));
     }

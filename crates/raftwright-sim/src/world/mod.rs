@@ -338,7 +338,7 @@ impl World {
         };
         let known = self.checkers.last_commit_known_to(receiver);
         let said = byzantine::false_message_for(frame, known, &mut self.random)?;
-        self.checkers.probe(Probe::NonsenseSaid);
+        self.checkers.probe(Probe::ProtocolErrorSent);
         Some(said)
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::scene::Scene;
+use super::fixture::Fixture;
 use crate::log::MemDisk;
 use crate::log::format::PAGE;
 
@@ -73,15 +73,15 @@ impl fmt::Display for Change {
     }
 }
 
-fn segment_names(scene: &Scene) -> Vec<String> {
-    scene.image.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
+fn segment_names(fixture: &Fixture) -> Vec<String> {
+    fixture.image.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
 }
 
 /// Each page is zeroed, swapped with every other page, and restored to each earlier state.
-pub fn page_changes(scene: &Scene) -> Vec<Change> {
+pub fn page_changes(fixture: &Fixture) -> Vec<Change> {
     let (mut changes, mut pages) = (Vec::new(), Vec::new());
-    for name in segment_names(scene) {
-        let count = scene.image.contents(&name).unwrap().len() / PAGE;
+    for name in segment_names(fixture) {
+        let count = fixture.image.contents(&name).unwrap().len() / PAGE;
         pages.extend((0..count).map(|page| (name.clone(), page)));
     }
     for (at, (file, page)) in pages.iter().enumerate() {
@@ -95,7 +95,7 @@ pub fn page_changes(scene: &Scene) -> Vec<Change> {
         };
         changes.extend(pages[at + 1..].iter().map(swap));
     }
-    for (file, page, bytes) in scene.older.clone() {
+    for (file, page, bytes) in fixture.older.clone() {
         changes.push(Change::Page { file, page, what: "as it was before", bytes });
     }
     changes
@@ -103,16 +103,16 @@ pub fn page_changes(scene: &Scene) -> Vec<Change> {
 
 /// Each file is truncated at every page (NODE at every byte), extended and removed, and segments
 /// are exchanged.
-pub fn file_changes(scene: &Scene) -> Vec<Change> {
+pub fn file_changes(fixture: &Fixture) -> Vec<Change> {
     let mut changes = Vec::new();
-    for file in scene.image.names() {
-        let length = scene.image.contents(&file).unwrap().len();
+    for file in fixture.image.names() {
+        let length = fixture.image.contents(&file).unwrap().len();
         let step = if file == "NODE" || file.starts_with("snap/") { 1 } else { PAGE };
         let lengths = (0..length).step_by(step).chain([length - 1, length + PAGE, 2 * length]);
         changes.extend(lengths.map(|bytes| Change::Length { file: file.clone(), bytes }));
         changes.push(Change::Remove { file });
     }
-    let segments = segment_names(scene);
+    let segments = segment_names(fixture);
     for (at, one) in segments.iter().enumerate() {
         let exchange = |other: &String| Change::Exchange { one: one.clone(), other: other.clone() };
         changes.extend(segments[at + 1..].iter().map(exchange));
@@ -121,8 +121,8 @@ pub fn file_changes(scene: &Scene) -> Vec<Change> {
 }
 
 /// A selection of the changes of pages and files, for a slower reader.
-pub fn samples(scene: &Scene, step: usize) -> Vec<Change> {
-    let pages = page_changes(scene);
-    let files = file_changes(scene);
+pub fn samples(fixture: &Fixture, step: usize) -> Vec<Change> {
+    let pages = page_changes(fixture);
+    let files = file_changes(fixture);
     pages.into_iter().step_by(step * 3).chain(files.into_iter().step_by(step)).collect()
 }

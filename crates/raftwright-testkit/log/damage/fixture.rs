@@ -11,7 +11,7 @@ use crate::log::format::{self, PAGE};
 use crate::log::model::{Model, entries, vote};
 use crate::log::{CloneDisk, MemDisk, holder, identity};
 
-pub struct Scene {
+pub struct Fixture {
     pub name: &'static str,
     pub image: MemDisk,
     pub layout: Layout,
@@ -172,7 +172,7 @@ impl History {
         self.write(&[vote(term, Some(2)), peers, cut]);
     }
 
-    fn scene(mut self, name: &'static str, unproven: usize) -> Scene {
+    fn fixture(mut self, name: &'static str, unproven: usize) -> Fixture {
         // A spare segment that was never used.
         self.log.take().unwrap().1.spares.make(32 << 10).unwrap();
         let image = self.disk.fork();
@@ -204,13 +204,13 @@ impl History {
         assert_eq!(recovered.peers, self.acked.peers);
         assert!(!recovered.is_tail_cut);
         let unproven = layout.newest().blocks.len() - unproven;
-        Scene { name, image, layout, recovered, unproven, older }
+        Fixture { name, image, layout, recovered, unproven, older }
     }
 }
 
 /// All directories. The newest segment was empty before, was reused, or follows a full one. The
 /// last commit may be followed by an ATTEST block.
-pub fn scenes() -> Vec<Scene> {
+pub fn fixtures() -> Vec<Fixture> {
     let build = |name, begin: fn(&mut History), attested: bool| {
         let mut history = History::new();
         begin(&mut history);
@@ -219,10 +219,10 @@ pub fn scenes() -> Vec<Scene> {
             history.attest();
         }
         // The last commit consists of two votes, peers, and entries.
-        let scene = history.scene(name, if attested { 1 } else { 4 });
-        let used = scene.image.contents(&scene.layout.newest().name).unwrap()[92] != 0;
+        let fixture = history.fixture(name, if attested { 1 } else { 4 });
+        let used = fixture.image.contents(&fixture.layout.newest().name).unwrap()[92] != 0;
         assert_eq!(used, name.starts_with("recycled"), "{name}");
-        scene
+        fixture
     };
     vec![
         build("fresh", History::two_starts, false),

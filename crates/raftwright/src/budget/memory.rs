@@ -155,7 +155,7 @@ impl Drop for Charge {
 impl OverBudget {
     /// Returns `true` if the connection is not authenticated, and would have room otherwise.
     #[must_use]
-    pub const fn is_for_stranger(&self) -> bool {
+    pub const fn is_unauthenticated(&self) -> bool {
         self.budget.is_none()
     }
 }

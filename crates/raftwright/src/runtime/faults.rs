@@ -107,8 +107,12 @@ impl FaultState {
                 })
             }
             ReactorEvent::Frames { connection, ref frames } => {
-                if matches!(frames.first(), Some(Frame::Hello(hello)) if hello.role != Role::Client)
-                {
+                let is_peer = match frames.first() {
+                    Some(Frame::Hello(hello)) => hello.role != Role::Client,
+                    Some(Frame::DialledBack { .. }) => true,
+                    _ => false,
+                };
+                if is_peer {
                     self.add_peer(connection);
                 }
                 if self.faults == Faults::default() || !self.peers.contains(&connection) {

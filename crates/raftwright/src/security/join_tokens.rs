@@ -107,7 +107,7 @@ impl JoinTokens {
 }
 
 /// Asks a server for a join token with which this many machines or people can get the secret of a user.
-/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Blocks for up to five seconds.
+/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Blocks for up to 15 seconds.
 /// A join token is valid for a second at least, and for a year at most. A server keeps the last 100.
 ///
 /// # Errors

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::logins::{ask, require_logins};
-use raftwright_testkit::e2e::{Company, Scene, Server, free_ports, http};
+use raftwright_testkit::e2e::{Ca, Server, TestDir, free_ports, http};
 
 use super::browser::Browser;
 use super::contrast::faint_texts;
@@ -48,8 +48,8 @@ fn check_looks(browser: &Browser, name: &str) {
 
 #[test]
 fn the_page_shows_keys_with_their_history_and_their_leases() {
-    let (browser, scene) = (Browser::open(), Scene::new());
-    let (_server, port) = start_raft(&scene);
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
     let config = |size: u8| format!(r#"{{"id":12345678901234567890,"size":{size},"tags":[]}}"#);
     put(port, "", "app/config", &config(1));
     put(port, "", "huge", &"line\n".repeat(250_000));
@@ -116,8 +116,8 @@ fn open_top(browser: &Browser) {
 
 #[test]
 fn the_page_shows_the_load_and_the_sizes() {
-    let (browser, scene) = (Browser::open(), Scene::new());
-    let (_server, port) = start_raft(&scene);
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
     browser.use_laptop();
     browser.go(&format!("http://localhost:{port}/"));
     let _watch = etcd::open(port, "watch", r#"{"create_request":{"key":"/registry/pods/a"}}"#);
@@ -141,8 +141,8 @@ fn the_page_shows_the_load_and_the_sizes() {
 
 #[test]
 fn keys_and_values_are_never_markup() {
-    let (browser, scene) = (Browser::open(), Scene::new());
-    let (_server, port) = start_raft(&scene);
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
     let evil = "\"'><img id=evil src=x onerror=alert(1)><script>alert(1)<\\/script>";
     let key = format!("{evil}\u{202e}");
     ask(port, "", "lease/grant", r#"{"ID":1,"TTL":7200}"#);
@@ -218,21 +218,21 @@ pub(super) fn attack(browser: &Browser, page: &str) {
 }
 
 /// Starts a server that also speaks https, and so HTTP/2 with a browser.
-fn start_with_https(scene: &Scene) -> (Server, u16) {
-    Company::create(scene).issue("server", "DNS:localhost", 9);
+fn start_with_https(test_dir: &TestDir) -> (Server, u16) {
+    Ca::create(test_dir).issue("server", "DNS:localhost", 9);
     let [own, port] = free_ports();
-    let mut server = Server::new(scene, &format!(":{own}"), own);
+    let mut server = Server::new(test_dir, &format!(":{own}"), own);
     let [cert, key] =
-        ["server.pem", "server.key"].map(|file| scene.join(file).display().to_string());
+        ["server.pem", "server.key"].map(|file| test_dir.join(file).display().to_string());
     server.add_arguments(&["--http", &format!(":{port}"), "--cert", &cert, "--key", &key]);
-    server.start(scene).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server leads");
     (server, port)
 }
 
 #[test]
 fn other_sites_can_neither_read_nor_write() {
-    let (browser, scene) = (Browser::open(), Scene::new());
-    let (_server, port) = start_with_https(&scene);
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_with_https(&test_dir);
     for scheme in ["http", "https"] {
         attack(&browser, &format!("{scheme}://localhost:{port}/"));
         // The other site has made its own name resolve to this machine.
@@ -257,8 +257,8 @@ fn shows_nothing_of(browser: &Browser, text: &str) {
 
 #[test]
 fn a_login_has_the_rights_of_its_user_until_it_ends() {
-    let (browser, scene) = (Browser::open(), Scene::new());
-    let (_server, port) = start_with_https(&scene);
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_with_https(&test_dir);
     put(port, "", "team/app/colour", "violet");
     put(port, "", "team/secret", "secret");
     let root = require_logins(port, "team/app/");

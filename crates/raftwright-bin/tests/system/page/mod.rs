@@ -6,8 +6,7 @@ mod dev;
 mod keys;
 mod learn;
 
-use raftwright_testkit::e2e::Cluster;
-use raftwright_testkit::e2e::http;
+use raftwright_testkit::e2e::{Cluster, http};
 
 use browser::Browser;
 

@@ -4,8 +4,7 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
-use clap::{Command, FromArgMatches};
+use clap::{Args, Command, FromArgMatches};
 use raftwright::{JoinToken, LocalUsers};
 use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
@@ -18,10 +17,9 @@ use crate::host::environment::without_empty_variables;
 use crate::host::select::{FlagNames, MODERN};
 use crate::source::SourceArgs;
 use crate::usage::describe_parse_error;
-use crate::values::parse_boolean_variable;
 use crate::values::{
-    Addresses, address, addresses, duration, election_timeout, named, parse_byte_size,
-    parse_client_url, parse_interval, parse_member_name,
+    Addresses, address, addresses, duration, election_timeout, named, parse_boolean_variable,
+    parse_byte_size, parse_client_url, parse_interval, parse_member_name,
 };
 
 #[derive(Debug, PartialEq, Args)]
@@ -65,12 +63,6 @@ type HttpAddresses = Vec<HttpAddress>;
 
 fn http_addresses(text: &str) -> Result<HttpAddresses, String> {
     text.split(',').map(|address| address.trim().parse()).collect()
-}
-
-fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
-    let values = T::value_variants().iter().filter_map(T::to_possible_value);
-    let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
-    T::from_str(text, false).map_err(|_| format!("expected one of {}", names.join(", ")))
 }
 
 fn thread_count(text: &str) -> Result<NonZero<usize>, String> {

@@ -10,8 +10,7 @@ use raftwright::users::UsersView;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
 use raftwright_server::replica::Machine;
-use raftwright_store::Store;
-use raftwright_store::StoreStatus;
+use raftwright_store::{Store, StoreStatus};
 use serde_json::{Value, json};
 
 use crate::errors::Problem;

@@ -1,8 +1,7 @@
 //! What `raft status` and `raft why` say about a store that accepts no writes: a standby, or a fenced one.
 
 use raftwright_etcd::date_ms;
-use raftwright_protocol::{Consistency, NodeStatus};
-use raftwright_store::Store;
+use raftwright_protocol::Consistency;
 use raftwright_store::StoreStatus;
 use raftwright_store::standby::{Phase, Standby};
 use serde_json::{Value, json};

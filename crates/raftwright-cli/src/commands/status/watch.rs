@@ -16,7 +16,7 @@ use crate::output::{Format, Printer, is_still_open};
 /// Repeats a report until the user stops it. Returns the last one. `text` formats it for a terminal, and `document` for
 /// other outputs.
 pub(in crate::commands) fn run<T>(
-    look: impl FnMut() -> Result<T, Problem>,
+    poll: impl FnMut() -> Result<T, Problem>,
     text: impl Fn(&T) -> String,
     document: impl Fn(&T) -> String,
     interval: Duration,
@@ -37,7 +37,7 @@ pub(in crate::commands) fn run<T>(
         )
         .map_err(|problem| problem.hint("check the file or terminal that it is connected to"))
     };
-    let last = repeat_report(look, draw, &stopped, interval);
+    let last = repeat_report(poll, draw, &stopped, interval);
     drop(screen);
     let last = last?;
     if in_place {
@@ -49,13 +49,13 @@ pub(in crate::commands) fn run<T>(
 /// Repeats `look` and `draw` until `stopped` receives a message, or `draw` returns `false` because
 /// the output is closed.
 pub(super) fn repeat_report<T>(
-    mut look: impl FnMut() -> Result<T, Problem>,
+    mut poll: impl FnMut() -> Result<T, Problem>,
     mut draw: impl FnMut(&T) -> Result<bool, Problem>,
     stopped: &Receiver<()>,
     interval: Duration,
 ) -> Result<T, Problem> {
     loop {
-        let seen = look()?;
+        let seen = poll()?;
         if !draw(&seen)? || stopped.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
             return Ok(seen);
         }

@@ -3,8 +3,6 @@
 use raftwright_etcd::top::{Amount, Report};
 use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::{ProblemKind, Reason, ServerReport};
-use raftwright_server::Usage;
-use raftwright_store::Store;
 use raftwright_store::StoreStatus;
 
 use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT};

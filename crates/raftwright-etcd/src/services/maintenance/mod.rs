@@ -13,8 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::Consistency;
-use raftwright_store::StoreStatus;
-use raftwright_store::{Command, Keys, Record, Store};
+use raftwright_store::{Command, Keys, Record, Store, StoreStatus};
 use tokio::time::timeout;
 
 use crate::message::Message;

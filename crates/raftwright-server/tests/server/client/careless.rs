@@ -8,7 +8,7 @@ use raftwright_core::{Index, LogId, Random};
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
 use raftwright_server::sessions::{Admission, Sessions};
 
-use super::bench::Bench;
+use super::fixture::Fixture;
 
 /// A cluster behind one connection. It uses the real session table for its commits. It may lose,
 /// repeat, delay and refuse requests, but all its answers are true.
@@ -79,7 +79,7 @@ fn writes_take_effect_once_and_reported_outcomes_are_correct() {
 /// Runs one client until all its operations have ended. Returns the outcomes that it reported.
 fn run(seed: u64) -> BTreeSet<String> {
     let mut random = Random::new(seed);
-    let mut bench = Bench::new(1 + random.below(3) as usize);
+    let mut fixture = Fixture::new(1 + random.below(3) as usize);
     let mut cluster = Cluster {
         sessions: Sessions::default(),
         index: 0,
@@ -92,28 +92,28 @@ fn run(seed: u64) -> BTreeSet<String> {
     let bad_until = random.below(3) * 4000;
     let mut dials = 0;
     let mut connected = false;
-    while submitted < writes || bench.client.pending() > 0 {
-        let bad = bench.now < bad_until;
+    while submitted < writes || fixture.client.pending() > 0 {
+        let bad = fixture.now < bad_until;
         if submitted < writes && random.below(3) == 0 {
             submitted += 1;
-            bench.write(submitted);
+            fixture.write(submitted);
         }
-        if bench.closes > 0 {
-            (bench.closes, connected) = (0, false);
+        if fixture.closes > 0 {
+            (fixture.closes, connected) = (0, false);
         }
-        if bench.dials.len() > dials {
-            dials = bench.dials.len();
+        if fixture.dials.len() > dials {
+            dials = fixture.dials.len();
             if bad && random.below(2) == 0 {
-                bench.step(&|client, now, out| client.refused(now, "refused", out));
+                fixture.step(&|client, now, out| client.refused(now, "refused", out));
             } else {
-                bench.connect();
+                fixture.connect();
                 connected = true;
             }
         }
-        if connected && !bench.sent.is_empty() {
-            let pick = random.below(bench.sent.len() as u64) as usize;
-            bench.sent.swap(0, pick);
-            serve(&mut bench, &mut cluster, &mut random, bad, &mut connected);
+        if connected && !fixture.sent.is_empty() {
+            let pick = random.below(fixture.sent.len() as u64) as usize;
+            fixture.sent.swap(0, pick);
+            serve(&mut fixture, &mut cluster, &mut random, bad, &mut connected);
         }
         if random.below(20) == 0 && !cluster.held.is_empty() {
             let pick = random.below(cluster.held.len() as u64) as usize;
@@ -123,27 +123,27 @@ fn run(seed: u64) -> BTreeSet<String> {
         if bad && random.below(200) == 0 {
             cluster.expire_all();
         }
-        if !std::mem::take(&mut bench.pings).is_empty() && random.below(4) > 0 {
-            bench.step(&|client, now, out| client.heard(now, out));
+        if !std::mem::take(&mut fixture.pings).is_empty() && random.below(4) > 0 {
+            fixture.step(&|client, now, out| client.heard(now, out));
         }
-        bench.wait(random.below(60));
+        fixture.wait(random.below(60));
     }
     // Requests that are still held are executed at the end.
     for request in std::mem::take(&mut cluster.held) {
         cluster.commit(&request);
     }
-    judge(&bench, &cluster, seed)
+    judge(&fixture, &cluster, seed)
 }
 
 /// Answers the first request in a random way.
 fn serve(
-    bench: &mut Bench,
+    fixture: &mut Fixture,
     cluster: &mut Cluster,
     random: &mut Random,
     bad: bool,
     connected: &mut bool,
 ) {
-    let request = bench.sent[0].1.clone();
+    let request = fixture.sent[0].1.clone();
     let way = if bad { random.below(8) } else { 7 };
     match way {
         // The connection breaks, before or after the commit.
@@ -151,34 +151,34 @@ fn serve(
             if way == 0 {
                 cluster.commit(&request);
             }
-            bench.disconnect();
+            fixture.disconnect();
             *connected = false;
         }
         // Certainly not executed.
-        2 => drop(bench.refuse(Outcome::NotApplied, Reason::NoLeader)),
-        3 => drop(bench.refuse(Outcome::NotApplied, Reason::NotLeader { leader: None })),
+        2 => drop(fixture.refuse(Outcome::NotApplied, Reason::NoLeader)),
+        3 => drop(fixture.refuse(Outcome::NotApplied, Reason::NotLeader { leader: None })),
         // Executed later or never.
         4 | 5 => {
             cluster.held.push(request);
             if way == 4 {
-                bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+                fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
             } else {
-                bench.sent.remove(0);
+                fixture.sent.remove(0);
             }
         }
         6 if random.below(4) == 0 => {
-            bench.refuse(Outcome::NotApplied, Reason::DiskFull);
+            fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
         }
         _ => {
             let answer = cluster.commit(&request);
-            bench.answer(answer);
+            fixture.answer(answer);
         }
     }
 }
 
-fn judge(bench: &Bench, cluster: &Cluster, seed: u64) -> BTreeSet<String> {
+fn judge(fixture: &Fixture, cluster: &Cluster, seed: u64) -> BTreeSet<String> {
     let mut conclusions = BTreeSet::new();
-    for (id, result) in &bench.done {
+    for (id, result) in &fixture.done {
         let command = Bytes::from(id.to_string());
         let (times, at) = cluster.applied.get(&command).copied().unwrap_or_default();
         assert!(times <= 1, "seed {seed}: write {id} was applied {times} times");

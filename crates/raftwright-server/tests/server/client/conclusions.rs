@@ -8,25 +8,25 @@ use raftwright_protocol::{
     WaitCondition, fill,
 };
 
-use super::bench::{Bench, TIMEOUT, name_of, written};
+use super::fixture::{Fixture, TIMEOUT, name_of, written};
 
 #[test]
 fn temporary_refusals_are_retried() {
-    let mut bench = Bench::writing(1, &[1]);
-    let first = bench.refuse(Outcome::NotApplied, Reason::NoLeader);
-    assert!(bench.sent.is_empty() && bench.done.is_empty());
-    assert!(matches!(bench.notices[..], [ClientNotice::Waiting { .. }]));
-    bench.wait(1000);
-    assert_eq!(bench.sent[0].1, first);
-    bench.answer(written(8));
-    assert!(bench.done[&1].is_ok());
+    let mut fixture = Fixture::writing(1, &[1]);
+    let first = fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
+    assert!(fixture.sent.is_empty() && fixture.done.is_empty());
+    assert!(matches!(fixture.notices[..], [ClientNotice::Waiting { .. }]));
+    fixture.wait(1000);
+    assert_eq!(fixture.sent[0].1, first);
+    fixture.answer(written(8));
+    assert!(fixture.done[&1].is_ok());
 }
 
 #[test]
 fn a_definite_refusal_ends_not_applied() {
-    let mut bench = Bench::writing(1, &[1]);
-    bench.refuse(Outcome::NotApplied, Reason::DiskFull);
-    let error = bench.done[&1].as_ref().expect_err("refused");
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+    let error = fixture.done[&1].as_ref().expect_err("refused");
     assert_eq!((error.outcome, &error.reason), (Outcome::NotApplied, &Some(Reason::DiskFull)));
 }
 
@@ -34,151 +34,152 @@ fn a_definite_refusal_ends_not_applied() {
 fn a_request_stays_unknown_after_one_unknown_attempt() {
     for reason in [Reason::DiskFull, Reason::SessionExpired { session: 7 }, Reason::LastMember] {
         // The connection broke.
-        let mut bench = Bench::writing(2, &[1]);
-        bench.disconnect();
-        bench.connect();
-        bench.refuse(Outcome::NotApplied, reason.clone());
-        assert_eq!(bench.outcome(1), Some(Outcome::Unknown), "{reason:?}");
+        let mut fixture = Fixture::writing(2, &[1]);
+        fixture.disconnect();
+        fixture.connect();
+        fixture.refuse(Outcome::NotApplied, reason.clone());
+        assert_eq!(fixture.outcome(1), Some(Outcome::Unknown), "{reason:?}");
         // The server reported an unknown outcome.
-        let mut bench = Bench::writing(1, &[1]);
-        bench.refuse(Outcome::Unknown, Reason::LeaderLost);
-        bench.wait(1000);
-        bench.refuse(Outcome::NotApplied, reason.clone());
-        assert_eq!(bench.outcome(1), Some(Outcome::Unknown), "{reason:?}");
+        let mut fixture = Fixture::writing(1, &[1]);
+        fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+        fixture.wait(1000);
+        fixture.refuse(Outcome::NotApplied, reason.clone());
+        assert_eq!(fixture.outcome(1), Some(Outcome::Unknown), "{reason:?}");
     }
 }
 
 #[test]
 fn a_withdrawn_request_is_reported_as_not_applied() {
-    let mut bench = Bench::writing(1, &[1]);
-    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
-    bench.wait(1000);
-    bench.refuse(Outcome::NotApplied, Reason::Withdrawn { at: Index(9) });
-    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    fixture.wait(1000);
+    fixture.refuse(Outcome::NotApplied, Reason::Withdrawn { at: Index(9) });
+    assert_eq!(fixture.outcome(1), Some(Outcome::NotApplied));
 }
 
 #[test]
 fn an_error_with_an_unknown_outcome_contains_the_request_name() {
-    let mut bench = Bench::writing(1, &[1]);
-    let request = bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+    let mut fixture = Fixture::writing(1, &[1]);
+    let request = fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
     let (session, sequence, _) = name_of(&request);
-    while bench.done.is_empty() {
-        bench.wait(100);
-        if !bench.sent.is_empty() {
-            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+    while fixture.done.is_empty() {
+        fixture.wait(100);
+        if !fixture.sent.is_empty() {
+            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
         }
     }
-    let error = bench.done[&1].as_ref().expect_err("the cluster has no leader");
+    let error = fixture.done[&1].as_ref().expect_err("the cluster has no leader");
     let name = RequestName { session, sequence };
     assert_eq!(error.request.as_deref(), Some(&RequestToken { name, secret: 5 }));
     // A request that was certainly not applied has no name in the error.
-    let mut bench = Bench::writing(1, &[1]);
-    bench.refuse(Outcome::NotApplied, Reason::DiskFull);
-    assert_eq!(bench.done[&1].as_ref().expect_err("refused").request, None);
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
+    assert_eq!(fixture.done[&1].as_ref().expect_err("refused").request, None);
 }
 
 #[test]
 fn an_unknown_request_is_applied_if_a_later_attempt_succeeds() {
-    let mut bench = Bench::writing(1, &[1]);
-    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
-    bench.wait(1000);
-    bench.answer(written(8));
-    assert!(bench.done[&1].is_ok());
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    fixture.wait(1000);
+    fixture.answer(written(8));
+    assert!(fixture.done[&1].is_ok());
 }
 
 #[test]
 fn an_unknown_refusal_and_then_waiting_refusals_end_unknown_at_the_timeout() {
-    let mut bench = Bench::writing(1, &[1]);
-    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
-    while bench.done.is_empty() {
-        bench.wait(100);
-        if !bench.sent.is_empty() {
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.refuse(Outcome::Unknown, Reason::LeaderLost);
+    while fixture.done.is_empty() {
+        fixture.wait(100);
+        if !fixture.sent.is_empty() {
             let busy = Reason::Busy { what: "all".into() };
-            bench.refuse(Outcome::NotApplied, busy);
+            fixture.refuse(Outcome::NotApplied, busy);
         }
     }
-    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+    assert_eq!(fixture.outcome(1), Some(Outcome::Unknown));
 }
 
 #[test]
 fn refused_in_every_attempt_ends_not_applied_at_the_timeout() {
-    let mut bench = Bench::writing(1, &[1]);
-    while bench.done.is_empty() {
-        bench.wait(10);
-        if !bench.sent.is_empty() {
-            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+    let mut fixture = Fixture::writing(1, &[1]);
+    while fixture.done.is_empty() {
+        fixture.wait(10);
+        if !fixture.sent.is_empty() {
+            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
         }
     }
-    assert_eq!(bench.now / 100, TIMEOUT / 100);
-    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
+    assert_eq!(fixture.now / 100, TIMEOUT / 100);
+    assert_eq!(fixture.outcome(1), Some(Outcome::NotApplied));
 }
 
 #[test]
 fn a_timeout_distinguishes_nothing_sent_from_unknown() {
-    let mut bench = Bench::new(1);
-    bench.write(1);
-    bench.wait(TIMEOUT);
-    assert_eq!(bench.outcome(1), Some(Outcome::NotSent));
+    let mut fixture = Fixture::new(1);
+    fixture.write(1);
+    fixture.wait(TIMEOUT);
+    assert_eq!(fixture.outcome(1), Some(Outcome::NotSent));
 
-    let mut bench = Bench::writing(1, &[1]);
-    bench.wait_heard(TIMEOUT);
-    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.wait_heard(TIMEOUT);
+    assert_eq!(fixture.outcome(1), Some(Outcome::Unknown));
     assert_eq!(
-        bench.done[&1].as_ref().expect_err("an error").to_string(),
+        fixture.done[&1].as_ref().expect_err("an error").to_string(),
         "outcome unknown: no answer within 5 s"
     );
 }
 
 #[test]
 fn the_error_explains_why_nothing_was_sent() {
-    let mut bench = Bench::new(1);
-    bench.write(1);
-    bench.step(&|client, now, out| client.refused(now, "connection refused", out));
-    bench.wait(TIMEOUT);
+    let mut fixture = Fixture::new(1);
+    fixture.write(1);
+    fixture.step(&|client, now, out| client.refused(now, "connection refused", out));
+    fixture.wait(TIMEOUT);
     assert_eq!(
-        bench.done[&1].as_ref().expect_err("an error").what,
+        fixture.done[&1].as_ref().expect_err("an error").what,
         "no server was reached within 5 s: :9990: no answer to the dial"
     );
-    let mut bench = Bench::new(1);
-    bench.write(1);
-    bench.connect();
-    while bench.done.is_empty() {
-        bench.wait(10);
-        if !bench.sent.is_empty() {
-            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+    let mut fixture = Fixture::new(1);
+    fixture.write(1);
+    fixture.connect();
+    while fixture.done.is_empty() {
+        fixture.wait(10);
+        if !fixture.sent.is_empty() {
+            fixture.refuse(Outcome::NotApplied, Reason::NoLeader);
         }
     }
-    let error = bench.done[&1].as_ref().expect_err("an error");
+    let error = fixture.done[&1].as_ref().expect_err("an error");
     assert_eq!((error.outcome, &error.reason), (Outcome::NotSent, &Some(Reason::NoLeader)));
 }
 
 /// Returns the error of a write if each endpoint refuses with this reason, or cannot be reached.
 fn told(endpoints: &[Option<Reason>]) -> String {
-    let mut bench = Bench::new(endpoints.len());
-    bench.write(1);
-    while bench.done.is_empty() {
-        let (at, dials) = (*bench.dials.last().expect("a dial at the start"), bench.dials.len());
+    let mut fixture = Fixture::new(endpoints.len());
+    fixture.write(1);
+    while fixture.done.is_empty() {
+        let (at, dials) =
+            (*fixture.dials.last().expect("a dial at the start"), fixture.dials.len());
         match &endpoints[at] {
             None => {
-                bench.step(&|client, now, out| client.refused(now, "nobody listens there", out))
+                fixture.step(&|client, now, out| client.refused(now, "nobody listens there", out))
             }
             Some(reason) => {
-                bench.connect();
-                let closes = bench.closes;
-                while bench.done.is_empty() && bench.closes == closes {
-                    if bench.sent.is_empty() {
-                        bench.wait(10);
+                fixture.connect();
+                let closes = fixture.closes;
+                while fixture.done.is_empty() && fixture.closes == closes {
+                    if fixture.sent.is_empty() {
+                        fixture.wait(10);
                     } else {
-                        bench.refuse(Outcome::NotApplied, reason.clone());
+                        fixture.refuse(Outcome::NotApplied, reason.clone());
                     }
                 }
             }
         }
-        while bench.done.is_empty() && bench.dials.len() == dials {
-            bench.wait(10);
+        while fixture.done.is_empty() && fixture.dials.len() == dials {
+            fixture.wait(10);
         }
     }
-    bench.done[&1].as_ref().expect_err("no endpoint accepts the write").what.clone()
+    fixture.done[&1].as_ref().expect_err("no endpoint accepts the write").what.clone()
 }
 
 #[test]
@@ -212,54 +213,54 @@ fn the_most_helpful_error_is_reported() {
 
 #[test]
 fn reads_are_never_unknown() {
-    let mut bench = Bench::new(2);
-    bench.submit(1, Op::Send(Request::Members));
-    bench.connect();
-    assert_eq!(bench.sent[0].1, Request::Members, "reads need no session");
-    bench.disconnect();
-    bench.connect();
-    assert_eq!(bench.sent[0].1, Request::Members);
-    bench.submit(2, Op::Send(Request::STATUS));
-    bench.answer(Answer::Members(Box::default()));
-    assert!(bench.done[&1].is_ok());
-    bench.wait_heard(TIMEOUT);
-    assert_eq!(bench.outcome(2), Some(Outcome::NotApplied));
+    let mut fixture = Fixture::new(2);
+    fixture.submit(1, Op::Send(Request::Members));
+    fixture.connect();
+    assert_eq!(fixture.sent[0].1, Request::Members, "reads need no session");
+    fixture.disconnect();
+    fixture.connect();
+    assert_eq!(fixture.sent[0].1, Request::Members);
+    fixture.submit(2, Op::Send(Request::STATUS));
+    fixture.answer(Answer::Members(Box::default()));
+    assert!(fixture.done[&1].is_ok());
+    fixture.wait_heard(TIMEOUT);
+    assert_eq!(fixture.outcome(2), Some(Outcome::NotApplied));
 }
 
 #[test]
 fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
-    let mut bench = Bench::new(2);
+    let mut fixture = Fixture::new(2);
     let (query, consistency) = (Bytes::from_static(b"?"), Consistency::Linearizable);
-    bench.submit(1, Op::Send(Request::Read { query: query.clone(), consistency, wait: None }));
-    bench.connect();
+    fixture.submit(1, Op::Send(Request::Read { query: query.clone(), consistency, wait: None }));
+    fixture.connect();
     let asked = Request::Read { query: query.clone(), consistency, wait: None };
-    assert_eq!(bench.sent[0].1, asked, "reads need no session");
-    bench.disconnect();
-    bench.connect();
-    assert_eq!(bench.sent[0].1, asked);
+    assert_eq!(fixture.sent[0].1, asked, "reads need no session");
+    fixture.disconnect();
+    fixture.connect();
+    assert_eq!(fixture.sent[0].1, asked);
     let answer =
         fill!(ReadAnswer { response: query.clone(), applied: Index(3), version: 1, stale: false });
-    bench.answer(Answer::Read(answer.clone()));
-    assert_eq!(bench.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
+    fixture.answer(Answer::Read(answer.clone()));
+    assert_eq!(fixture.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
     let wait = Some(WaitCondition { after: 1, within: 30_000 });
-    bench.submit(2, Op::Send(Request::Read { query, consistency, wait }));
-    bench.wait_heard(TIMEOUT + 29_900);
-    assert!(!bench.done.contains_key(&2));
-    bench.wait_heard(100);
-    assert_eq!(bench.outcome(2), Some(Outcome::NotApplied));
+    fixture.submit(2, Op::Send(Request::Read { query, consistency, wait }));
+    fixture.wait_heard(TIMEOUT + 29_900);
+    assert!(!fixture.done.contains_key(&2));
+    fixture.wait_heard(100);
+    assert_eq!(fixture.outcome(2), Some(Outcome::NotApplied));
 }
 
 #[test]
 fn a_command_that_is_too_large_is_not_sent() {
-    let mut bench = Bench::new(1);
-    bench.submit(1, Op::Write(Bytes::from(vec![0; 16 * 1024 * 1024 + 1])));
-    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
-    assert!(bench.dials.is_empty());
+    let mut fixture = Fixture::new(1);
+    fixture.submit(1, Op::Write(Bytes::from(vec![0; 16 * 1024 * 1024 + 1])));
+    assert_eq!(fixture.outcome(1), Some(Outcome::NotApplied));
+    assert!(fixture.dials.is_empty());
 }
 
 #[test]
 fn an_answer_of_the_wrong_type_is_not_a_success() {
-    let mut bench = Bench::writing(1, &[1]);
-    bench.answer(Answer::SessionEnded);
-    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+    let mut fixture = Fixture::writing(1, &[1]);
+    fixture.answer(Answer::SessionEnded);
+    assert_eq!(fixture.outcome(1), Some(Outcome::Unknown));
 }

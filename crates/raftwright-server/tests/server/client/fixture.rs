@@ -23,7 +23,7 @@ pub(crate) fn settings(endpoints: usize, seed: u64) -> Settings {
 }
 
 /// A client and its operations, with short methods for the tests.
-pub(crate) struct Bench {
+pub(crate) struct Fixture {
     pub(crate) client: ClientCore,
     pub(crate) now: u64,
     /// Requests on the connection that have no answer yet, in order.
@@ -37,7 +37,7 @@ pub(crate) struct Bench {
 
 pub(crate) type Step<'a> = &'a dyn Fn(&mut ClientCore, Time, &mut Vec<Output>);
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
             client: ClientCore::new(settings(endpoints, 1)),
@@ -53,13 +53,13 @@ impl Bench {
 
     /// Returns a connected client with the open session 7 and these writes in flight.
     pub(crate) fn writing(endpoints: usize, writes: &[u64]) -> Self {
-        let mut bench = Self::new(endpoints);
+        let mut fixture = Self::new(endpoints);
         for id in writes {
-            bench.write(*id);
+            fixture.write(*id);
         }
-        bench.connect();
-        bench.answer(Answer::Registered { session: 7 });
-        bench
+        fixture.connect();
+        fixture.answer(Answer::Registered { session: 7 });
+        fixture
     }
 
     pub(crate) fn step(&mut self, step: Step<'_>) {

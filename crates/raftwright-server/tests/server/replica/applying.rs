@@ -5,7 +5,7 @@ use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
 use raftwright_server::replica::Limits;
 
-use super::bench::Bench;
+use super::fixture::Fixture;
 
 #[test]
 fn lines_at_or_below_the_shown_mark_are_not_shown_again() {
@@ -20,31 +20,31 @@ fn lines_at_or_below_the_shown_mark_are_not_shown_again() {
     two[8..16].copy_from_slice(&2u64.to_le_bytes());
     commands.extend([(Kind::COMMAND, &one[..]), (Kind::COMMAND, &two[..])]);
     for (shown, expected) in [(0, 2), (2, 1), (3, 0)] {
-        let mut bench = Bench::with(Limits::default(), Index(shown));
-        bench.follow(LogId::default(), &commands, 3);
-        bench.persisted();
-        assert_eq!(bench.replica.applied_index(), Index(3));
-        assert_eq!(bench.shown(), expected, "mark {shown}");
+        let mut fixture = Fixture::with(Limits::default(), Index(shown));
+        fixture.follow(LogId::default(), &commands, 3);
+        fixture.persisted();
+        assert_eq!(fixture.replica.applied_index(), Index(3));
+        assert_eq!(fixture.shown(), expected, "mark {shown}");
     }
 }
 
 #[test]
 fn an_entry_of_an_unknown_kind_stops_the_replica_and_is_not_skipped() {
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind(200), b"?"), (Kind::NOOP, b"")], 3);
-    bench.persisted();
-    assert_eq!(bench.replica.applied_index(), Index(1));
-    assert!(bench.find(|ready| ready.halt.clone()).is_some(), "{:?}", bench.results);
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind(200), b"?"), (Kind::NOOP, b"")], 3);
+    fixture.persisted();
+    assert_eq!(fixture.replica.applied_index(), Index(1));
+    assert!(fixture.find(|ready| ready.halt.clone()).is_some(), "{:?}", fixture.results);
 }
 
 #[test]
 fn entries_beyond_the_budget_are_applied_in_the_next_calls() {
-    let mut bench = Bench::with(Limits { apply_bytes_max: 1, ..Limits::default() }, Index(0));
-    bench.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind::NOOP, b""), (Kind::NOOP, b"")], 3);
-    bench.persisted();
+    let mut fixture = Fixture::with(Limits { apply_bytes_max: 1, ..Limits::default() }, Index(0));
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind::NOOP, b""), (Kind::NOOP, b"")], 3);
+    fixture.persisted();
     for applied in 1..=3 {
-        assert_eq!(bench.replica.applied_index(), Index(applied));
-        assert_eq!(bench.replica.is_behind(), applied < 3);
-        bench.step(vec![]);
+        assert_eq!(fixture.replica.applied_index(), Index(applied));
+        assert_eq!(fixture.replica.is_behind(), applied < 3);
+        fixture.step(vec![]);
     }
 }

@@ -6,11 +6,11 @@ use raftwright_protocol::payload::Payload;
 use raftwright_protocol::{Reason, Request};
 use raftwright_server::replica::{Origin, URGENT};
 
-use super::bench::{Bench, N2, asked_by, link, timer, write};
+use super::fixture::{Fixture, N2, asked_by, link, timer, write};
 
 /// A leader with one client.
 struct Leader {
-    bench: Bench,
+    fixture: Fixture,
     session: u64,
     sequence: u64,
     /// Last entry that a follower has acknowledged.
@@ -19,34 +19,34 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
-        let mut bench = Bench::leading();
-        Self { session: bench.session(), bench, sequence: 0, matched: 2 }
+        let mut fixture = Fixture::leading();
+        Self { session: fixture.session(), fixture, sequence: 0, matched: 2 }
     }
 
     /// Lets time pass, in which a follower answers heartbeats and acknowledges nothing new.
     fn wait(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds / 100 {
-            self.bench.now += 100;
-            self.bench.matched(N2, self.matched);
-            self.bench.step(vec![timer()]);
+            self.fixture.now += 100;
+            self.fixture.matched(N2, self.matched);
+            self.fixture.step(vec![timer()]);
         }
     }
 
     fn write(&mut self) {
         self.sequence += 1;
-        self.bench.ask(write(self.session, self.sequence, b"a"));
-        self.bench.persisted();
+        self.fixture.ask(write(self.session, self.sequence, b"a"));
+        self.fixture.persisted();
     }
 
     /// Commits the next entry.
     fn commit(&mut self) {
         self.matched += 1;
-        self.bench.matched(N2, self.matched);
+        self.fixture.matched(N2, self.matched);
     }
 
     /// Returns the cluster times of all commands in the log.
     fn times(&self) -> Vec<u64> {
-        let bytes = self.bench.writes.iter().flat_map(|(_, write)| &write.entries);
+        let bytes = self.fixture.writes.iter().flat_map(|(_, write)| &write.entries);
         let entries = bytes.flat_map(|bytes| decode_entries(bytes).expect("entries"));
         let time = |entry: raftwright_log::Entry| match Payload::decode(entry.kind, &entry.payload)
         {
@@ -88,7 +88,7 @@ fn the_time_stands_still_after_a_second_without_a_commit() {
     leader.wait(300);
     leader.write();
     leader.wait(2500);
-    let for_followers = leader.bench.replica.digest().expect("a digest").time;
+    let for_followers = leader.fixture.replica.digest().expect("a digest").time;
     assert_eq!(for_followers, 300, "the next leader may lack the entry");
     leader.commit();
     leader.wait(200);
@@ -99,14 +99,14 @@ fn the_time_stands_still_after_a_second_without_a_commit() {
 fn a_request_that_waits_for_the_state_machine_keeps_the_time_of_its_arrival() {
     let mut leader = Leader::new();
     leader.write();
-    leader.bench.is_slow = true;
+    leader.fixture.is_slow = true;
     leader.commit();
     leader.wait(200);
     leader.write();
     leader.wait(5000);
     leader.write();
-    leader.bench.is_slow = false;
-    leader.bench.finish_job();
+    leader.fixture.is_slow = false;
+    leader.fixture.finish_job();
     leader.wait(100);
     assert_eq!(leader.times(), [0, 200, 1000]);
 }
@@ -114,12 +114,12 @@ fn a_request_that_waits_for_the_state_machine_keeps_the_time_of_its_arrival() {
 #[test]
 fn the_time_stands_still_while_the_disks_of_a_quorum_are_full() {
     let mut leader = Leader::new();
-    leader.bench.peers_have(10, 10);
+    leader.fixture.peers_have(10, 10);
     for _ in 0..50 {
-        leader.bench.now += 100;
-        leader.bench.peers_have(10, 10);
+        leader.fixture.now += 100;
+        leader.fixture.peers_have(10, 10);
     }
-    leader.bench.peers_have(u64::MAX, 10);
+    leader.fixture.peers_have(u64::MAX, 10);
     leader.wait(100);
     assert_eq!(leader.time(), 100);
 }
@@ -127,9 +127,9 @@ fn the_time_stands_still_while_the_disks_of_a_quorum_are_full() {
 #[test]
 fn the_time_stands_still_while_the_leader_hands_over() {
     let mut leader = Leader::new();
-    leader.bench.ask(Request::Transfer { to: None });
+    leader.fixture.ask(Request::Transfer { to: None });
     // The record of the transfer is an entry.
-    leader.bench.persisted();
+    leader.fixture.persisted();
     leader.commit();
     leader.wait(1200);
     assert_eq!(leader.time(), 200, "the transfer failed after an election timeout");
@@ -138,8 +138,8 @@ fn the_time_stands_still_while_the_leader_hands_over() {
 #[test]
 fn a_suspended_leader_does_not_count_its_sleep() {
     let mut leader = Leader::new();
-    leader.bench.now += 60_000;
-    leader.bench.matched(N2, 2);
+    leader.fixture.now += 60_000;
+    leader.fixture.matched(N2, 2);
     assert_eq!(leader.time(), 400);
 }
 
@@ -147,19 +147,19 @@ fn a_suspended_leader_does_not_count_its_sleep() {
 fn an_urgent_write_is_accepted_if_the_state_machine_is_undecided() {
     let mut leader = Leader::new();
     leader.write();
-    let ordinary = leader.bench.ask(write(leader.session, 2, b"much"));
-    assert!(matches!(leader.bench.refusal(ordinary).reason, Reason::Busy { .. }));
+    let ordinary = leader.fixture.ask(write(leader.session, 2, b"much"));
+    assert!(matches!(leader.fixture.refusal(ordinary).reason, Reason::Busy { .. }));
     let urgent = Origin { client: URGENT, ..ordinary };
-    leader.bench.step(vec![asked_by(urgent, write(leader.session, 3, b"much"))]);
+    leader.fixture.step(vec![asked_by(urgent, write(leader.session, 3, b"much"))]);
     assert_eq!(leader.times().len(), 2);
 }
 
 #[test]
 fn a_follower_tells_the_leader_that_a_request_is_urgent() {
-    let mut bench = Bench::new();
-    bench.step(vec![link(N2, true)]);
-    bench.follow(LogId::default(), &[], 0);
+    let mut fixture = Fixture::new();
+    fixture.step(vec![link(N2, true)]);
+    fixture.follow(LogId::default(), &[], 0);
     let urgent = Origin { client: URGENT, ..Origin::default() };
-    bench.step(vec![asked_by(urgent, write(1, 1, b"a"))]);
-    assert_eq!(bench.forwarded(), Some((N2, URGENT)));
+    fixture.step(vec![asked_by(urgent, write(1, 1, b"a"))]);
+    assert_eq!(fixture.forwarded(), Some((N2, URGENT)));
 }

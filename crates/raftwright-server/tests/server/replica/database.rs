@@ -21,7 +21,7 @@ use raftwright_server::{
 };
 use tempfile::TempDir;
 
-use super::bench::{Bench, N2, N3, call, initial_members, link, read, told, write};
+use super::fixture::{Fixture, N2, N3, call, initial_members, link, read, told, write};
 
 const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 
@@ -123,8 +123,8 @@ impl Data {
         load_state(log, &self.snapshots, &mut machine).map(|_| machine)
     }
 
-    fn bench(&self) -> Bench {
-        Bench::of(self.load(&RecoveredLog::default()).expect("a new database"), Limits::default())
+    fn fixture(&self) -> Fixture {
+        Fixture::of(self.load(&RecoveredLog::default()).expect("a new database"), Limits::default())
     }
 }
 
@@ -138,7 +138,7 @@ fn log(start: u64, last: u64, term: u64) -> RecoveredLog {
     }
 }
 
-impl Bench {
+impl Fixture {
     fn pass(&mut self, milliseconds: u64) {
         self.now += milliseconds;
         self.step(Vec::new());
@@ -158,87 +158,87 @@ impl Bench {
 }
 
 /// A leader that has applied a session and one command in it, and has not committed them.
-fn leader() -> (Data, Bench) {
+fn leader() -> (Data, Fixture) {
     let data = Data::of_cluster(9);
-    let mut bench = data.bench();
-    bench.lead();
-    bench.step(vec![link(N3, false)]);
-    let session = bench.session();
-    bench.ask(write(session, 1, b"beer"));
-    bench.persisted();
-    bench.matched(N2, 3);
-    (data, bench)
+    let mut fixture = data.fixture();
+    fixture.lead();
+    fixture.step(vec![link(N3, false)]);
+    let session = fixture.session();
+    fixture.ask(write(session, 1, b"beer"));
+    fixture.persisted();
+    fixture.matched(N2, 3);
+    (data, fixture)
 }
 
-fn committed_leader() -> (Data, Bench) {
-    let (data, mut bench) = leader();
-    bench.pass(1000);
-    (data, bench)
+fn committed_leader() -> (Data, Fixture) {
+    let (data, mut fixture) = leader();
+    fixture.pass(1000);
+    (data, fixture)
 }
 
 #[test]
 fn many_bytes_are_committed_before_the_second_is_over() {
     let data = Data::of_cluster(9);
     let machine = data.load(&RecoveredLog::default()).expect("a new database");
-    let mut bench = Bench::of(machine, Limits { commit_bytes: 1500, ..Limits::default() });
-    bench.lead();
-    let session = bench.session();
+    let mut fixture = Fixture::of(machine, Limits { commit_bytes: 1500, ..Limits::default() });
+    fixture.lead();
+    let session = fixture.session();
     for (number, committed) in [(1, None), (2, Some(2)), (3, Some(2)), (4, Some(4))] {
-        bench.ask(write(session, number, &[0; 1000]));
-        bench.persisted();
-        bench.matched(N2, 2 + number);
-        bench.pass(1);
+        fixture.ask(write(session, number, &[0; 1000]));
+        fixture.persisted();
+        fixture.matched(N2, 2 + number);
+        fixture.pass(1);
         assert_eq!(data.tally.last_commit().map(|(_, count)| count), committed);
     }
 }
 
 #[test]
 fn changes_are_committed_after_a_second_and_the_log_is_compacted_behind_them() {
-    let (data, mut bench) = leader();
-    bench.pass(999);
-    assert_eq!((data.tally.last_commit(), bench.find(|ready| ready.compaction)), (None, None));
-    assert!(bench.replica.next_deadline() <= Some(Time(bench.now + 1)), "also when idle");
-    bench.pass(1);
+    let (data, mut fixture) = leader();
+    fixture.pass(999);
+    assert_eq!((data.tally.last_commit(), fixture.find(|ready| ready.compaction)), (None, None));
+    assert!(fixture.replica.next_deadline() <= Some(Time(fixture.now + 1)), "also when idle");
+    fixture.pass(1);
     assert_eq!(data.tally.last_commit(), Some((THIRD, 1)));
-    assert_eq!(bench.find(|ready| ready.compaction).map(|it| it.through), Some(THIRD));
-    assert!(bench.results.iter().all(|ready| ready.frozen.is_none()), "no file is written");
+    assert_eq!(fixture.find(|ready| ready.compaction).map(|it| it.through), Some(THIRD));
+    assert!(fixture.results.iter().all(|ready| ready.frozen.is_none()), "no file is written");
     *data.tally.stored.lock().unwrap() = None;
-    bench.pass(5000);
+    fixture.pass(5000);
     assert_eq!(data.tally.last_commit(), None, "there are no changes");
 }
 
 #[test]
 fn a_commit_waits_until_its_entries_are_durable_in_the_log() {
-    let (data, mut bench) = leader();
-    bench.step(vec![link(N3, true)]);
-    bench.ask(write(2, 2, b"wine"));
-    bench.matched(N2, 4);
-    bench.matched(N3, 4);
-    bench.pass(1000);
-    assert_eq!((bench.replica.applied_index(), data.tally.last_commit()), (Index(4), None));
-    bench.persisted();
+    let (data, mut fixture) = leader();
+    fixture.step(vec![link(N3, true)]);
+    fixture.ask(write(2, 2, b"wine"));
+    fixture.matched(N2, 4);
+    fixture.matched(N3, 4);
+    fixture.pass(1000);
+    assert_eq!((fixture.replica.applied_index(), data.tally.last_commit()), (Index(4), None));
+    fixture.persisted();
     assert_eq!(data.tally.last_commit(), Some((LogId::new(4, 1), 2)));
 }
 
 #[test]
 fn half_of_a_failed_command_is_never_committed() {
-    let (data, mut bench) = leader();
-    bench.ask(write(2, 2, b"fail"));
-    bench.persisted();
-    bench.matched(N2, 4);
-    assert!(matches!(bench.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
-    bench.pass(1000);
+    let (data, mut fixture) = leader();
+    fixture.ask(write(2, 2, b"fail"));
+    fixture.persisted();
+    fixture.matched(N2, 4);
+    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    fixture.pass(1000);
     assert_eq!(data.tally.last_commit(), None);
 }
 
 #[test]
 fn no_client_reads_what_a_failed_commit_has_left() {
-    let (data, mut bench) = leader();
+    let (data, mut fixture) = leader();
     data.tally.is_disk_full.store(true, Ordering::Relaxed);
-    bench.now += 1000;
-    let origin = bench.ask(read(Consistency::Local));
-    assert!(matches!(bench.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
-    assert_eq!(bench.answer(origin), None);
+    fixture.now += 1000;
+    let origin = fixture.ask(read(Consistency::Local));
+    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    assert_eq!(fixture.answer(origin), None);
 }
 
 #[test]
@@ -255,11 +255,11 @@ fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
 
 #[test]
 fn a_start_continues_after_the_commit_with_the_stored_answers() {
-    let (data, bench) = committed_leader();
+    let (data, fixture) = committed_leader();
     let machine = data.load(&log(3, 5, 1)).expect("a database that fits");
     assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode()));
     assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, 1_u64.encode())));
-    assert_eq!(machine.digest(), bench.replica.machine().digest());
+    assert_eq!(machine.digest(), fixture.replica.machine().digest());
 }
 
 #[test]
@@ -282,14 +282,14 @@ fn a_database_that_does_not_fit_is_refused() {
 
 #[test]
 fn the_file_of_a_backup_is_kept_for_a_minute() {
-    let (data, mut bench) = committed_leader();
-    let origin = bench.ask(Request::Snapshot);
-    bench.write_file(&data);
-    assert!(matches!(bench.answer(origin), Some(Answer::Snapshot { at: THIRD, bytes: 1.. })));
-    bench.pass(59_999);
-    assert_eq!(bench.discarded(), None);
-    bench.pass(1);
-    assert_eq!(bench.discarded(), Some(Index(3)));
+    let (data, mut fixture) = committed_leader();
+    let origin = fixture.ask(Request::Snapshot);
+    fixture.write_file(&data);
+    assert!(matches!(fixture.answer(origin), Some(Answer::Snapshot { at: THIRD, bytes: 1.. })));
+    fixture.pass(59_999);
+    assert_eq!(fixture.discarded(), None);
+    fixture.pass(1);
+    assert_eq!(fixture.discarded(), Some(Index(3)));
     data.snapshots.discard(Index(2)).expect("a sound disk");
     assert_eq!(data.snapshots.list().expect("a list"), [THIRD], "a newer file stays");
     data.snapshots.discard(Index(3)).expect("a sound disk");
@@ -298,49 +298,50 @@ fn the_file_of_a_backup_is_kept_for_a_minute() {
 
 #[test]
 fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
-    let (data, mut bench) = committed_leader();
-    bench.step(vec![call(|replica, now| replica.compacted(now, THIRD))]);
-    bench.step(vec![call(|replica, _| assert!(!replica.prepare_snapshot_to_send()))]);
-    bench.write_file(&data);
-    assert!(bench.replica.prepare_snapshot_to_send());
-    bench.session();
-    bench.pass(1000);
-    let compaction = bench.find(|ready| ready.compaction).expect("a commit");
+    let (data, mut fixture) = committed_leader();
+    fixture.step(vec![call(|replica, now| replica.compacted(now, THIRD))]);
+    fixture.step(vec![call(|replica, _| assert!(!replica.prepare_snapshot_to_send()))]);
+    fixture.write_file(&data);
+    assert!(fixture.replica.prepare_snapshot_to_send());
+    fixture.session();
+    fixture.pass(1000);
+    let compaction = fixture.find(|ready| ready.compaction).expect("a commit");
     assert_eq!((compaction.through, compaction.unneeded), (LogId::new(4, 1), THIRD));
-    bench.pass(1);
-    assert_eq!(bench.discarded(), None);
+    fixture.pass(1);
+    assert_eq!(fixture.discarded(), None);
     let answer = SnapshotAnswer::Installed;
-    bench.step(vec![call(move |replica, now| replica.snapshot_answered(now, N3, THIRD, &answer))]);
-    assert_eq!(bench.discarded(), Some(Index(4)));
+    fixture
+        .step(vec![call(move |replica, now| replica.snapshot_answered(now, N3, THIRD, &answer))]);
+    assert_eq!(fixture.discarded(), Some(Index(4)));
 }
 
 /// A new member that has received the snapshot of a leader, and whose log is not reset on disk yet.
-fn receiver() -> (Data, Bench) {
-    let (sender, mut bench) = leader();
-    bench.ask(Request::Snapshot);
-    let info = bench.write_file(&sender);
+fn receiver() -> (Data, Fixture) {
+    let (sender, mut fixture) = leader();
+    fixture.ask(Request::Snapshot);
+    let info = fixture.write_file(&sender);
     let bytes = sender.snapshots.open(THIRD).and_then(|file| file.read_at(0, 1 << 20));
     let data = Data::of_cluster(9);
-    let (mut bench, mut worker) = (data.bench(), SnapshotWorker::new(data.snapshots.clone()));
+    let (mut fixture, mut worker) = (data.fixture(), SnapshotWorker::new(data.snapshots.clone()));
     let mut run = |job| worker.run(job).expect("a sound disk");
     run(SnapshotJob::Begin { transfer: 1, info });
     run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
-    let came = run(SnapshotJob::Finish(Box::new(bench.replica.machine().fresh())));
+    let came = run(SnapshotJob::Finish(Box::new(fixture.replica.machine().fresh())));
     let Some(SnapshotDone::Came(Ok(machine))) = came else { panic!("{came:?}") };
-    assert_eq!(bench.replica.machine().query(b""), 0_u64.encode(), "it is not accepted yet");
-    bench.step(vec![call(|replica, now| replica.receive_snapshot(now, N2, Term(2), *machine))]);
-    (data, bench)
+    assert_eq!(fixture.replica.machine().query(b""), 0_u64.encode(), "it is not accepted yet");
+    fixture.step(vec![call(|replica, now| replica.receive_snapshot(now, N2, Term(2), *machine))]);
+    (data, fixture)
 }
 
 #[test]
 fn a_snapshot_enters_the_database_when_the_log_continues_from_it() {
-    let (data, mut bench) = receiver();
-    let origin = bench.ask(read(Consistency::Local));
-    assert_eq!((bench.answer(origin), data.tally.last_commit()), (None, None));
-    bench.persisted();
+    let (data, mut fixture) = receiver();
+    let origin = fixture.ask(read(Consistency::Local));
+    assert_eq!((fixture.answer(origin), data.tally.last_commit()), (None, None));
+    fixture.persisted();
     assert_eq!(data.tally.last_commit(), Some((THIRD, 1)));
-    bench.pass(0);
-    assert_eq!((bench.answer(origin), bench.discarded()), (told(1, 3, true), Some(Index(3))));
+    fixture.pass(0);
+    assert_eq!((fixture.answer(origin), fixture.discarded()), (told(1, 3, true), Some(Index(3))));
 }
 
 #[test]

@@ -98,7 +98,7 @@ pub(crate) fn initial_members() -> Membership {
 }
 
 /// The replica of n1, with the results of its last step and of the job after it.
-pub(crate) struct Bench {
+pub(crate) struct Fixture {
     pub(crate) replica: Replica,
     pub(crate) now: u64,
     pub(crate) results: Vec<Ready>,
@@ -109,7 +109,7 @@ pub(crate) struct Bench {
     jobs: VecDeque<Box<MachineJob>>,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new() -> Self {
         Self::with(Limits::default(), Index(0))
     }
@@ -202,9 +202,9 @@ impl Bench {
 
     /// Returns a replica that is leader of term 1. Its no-op is committed and applied.
     pub(crate) fn leading() -> Self {
-        let mut bench = Self::new();
-        bench.lead();
-        bench
+        let mut fixture = Self::new();
+        fixture.lead();
+        fixture
     }
 
     pub(crate) fn lead(&mut self) {

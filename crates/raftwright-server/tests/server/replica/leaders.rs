@@ -7,97 +7,98 @@ use raftwright_log::Kind;
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Reply, Request};
 use raftwright_server::replica::{Chunk, Origin};
 
-use super::bench::{Bench, N2, N3, asked_by, call, link, timer, write};
+use super::fixture::{Fixture, N2, N3, asked_by, call, link, timer, write};
 
 #[test]
 fn writes_appended_by_a_failed_leader_are_unknown() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let origin = bench.ask(write(session, 1, b"a"));
-    bench.follow(LogId::new(2, 1), &[], 0);
-    assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
-    bench.ask(write(session, 2, b"b"));
-    assert!(bench.forwarded().is_some_and(|(to, _)| to == N2));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let origin = fixture.ask(write(session, 1, b"a"));
+    fixture.follow(LogId::new(2, 1), &[], 0);
+    assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    fixture.ask(write(session, 2, b"b"));
+    assert!(fixture.forwarded().is_some_and(|(to, _)| to == N2));
 }
 
 #[test]
 fn forwarded_writes_are_unknown_if_the_leader_is_lost() {
-    let lose: [fn(&mut Bench); 2] =
-        [|bench| bench.step(vec![link(N2, false)]), |bench| bench.hear_next_leader()];
+    let lose: [fn(&mut Fixture); 2] =
+        [|fixture| fixture.step(vec![link(N2, false)]), |fixture| fixture.hear_next_leader()];
     for lose in lose {
-        let mut bench = Bench::new();
-        bench.step(vec![link(N2, true)]);
-        bench.follow(LogId::default(), &[], 0);
-        let origin = bench.ask(write(1, 1, b"a"));
-        assert!(bench.forwarded().is_some_and(|(to, _)| to == N2));
-        lose(&mut bench);
-        assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+        let mut fixture = Fixture::new();
+        fixture.step(vec![link(N2, true)]);
+        fixture.follow(LogId::default(), &[], 0);
+        let origin = fixture.ask(write(1, 1, b"a"));
+        assert!(fixture.forwarded().is_some_and(|(to, _)| to == N2));
+        lose(&mut fixture);
+        assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
     }
 }
 
 /// Passes the reply to a forwarded write to a follower. Returns its commit index.
-fn hear_written(bench: &mut Bench, from: NodeId, at: LogId) -> Index {
+fn hear_written(fixture: &mut Fixture, from: NodeId, at: LogId) -> Index {
     let answer = Answer::Written { at, response: Bytes::new() };
     let reply = Reply { answer, forwarded_to: None };
-    bench.step(vec![call(move |replica, now| replica.handle_forwarded_reply(now, from, 1, reply))]);
-    bench.replica.raft().commit_index()
+    fixture
+        .step(vec![call(move |replica, now| replica.handle_forwarded_reply(now, from, 1, reply))]);
+    fixture.replica.raft().commit_index()
 }
 
 #[test]
 fn the_reply_to_a_forwarded_write_commits_what_the_follower_has_of_that_term() {
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
     for (from, term) in [(N2, 1), (N2, 3), (N3, 2)] {
-        assert_eq!(hear_written(&mut bench, from, LogId::new(1, term)), Index(0));
+        assert_eq!(hear_written(&mut fixture, from, LogId::new(1, term)), Index(0));
     }
     // The reply has overtaken its entry.
-    assert_eq!(hear_written(&mut bench, N2, LogId::new(2, 2)), Index(1));
-    bench.follow(LogId::new(1, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
-    assert_eq!(bench.replica.raft().commit_index(), Index(2));
+    assert_eq!(hear_written(&mut fixture, N2, LogId::new(2, 2)), Index(1));
+    fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
+    assert_eq!(fixture.replica.raft().commit_index(), Index(2));
 }
 
 #[test]
 fn a_forwarded_transfer_succeeds_if_the_target_becomes_leader() {
     let elsewhere = Some(":9991".to_owned());
     for (to, ends_well) in [(None, true), (Some(":9993".to_owned()), true), (elsewhere, false)] {
-        let mut bench = Bench::new();
-        bench.step(vec![link(N2, true)]);
-        bench.follow(LogId::default(), &[], 0);
-        let origin = bench.ask(Request::Transfer { to });
-        bench.hear_next_leader();
+        let mut fixture = Fixture::new();
+        fixture.step(vec![link(N2, true)]);
+        fixture.follow(LogId::default(), &[], 0);
+        let origin = fixture.ask(Request::Transfer { to });
+        fixture.hear_next_leader();
         let expected = if ends_well {
             Answer::Transferred { to: ":9993".into() }
         } else {
             Refusal::unknown(Reason::LeaderLost).into()
         };
-        assert_eq!(bench.answer(origin), Some(expected));
+        assert_eq!(fixture.answer(origin), Some(expected));
     }
 }
 
 #[test]
 fn a_forwarded_request_is_not_forwarded_again() {
-    let mut bench = Bench::new();
-    bench.step(vec![link(N2, true)]);
-    bench.follow(LogId::default(), &[], 0);
+    let mut fixture = Fixture::new();
+    fixture.step(vec![link(N2, true)]);
+    fixture.follow(LogId::default(), &[], 0);
     let origin = Origin { connection: 9, request: 1, forwarded: true, ..Origin::default() };
-    bench.step(vec![asked_by(origin, write(1, 1, b"a"))]);
+    fixture.step(vec![asked_by(origin, write(1, 1, b"a"))]);
     let leader = Some(":9992".to_owned());
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
 }
 
 #[test]
 fn a_refusal_names_a_leader_that_is_not_reachable() {
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &[], 0);
-    let origin = bench.ask(write(1, 1, b"a"));
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &[], 0);
+    let origin = fixture.ask(write(1, 1, b"a"));
     let leader = Some(":9992".to_owned());
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
 }
 
 #[test]
 fn a_transfer_without_a_known_new_leader_is_unknown() {
-    let mut bench = Bench::leading();
-    let origin = bench.ask(Request::Transfer { to: Some(":9992".into()) });
+    let mut fixture = Fixture::leading();
+    let origin = fixture.ask(Request::Transfer { to: Some(":9992".into()) });
     let response = AppendEntriesResponse {
         term: Term(5),
         result: AppendResult::StaleTerm,
@@ -105,64 +106,64 @@ fn a_transfer_without_a_known_new_leader_is_unknown() {
         commit_index: Index(1),
         round: 0,
     };
-    bench.hear(N3, Message::AppendEntriesResponse(response), Chunk::default());
-    assert_eq!(bench.answer(origin), None, "the new leader may still be found");
-    while bench.answer(origin).is_none() {
-        bench.now = bench.replica.next_deadline().expect("a deadline").0;
-        bench.step(vec![timer()]);
+    fixture.hear(N3, Message::AppendEntriesResponse(response), Chunk::default());
+    assert_eq!(fixture.answer(origin), None, "the new leader may still be found");
+    while fixture.answer(origin).is_none() {
+        fixture.now = fixture.replica.next_deadline().expect("a deadline").0;
+        fixture.step(vec![timer()]);
     }
-    assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    assert_eq!(fixture.refusal(origin), Refusal::unknown(Reason::LeaderLost));
 }
 
 #[test]
 fn a_refused_transfer_may_still_take_place_later() {
     for has_all in [false, true] {
-        let mut bench = Bench::leading();
-        let origin = bench.ask(Request::Transfer { to: Some(":9992".into()) });
-        let last = bench.replica.raft().last_log_id().index.0;
-        while bench.answer(origin).is_none() {
-            bench.now = bench.replica.next_deadline().expect("a deadline").0;
+        let mut fixture = Fixture::leading();
+        let origin = fixture.ask(Request::Transfer { to: Some(":9992".into()) });
+        let last = fixture.replica.raft().last_log_id().index.0;
+        while fixture.answer(origin).is_none() {
+            fixture.now = fixture.replica.next_deadline().expect("a deadline").0;
             for peer in [N2, N3] {
-                bench.matched(peer, if has_all { last } else { 1 });
+                fixture.matched(peer, if has_all { last } else { 1 });
             }
-            bench.step(vec![timer()]);
+            fixture.step(vec![timer()]);
         }
         let outcome = if has_all { Outcome::Unknown } else { Outcome::NotApplied };
-        assert_eq!(bench.refusal(origin).outcome, outcome);
+        assert_eq!(fixture.refusal(origin).outcome, outcome);
     }
 }
 
 #[test]
 fn one_transfer_is_possible_in_two_election_timeouts() {
-    let mut bench = Bench::leading();
+    let mut fixture = Fixture::leading();
     let transfer = || Request::Transfer { to: Some(":9992".into()) };
-    let first = bench.ask(transfer());
-    bench.persisted();
-    let begun = bench.now;
-    while bench.answer(first).is_none() {
-        bench.now = bench.replica.next_deadline().expect("a deadline").0;
-        [N2, N3].into_iter().for_each(|peer| bench.matched(peer, 2));
-        bench.step(vec![timer()]);
+    let first = fixture.ask(transfer());
+    fixture.persisted();
+    let begun = fixture.now;
+    while fixture.answer(first).is_none() {
+        fixture.now = fixture.replica.next_deadline().expect("a deadline").0;
+        [N2, N3].into_iter().for_each(|peer| fixture.matched(peer, 2));
+        fixture.step(vec![timer()]);
     }
-    let soon = bench.ask(transfer());
-    assert!(matches!(bench.refusal(soon).reason, Reason::Busy { .. }));
+    let soon = fixture.ask(transfer());
+    assert!(matches!(fixture.refusal(soon).reason, Reason::Busy { .. }));
     let timeout = 1000;
-    while bench.now < begun + 2 * timeout {
-        bench.now += 100;
-        [N2, N3].into_iter().for_each(|peer| bench.matched(peer, 2));
-        bench.step(vec![timer()]);
+    while fixture.now < begun + 2 * timeout {
+        fixture.now += 100;
+        [N2, N3].into_iter().for_each(|peer| fixture.matched(peer, 2));
+        fixture.step(vec![timer()]);
     }
-    let late = bench.ask(transfer());
-    assert_eq!(bench.answer(late), None, "the request is in progress");
+    let late = fixture.ask(transfer());
+    assert_eq!(fixture.answer(late), None, "the request is in progress");
 }
 
 #[test]
 fn a_transfer_to_another_member_than_the_first_is_refused() {
-    let mut bench = Bench::leading();
+    let mut fixture = Fixture::leading();
     let [first, second] =
-        [":9993", ":9992"].map(|to| bench.ask(Request::Transfer { to: Some(to.into()) }));
-    bench.hear_next_leader();
-    assert_eq!(bench.answer(first), Some(Answer::Transferred { to: ":9993".into() }));
+        [":9993", ":9992"].map(|to| fixture.ask(Request::Transfer { to: Some(to.into()) }));
+    fixture.hear_next_leader();
+    assert_eq!(fixture.answer(first), Some(Answer::Transferred { to: ":9993".into() }));
     let leader = Some(":9993".to_owned());
-    assert_eq!(bench.refusal(second), Refusal::not_applied(Reason::NotLeader { leader }));
+    assert_eq!(fixture.refusal(second), Refusal::not_applied(Reason::NotLeader { leader }));
 }

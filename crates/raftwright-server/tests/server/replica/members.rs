@@ -7,7 +7,7 @@ use raftwright_protocol::{
 };
 use raftwright_server::replica::Origin;
 
-use super::bench::{Bench, N1, N2, N3, call, link};
+use super::fixture::{Fixture, N1, N2, N3, call, link};
 
 /// The id of a member that the second entry adds: the number of initial members plus the index.
 const N5: NodeId = NodeId(5);
@@ -28,7 +28,7 @@ fn update(member: MemberName, address: &str) -> MemberChange {
     MemberChange::Update { member, address: address.into() }
 }
 
-impl Bench {
+impl Fixture {
     fn change(&mut self, name: u128, change: MemberChange) -> Origin {
         self.ask(Request::Change { request: RequestId(name), change })
     }
@@ -72,40 +72,40 @@ impl Bench {
 
 #[test]
 fn a_voter_becomes_a_learner_and_a_voter_again() {
-    let mut bench = Bench::leading();
-    let origin = bench.change(1, MemberChange::Demote(by_id(N3)));
+    let mut fixture = Fixture::leading();
+    let origin = fixture.change(1, MemberChange::Demote(by_id(N3)));
     let address = || String::from(":9993");
     let demoted = Changed::Demoted { id: N3, address: address() };
-    assert_eq!(bench.ends(origin, &[N2]), Answer::Changed(demoted));
-    let membership = bench.replica.raft().membership().clone();
+    assert_eq!(fixture.ends(origin, &[N2]), Answer::Changed(demoted));
+    let membership = fixture.replica.raft().membership().clone();
     assert!(membership.members.contains_key(&N3) && !membership.voters.contains(&N3));
 
-    let again = bench.change(2, MemberChange::Demote(by_address(":9993")));
+    let again = fixture.change(2, MemberChange::Demote(by_address(":9993")));
     let already = Changed::AlreadyLearner { id: N3, address: address() };
-    assert_eq!(bench.answer(again), Some(Answer::Changed(already)));
-    let replaced = bench.change(3, replace(by_id(N3), ":9994"));
-    bench.meet(":9994", 4);
-    bench.refused(replaced, Reason::NotVoter { address: "n3".into() });
+    assert_eq!(fixture.answer(again), Some(Answer::Changed(already)));
+    let replaced = fixture.change(3, replace(by_id(N3), ":9994"));
+    fixture.meet(":9994", 4);
+    fixture.refused(replaced, Reason::NotVoter { address: "n3".into() });
 
     // n3 is connected, so the replica already has its identity.
-    let origin = bench.change(4, MemberChange::Add(address()));
-    assert_eq!(bench.meets(), None);
+    let origin = fixture.change(4, MemberChange::Add(address()));
+    assert_eq!(fixture.meets(), None);
     let added = Changed::Added { id: N3, address: address() };
-    assert_eq!(bench.ends(origin, &[N2, N3]), Answer::Changed(added));
+    assert_eq!(fixture.ends(origin, &[N2, N3]), Answer::Changed(added));
 }
 
 #[test]
 fn a_wiped_member_is_replaced_at_its_address() {
-    let mut bench = Bench::leading();
-    let origin = bench.change(1, replace(by_address(":9993"), ":9993"));
-    bench.meet(":9993", 33);
-    bench.step(vec![link(N5, true)]);
+    let mut fixture = Fixture::leading();
+    let origin = fixture.change(1, replace(by_address(":9993"), ":9993"));
+    fixture.meet(":9993", 33);
+    fixture.step(vec![link(N5, true)]);
     // A second request for the same change waits for the same result, and needs no identification.
-    let other = bench.change(2, replace(by_id(N3), ":9993"));
-    assert_eq!((bench.meets(), bench.answer(other)), (None, None));
+    let other = fixture.change(2, replace(by_id(N3), ":9993"));
+    assert_eq!((fixture.meets(), fixture.answer(other)), (None, None));
     // The address still refers to the member that is being replaced.
-    let removal = bench.change(3, MemberChange::Remove(by_address(":9993")));
-    bench.refused(removal, Reason::ChangeInProgress);
+    let removal = fixture.change(3, MemberChange::Remove(by_address(":9993")));
+    fixture.refused(removal, Reason::ChangeInProgress);
 
     let replaced = Answer::Changed(Changed::Replaced {
         id: N5,
@@ -113,77 +113,77 @@ fn a_wiped_member_is_replaced_at_its_address() {
         old: N3,
         old_address: ":9993".into(),
     });
-    assert_eq!(bench.ends(origin, &[N2, N5]), replaced);
-    assert_eq!(bench.answer(other), Some(replaced.clone()));
-    let membership = bench.replica.raft().membership();
+    assert_eq!(fixture.ends(origin, &[N2, N5]), replaced);
+    assert_eq!(fixture.answer(other), Some(replaced.clone()));
+    let membership = fixture.replica.raft().membership();
     assert_eq!(membership.voters, [N1, N2, N5].into());
     assert!(!membership.members.contains_key(&N3));
     // A repeated request gets the first answer.
-    let repeated = bench.change(1, replace(by_address(":9993"), ":9993"));
-    assert_eq!((bench.meets(), bench.answer(repeated)), (None, Some(replaced)));
+    let repeated = fixture.change(1, replace(by_address(":9993"), ":9993"));
+    assert_eq!((fixture.meets(), fixture.answer(repeated)), (None, Some(replaced)));
 }
 
 #[test]
 fn only_a_learner_or_a_new_server_replaces_a_member() {
-    let mut bench = Bench::leading();
-    let origin = bench.change(1, replace(by_id(N3), ":9992"));
-    bench.refused(origin, Reason::AddressTaken { address: ":9992".into() });
-    let origin = bench.change(2, replace(by_id(N5), ":9994"));
-    bench.refused(origin, Reason::NotMember { address: "n5".into() });
-    let origin = bench.change(3, replace(by_id(N3), "elsewhere:9994"));
-    bench.refused(origin, Reason::HostlessCluster { address: "elsewhere:9994".into() });
+    let mut fixture = Fixture::leading();
+    let origin = fixture.change(1, replace(by_id(N3), ":9992"));
+    fixture.refused(origin, Reason::AddressTaken { address: ":9992".into() });
+    let origin = fixture.change(2, replace(by_id(N5), ":9994"));
+    fixture.refused(origin, Reason::NotMember { address: "n5".into() });
+    let origin = fixture.change(3, replace(by_id(N3), "elsewhere:9994"));
+    fixture.refused(origin, Reason::HostlessCluster { address: "elsewhere:9994".into() });
 
-    bench.matched(N3, 1);
-    let origin = bench.change(4, MemberChange::Demote(by_id(N2)));
-    bench.ends(origin, &[N2, N3]);
-    let origin = bench.change(5, replace(by_id(N3), ":9992"));
-    let answer = bench.ends(origin, &[N2, N3]);
+    fixture.matched(N3, 1);
+    let origin = fixture.change(4, MemberChange::Demote(by_id(N2)));
+    fixture.ends(origin, &[N2, N3]);
+    let origin = fixture.change(5, replace(by_id(N3), ":9992"));
+    let answer = fixture.ends(origin, &[N2, N3]);
     assert!(matches!(answer, Answer::Changed(Changed::Replaced { id: N2, old: N3, .. })));
 }
 
 #[test]
 fn a_member_can_only_move_to_a_free_address() {
-    let mut bench = Bench::leading();
-    let origin = bench.change(1, update(by_id(N3), ":9992"));
-    bench.refused(origin, Reason::AddressTaken { address: ":9992".into() });
+    let mut fixture = Fixture::leading();
+    let origin = fixture.change(1, update(by_id(N3), ":9992"));
+    fixture.refused(origin, Reason::AddressTaken { address: ":9992".into() });
     for address in ["9995", "elsewhere:9995"] {
-        let origin = bench.change(2, update(by_id(N3), address));
-        assert_eq!(bench.refusal(origin).outcome, Outcome::NotApplied);
+        let origin = fixture.change(2, update(by_id(N3), address));
+        assert_eq!(fixture.refusal(origin).outcome, Outcome::NotApplied);
     }
-    let origin = bench.change(3, update(by_address(":9993"), ":9995"));
+    let origin = fixture.change(3, update(by_address(":9993"), ":9995"));
     let updated = Changed::Updated { id: N3, address: ":9995".into() };
-    assert_eq!(bench.ends(origin, &[N2]), Answer::Changed(updated));
-    assert_eq!(bench.replica.address_of(N3), Some(":9995"));
-    let again = bench.change(4, update(by_id(N3), ":9995"));
+    assert_eq!(fixture.ends(origin, &[N2]), Answer::Changed(updated));
+    assert_eq!(fixture.replica.address_of(N3), Some(":9995"));
+    let again = fixture.change(4, update(by_id(N3), ":9995"));
     let already = Changed::AlreadyMember { id: N3, address: ":9995".into() };
-    assert_eq!(bench.answer(again), Some(Answer::Changed(already)));
+    assert_eq!(fixture.answer(again), Some(Answer::Changed(already)));
 }
 
 #[test]
 fn a_new_server_at_the_address_of_a_silent_member_is_identified_first() {
-    let mut bench = Bench::leading();
-    bench.step(vec![link(N3, false)]);
-    let new = bench.change(1, MemberChange::Add(":9993".into()));
-    bench.meet(":9993", 33);
-    bench.refused(new, Reason::AddressTaken { address: ":9993".into() });
+    let mut fixture = Fixture::leading();
+    fixture.step(vec![link(N3, false)]);
+    let new = fixture.change(1, MemberChange::Add(":9993".into()));
+    fixture.meet(":9993", 33);
+    fixture.refused(new, Reason::AddressTaken { address: ":9993".into() });
 
-    let same = bench.change(2, MemberChange::Add(":9993".into()));
-    let (request, _) = bench.meets().expect("the server is identified again");
+    let same = fixture.change(2, MemberChange::Add(":9993".into()));
+    let (request, _) = fixture.meets().expect("the server is identified again");
     let gone = Reason::Unreachable { address: ":9993".into(), error: "nobody".into() };
-    bench.step(vec![call(move |replica, now| replica.continue_change(now, request, Err(gone)))]);
+    fixture.step(vec![call(move |replica, now| replica.continue_change(now, request, Err(gone)))]);
     let already = Changed::AlreadyMember { id: N3, address: ":9993".into() };
-    assert_eq!(bench.answer(same), Some(Answer::Changed(already)));
+    assert_eq!(fixture.answer(same), Some(Answer::Changed(already)));
 }
 
 #[test]
 fn the_last_voter_cannot_be_removed() {
-    let mut bench = Bench::leading();
+    let mut fixture = Fixture::leading();
     for (name, id, confirming) in [(1, N3, [N2]), (2, N2, [N2])] {
-        let origin = bench.change(name, MemberChange::Demote(by_id(id)));
-        bench.ends(origin, &confirming);
+        let origin = fixture.change(name, MemberChange::Demote(by_id(id)));
+        fixture.ends(origin, &confirming);
     }
     for change in [MemberChange::Demote(by_id(N1)), MemberChange::Remove(by_id(N1))] {
-        let origin = bench.change(3, change);
-        bench.refused(origin, Reason::LastMember);
+        let origin = fixture.change(3, change);
+        fixture.refused(origin, Reason::LastMember);
     }
 }

@@ -2,9 +2,9 @@
 //! messages.
 
 mod applying;
-mod bench;
 mod cluster_time;
 mod database;
+mod fixture;
 mod jobs;
 mod leaders;
 mod members;

@@ -8,36 +8,36 @@ use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 
-use super::bench::{Bench, Call, N2, N3, call, link, persisted, told};
+use super::fixture::{Call, Fixture, N2, N3, call, link, persisted, told};
 
 const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
 const PAGE: u64 = 4096;
 
-fn with(snapshots: SnapshotLimits) -> Bench {
-    Bench::with(Limits { snapshots, ..Limits::default() }, Index(0))
+fn with(snapshots: SnapshotLimits) -> Fixture {
+    Fixture::with(Limits { snapshots, ..Limits::default() }, Index(0))
 }
 
 /// n1 has this many entries of term 2 on disk. None is known to be committed.
-fn holding(mut bench: Bench, entries: u64) -> Bench {
-    bench.follow(LogId::default(), &vec![NOOP; entries as usize], 0);
-    bench.persisted();
-    bench
+fn holding(mut fixture: Fixture, entries: u64) -> Fixture {
+    fixture.follow(LogId::default(), &vec![NOOP; entries as usize], 0);
+    fixture.persisted();
+    fixture
 }
 
 /// n1 is leader of term 1 with this many entries, all applied, durable and acknowledged by n2.
-fn leading(entries: u64) -> Bench {
-    let mut bench = Bench::leading();
-    grow(&mut bench, entries);
-    bench
+fn leading(entries: u64) -> Fixture {
+    let mut fixture = Fixture::leading();
+    grow(&mut fixture, entries);
+    fixture
 }
 
-fn grow(bench: &mut Bench, entries: u64) {
-    while bench.replica.applied_index().0 < entries {
-        bench.session();
+fn grow(fixture: &mut Fixture, entries: u64) {
+    while fixture.replica.applied_index().0 < entries {
+        fixture.session();
     }
 }
 
-impl Bench {
+impl Fixture {
     fn commit(&mut self, index: u64) {
         let last = self.replica.raft().last_log_id();
         self.follow(last, &[], index);
@@ -111,11 +111,11 @@ fn machine() -> Machine {
     command.push(b'a');
     let mut entries = vec![NOOP; 9];
     entries[..2].copy_from_slice(&[(Kind::SESSION, &[0]), (Kind::COMMAND, &command)]);
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &entries, 9);
-    bench.persisted();
-    bench.ask(Request::Snapshot);
-    let (at, own, state) = bench
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &entries, 9);
+    fixture.persisted();
+    fixture.ask(Request::Snapshot);
+    let (at, own, state) = fixture
         .find(|ready| {
             let frozen = ready.frozen.as_ref()?;
             let mut state = Vec::new();
@@ -124,7 +124,7 @@ fn machine() -> Machine {
         })
         .expect("a snapshot that was requested");
     assert_eq!(at, NINTH);
-    let mut machine = bench.replica.machine().fresh();
+    let mut machine = fixture.replica.machine().fresh();
     machine.restore(at, &own, &mut &state[..]).expect("a valid snapshot");
     machine
 }
@@ -143,20 +143,20 @@ fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
     let entries = fill!(SnapshotLimits { entries: 3 });
     let bytes = fill!(SnapshotLimits { bytes: 3 * PAGE });
     for limits in [entries, bytes] {
-        let mut bench = holding(with(limits), 6);
+        let mut fixture = holding(with(limits), 6);
         for index in 1..=2 {
-            assert_eq!(bench.commit_pages(index, u64::MAX), None, "{limits:?}");
+            assert_eq!(fixture.commit_pages(index, u64::MAX), None, "{limits:?}");
         }
-        assert_eq!(bench.commit_pages(3, u64::MAX), Some(LogId::new(3, 2)), "{limits:?}");
+        assert_eq!(fixture.commit_pages(3, u64::MAX), Some(LogId::new(3, 2)), "{limits:?}");
         assert_eq!(
-            bench.commit_pages(5, u64::MAX),
+            fixture.commit_pages(5, u64::MAX),
             None,
             "another snapshot is being written: {limits:?}"
         );
-        bench.written(Ok(9));
-        assert_eq!(bench.newest(), LogId::new(3, 2));
-        assert_eq!(bench.begun(), None, "only two more entries: {limits:?}");
-        assert_eq!(bench.commit_pages(6, u64::MAX), Some(LogId::new(6, 2)), "{limits:?}");
+        fixture.written(Ok(9));
+        assert_eq!(fixture.newest(), LogId::new(3, 2));
+        assert_eq!(fixture.begun(), None, "only two more entries: {limits:?}");
+        assert_eq!(fixture.commit_pages(6, u64::MAX), Some(LogId::new(6, 2)), "{limits:?}");
     }
 }
 
@@ -166,12 +166,12 @@ fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
 fn large_snapshots_are_written_less_often() {
     let bytes = 2 * PAGE;
     for (last, entries) in [(PAGE / 4, 2), (PAGE, 4), (100 * PAGE, 8)] {
-        let mut bench = holding(with(fill!(SnapshotLimits { bytes })), 12);
-        assert_eq!(bench.commit_pages(2, u64::MAX), Some(LogId::new(2, 2)));
-        bench.written(Ok(last));
-        assert_eq!(bench.commit_pages(2 + entries - 1, u64::MAX), None, "after {last} bytes");
+        let mut fixture = holding(with(fill!(SnapshotLimits { bytes })), 12);
+        assert_eq!(fixture.commit_pages(2, u64::MAX), Some(LogId::new(2, 2)));
+        fixture.written(Ok(last));
+        assert_eq!(fixture.commit_pages(2 + entries - 1, u64::MAX), None, "after {last} bytes");
         assert_eq!(
-            bench.commit_pages(2 + entries, u64::MAX),
+            fixture.commit_pages(2 + entries, u64::MAX),
             Some(LogId::new(2 + entries, 2)),
             "after {last} bytes"
         );
@@ -182,88 +182,88 @@ fn large_snapshots_are_written_less_often() {
 #[test]
 fn a_snapshot_is_written_before_the_disk_is_full() {
     let bytes = 64 * PAGE;
-    let mut bench = holding(with(fill!(SnapshotLimits { bytes })), 30);
-    assert_eq!(bench.commit_pages(20, 21 * PAGE), None);
-    assert_eq!(bench.commit_pages(21, 21 * PAGE), Some(LogId::new(21, 2)));
-    bench.written(Ok(2 * PAGE));
+    let mut fixture = holding(with(fill!(SnapshotLimits { bytes })), 30);
+    assert_eq!(fixture.commit_pages(20, 21 * PAGE), None);
+    assert_eq!(fixture.commit_pages(21, 21 * PAGE), Some(LogId::new(21, 2)));
+    fixture.written(Ok(2 * PAGE));
     // The snapshot itself needs space.
-    assert_eq!(bench.commit_pages(25, 7 * PAGE), None);
-    assert_eq!(bench.commit_pages(26, 7 * PAGE), Some(LogId::new(26, 2)));
-    bench.written(Ok(2 * PAGE));
+    assert_eq!(fixture.commit_pages(25, 7 * PAGE), None);
+    assert_eq!(fixture.commit_pages(26, 7 * PAGE), Some(LogId::new(26, 2)));
+    fixture.written(Ok(2 * PAGE));
     // A snapshot for each entry would not help.
-    assert_eq!(bench.commit_pages(29, 0), None);
-    assert_eq!(bench.commit_pages(30, 0), Some(LogId::new(30, 2)));
+    assert_eq!(fixture.commit_pages(29, 0), None);
+    assert_eq!(fixture.commit_pages(30, 0), Some(LogId::new(30, 2)));
 }
 
 #[test]
 fn only_one_snapshot_is_written_at_a_time() {
-    let mut bench = holding(with(fill!(SnapshotLimits { entries: 1 })), 2);
-    bench.commit(1);
-    bench.step(vec![]);
-    assert_eq!(bench.begun(), Some(LogId::new(1, 2)));
-    bench.commit(2);
-    assert_eq!(bench.begun(), None);
-    bench.written(Ok(9));
-    assert_eq!(bench.begun(), Some(LogId::new(2, 2)));
+    let mut fixture = holding(with(fill!(SnapshotLimits { entries: 1 })), 2);
+    fixture.commit(1);
+    fixture.step(vec![]);
+    assert_eq!(fixture.begun(), Some(LogId::new(1, 2)));
+    fixture.commit(2);
+    assert_eq!(fixture.begun(), None);
+    fixture.written(Ok(9));
+    assert_eq!(fixture.begun(), Some(LogId::new(2, 2)));
 }
 
 #[test]
 fn a_requested_snapshot_is_answered_when_it_is_durable() {
-    let mut bench = holding(Bench::new(), 2);
-    bench.commit(2);
-    let first = bench.ask(Request::Snapshot);
+    let mut fixture = holding(Fixture::new(), 2);
+    fixture.commit(2);
+    let first = fixture.ask(Request::Snapshot);
     let at = LogId::new(2, 2);
-    assert_eq!((bench.begun(), bench.answer(first)), (Some(at), None));
-    let second = bench.ask(Request::Snapshot);
-    assert_eq!((bench.begun(), bench.answer(second)), (None, None));
-    bench.written(Ok(9));
-    assert_eq!(bench.answer(first), Some(Answer::Snapshot { at, bytes: 9 }));
+    assert_eq!((fixture.begun(), fixture.answer(first)), (Some(at), None));
+    let second = fixture.ask(Request::Snapshot);
+    assert_eq!((fixture.begun(), fixture.answer(second)), (None, None));
+    fixture.written(Ok(9));
+    assert_eq!(fixture.answer(first), Some(Answer::Snapshot { at, bytes: 9 }));
     // This snapshot started after the second request, so it serves that one too.
-    assert_eq!(bench.answer(second), Some(Answer::Snapshot { at, bytes: 0 }));
-    assert_eq!(bench.begun(), None);
+    assert_eq!(fixture.answer(second), Some(Answer::Snapshot { at, bytes: 0 }));
+    assert_eq!(fixture.begun(), None);
 }
 
 /// A majority of other members may have entries that the own disk lacks. A snapshot must not
 /// contain them: a power cut would remove them from the log.
 #[test]
 fn a_snapshot_waits_until_its_entries_are_durable() {
-    let mut bench = with(fill!(SnapshotLimits { entries: 2 }));
-    bench.lead();
+    let mut fixture = with(fill!(SnapshotLimits { entries: 2 }));
+    fixture.lead();
     for index in 2..=3 {
-        bench.ask(Request::Register { one_shot: false });
+        fixture.ask(Request::Register { one_shot: false });
         for peer in [N2, N3] {
-            bench.matched(peer, index);
+            fixture.matched(peer, index);
         }
-        assert_eq!(bench.begun(), None, "entry {index} is not durable here");
+        assert_eq!(fixture.begun(), None, "entry {index} is not durable here");
         assert_eq!(
-            bench.replica.applied_index(),
+            fixture.replica.applied_index(),
             Index(2),
             "no further entry is applied meanwhile"
         );
     }
     assert!(
-        bench.replica.is_behind() && !bench.replica.has_backlog(),
+        fixture.replica.is_behind() && !fixture.replica.has_backlog(),
         "the replica waits for its disk"
     );
-    bench.persisted();
-    assert_eq!(bench.begun(), Some(LogId::new(2, 1)));
+    fixture.persisted();
+    assert_eq!(fixture.begun(), Some(LogId::new(2, 1)));
 }
 
 #[test]
 fn a_failed_snapshot_is_tried_again_later() {
-    let mut bench = holding(Bench::new(), 4);
-    bench.commit(2);
-    let origin = bench.ask(Request::Snapshot);
-    bench.written(Err("no room".into()));
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::DiskFull));
-    assert_eq!((bench.compaction(), bench.newest()), (None, LogId::default()));
-    bench.now += 9_999;
-    bench.commit(3);
-    assert_eq!(bench.begun(), None, "too early");
-    bench.now += 1;
-    bench.commit(4);
+    let mut fixture = holding(Fixture::new(), 4);
+    fixture.commit(2);
+    let origin = fixture.ask(Request::Snapshot);
+    fixture.written(Err("no room".into()));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!((fixture.compaction(), fixture.newest()), (None, LogId::default()));
+    fixture.now += 9_999;
+    fixture.commit(3);
+    assert_eq!(fixture.begun(), None, "too early");
+    fixture.now += 1;
+    fixture.commit(4);
     assert_eq!(
-        bench.begun(),
+        fixture.begun(),
         Some(LogId::new(3, 2)),
         "the snapshot is tried again without a request"
     );
@@ -273,23 +273,23 @@ fn a_failed_snapshot_is_tried_again_later() {
 
 #[test]
 fn entries_that_a_peer_still_needs_are_not_compacted() {
-    let mut bench = Bench::leading();
-    bench.matched(N3, 1);
+    let mut fixture = Fixture::leading();
+    fixture.matched(N3, 1);
     let full = Input::Writable { peer: N3, writable: false };
-    bench.step(vec![call(|replica, now| replica.handle_input(now, full))]);
-    grow(&mut bench, 5);
-    let through = bench.snapshot();
+    fixture.step(vec![call(|replica, now| replica.handle_input(now, full))]);
+    grow(&mut fixture, 5);
+    let through = fixture.snapshot();
     assert_eq!(through, LogId::new(5, 1));
     let SnapshotLimits { keep_bytes, log_bytes_max, .. } = SnapshotLimits::default();
     let unneeded = LogId::new(1, 1);
     let expected = Compaction { through, unneeded, keep_bytes, log_bytes_max };
-    assert_eq!(bench.compaction(), Some(expected));
+    assert_eq!(fixture.compaction(), Some(expected));
     // A member that is not connected can receive a snapshot later.
-    bench.link(N3, false);
-    grow(&mut bench, 6);
-    let through = bench.snapshot();
+    fixture.link(N3, false);
+    grow(&mut fixture, 6);
+    let through = fixture.snapshot();
     assert_eq!(
-        bench.compaction().map(|done| (done.through, done.unneeded)),
+        fixture.compaction().map(|done| (done.through, done.unneeded)),
         Some((through, through))
     );
 }
@@ -300,15 +300,15 @@ fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
 }
 
 /// A leader whose log begins after entry 5. It is sending the snapshot of that entry to n3.
-fn sending() -> Bench {
-    let mut bench = leading(5);
-    bench.link(N3, false);
-    let through = bench.snapshot();
-    bench.step(vec![call(move |replica, now| replica.compacted(now, through))]);
-    assert_eq!(bench.replica.raft().log_start(), through);
-    bench.link(N3, true);
-    assert!(bench.sends_one_to(N3));
-    bench
+fn sending() -> Fixture {
+    let mut fixture = leading(5);
+    fixture.link(N3, false);
+    let through = fixture.snapshot();
+    fixture.step(vec![call(move |replica, now| replica.compacted(now, through))]);
+    assert_eq!(fixture.replica.raft().log_start(), through);
+    fixture.link(N3, true);
+    assert!(fixture.sends_one_to(N3));
+    fixture
 }
 
 #[test]
@@ -320,11 +320,11 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
         (Some(answered(at, SnapshotAnswer::Installed)), LogId::new(7, 1)),
         (Some(call(|replica, now| replica.snapshot_failed(now, N3))), at),
     ] {
-        let mut bench = sending();
-        grow(&mut bench, 7);
-        bench.step(end.into_iter().collect());
-        bench.snapshot();
-        let done = bench.compaction().expect("a compaction of the log");
+        let mut fixture = sending();
+        grow(&mut fixture, 7);
+        fixture.step(end.into_iter().collect());
+        fixture.snapshot();
+        let done = fixture.compaction().expect("a compaction of the log");
         assert_eq!((done.through, done.unneeded), (LogId::new(7, 1), unneeded));
     }
 }
@@ -332,91 +332,92 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
 #[test]
 fn a_snapshot_that_a_peer_cannot_use_is_written_again_once() {
     let through = LogId::new(5, 1);
-    let refuse = |bench: &mut Bench, answer| {
-        bench.step(vec![answered(through, answer)]);
-        bench.begun()
+    let refuse = |fixture: &mut Fixture, answer| {
+        fixture.step(vec![answered(through, answer)]);
+        fixture.begun()
     };
     let useless = || SnapshotAnswer::Useless("it is damaged".into());
-    let mut bench = sending();
-    assert_eq!(refuse(&mut bench, SnapshotAnswer::NoRoom("no room".into())), None);
-    assert_eq!(refuse(&mut bench, useless()), Some(through));
-    bench.written(Ok(9));
-    assert_eq!(refuse(&mut bench, useless()), None, "a second failure has another cause");
+    let mut fixture = sending();
+    assert_eq!(refuse(&mut fixture, SnapshotAnswer::NoRoom("no room".into())), None);
+    assert_eq!(refuse(&mut fixture, useless()), Some(through));
+    fixture.written(Ok(9));
+    assert_eq!(refuse(&mut fixture, useless()), None, "a second failure has another cause");
 }
 
 /// If a start finds the newest snapshot damaged, it uses an older one. It may still offer the
 /// damaged one to a peer, because its ends are correct.
 #[test]
 fn a_snapshot_that_was_damaged_at_the_start_is_written_again() {
-    let mut bench = sending();
+    let mut fixture = sending();
     let answer = SnapshotAnswer::Useless("it is damaged".into());
     let through = LogId::new(9, 1);
-    bench.step(vec![answered(through, answer)]);
-    assert_eq!(bench.begun(), Some(LogId::new(5, 1)));
+    fixture.step(vec![answered(through, answer)]);
+    assert_eq!(fixture.begun(), Some(LogId::new(5, 1)));
 }
 
 // ---- received from a leader -------------------------------------------------------------------
 
 #[test]
 fn a_received_snapshot_replaces_state_and_log() {
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &[NOOP], 0);
-    let earlier = bench.writes.last().expect("a write of an entry").0;
-    bench.step(vec![came(N2, 2)]);
-    let (reset, write) = bench.writes.last().expect("the write that resets the log").clone();
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &[NOOP], 0);
+    let earlier = fixture.writes.last().expect("a write of an entry").0;
+    fixture.step(vec![came(N2, 2)]);
+    let (reset, write) = fixture.writes.last().expect("the write that resets the log").clone();
     assert_eq!((write.reset, write.truncate_from, write.count), (Some(NINTH), None, 0));
-    assert_eq!(bench.installed(), Some((NINTH, 9)));
-    assert_eq!((bench.replica.applied_index(), bench.newest()), (Index(9), NINTH));
-    assert_eq!(bench.shown(), 0);
+    assert_eq!(fixture.installed(), Some((NINTH, 9)));
+    assert_eq!((fixture.replica.applied_index(), fixture.newest()), (Index(9), NINTH));
+    assert_eq!(fixture.shown(), 0);
     // Rule R9: before the reset is durable, nothing is acknowledged and no older snapshot is
     // removed.
-    assert_eq!((bench.verdict(), bench.pruned()), (None, None));
-    bench.step(vec![persisted(earlier)]);
-    assert_eq!((bench.verdict(), bench.pruned()), (None, None));
-    bench.step(vec![persisted(reset)]);
-    assert_eq!(bench.verdict(), Some(SnapshotAnswer::Installed));
-    assert_eq!(bench.pruned(), Some(NINTH));
+    assert_eq!((fixture.verdict(), fixture.pruned()), (None, None));
+    fixture.step(vec![persisted(earlier)]);
+    assert_eq!((fixture.verdict(), fixture.pruned()), (None, None));
+    fixture.step(vec![persisted(reset)]);
+    assert_eq!(fixture.verdict(), Some(SnapshotAnswer::Installed));
+    assert_eq!(fixture.pruned(), Some(NINTH));
     // The log and the state continue after the snapshot.
-    bench.follow(NINTH, &[NOOP], 10);
-    bench.persisted();
+    fixture.follow(NINTH, &[NOOP], 10);
+    fixture.persisted();
     let consistency = Consistency::Local;
     let query = Bytes::new();
-    let origin = bench.ask(Request::Read { query, consistency, wait: None });
-    assert_eq!(bench.answer(origin), told(1, 10, true));
+    let origin = fixture.ask(Request::Read { query, consistency, wait: None });
+    assert_eq!(fixture.answer(origin), told(1, 10, true));
 }
 
 #[test]
 fn matching_entries_after_a_received_snapshot_are_kept() {
-    let mut bench = holding(Bench::new(), 12);
-    let writes = bench.writes.len();
-    bench.step(vec![came(N2, 2)]);
-    assert_eq!(bench.installed(), Some((NINTH, 9)));
-    assert_eq!(bench.verdict(), Some(SnapshotAnswer::Installed), "the whole log is durable");
-    assert_eq!(bench.pruned(), Some(NINTH));
-    assert!(bench.writes[writes..].iter().all(|(_, write)| write.reset.is_none()));
-    assert_eq!(bench.replica.raft().last_log_id(), LogId::new(12, 2));
-    bench.commit(12);
-    assert_eq!(bench.replica.applied_index(), Index(12));
+    let mut fixture = holding(Fixture::new(), 12);
+    let writes = fixture.writes.len();
+    fixture.step(vec![came(N2, 2)]);
+    assert_eq!(fixture.installed(), Some((NINTH, 9)));
+    assert_eq!(fixture.verdict(), Some(SnapshotAnswer::Installed), "the whole log is durable");
+    assert_eq!(fixture.pruned(), Some(NINTH));
+    assert!(fixture.writes[writes..].iter().all(|(_, write)| write.reset.is_none()));
+    assert_eq!(fixture.replica.raft().last_log_id(), LogId::new(12, 2));
+    fixture.commit(12);
+    assert_eq!(fixture.replica.applied_index(), Index(12));
 }
 
 #[test]
 fn a_snapshot_that_is_refused_changes_nothing() {
-    let mut ahead = holding(Bench::new(), 12);
+    let mut ahead = holding(Fixture::new(), 12);
     ahead.commit(10);
-    let mut later = holding(Bench::new(), 1);
+    let mut later = holding(Fixture::new(), 1);
     later.hear_next_leader();
-    let followed = holding(Bench::new(), 1);
+    let followed = holding(Fixture::new(), 1);
     let useless = SnapshotAnswer::Useless("no leader sends that".into());
-    for (mut bench, from, answer) in [
+    for (mut fixture, from, answer) in [
         (ahead, N2, SnapshotAnswer::NotNewer { commit_index: Index(10) }),
         (later, N2, SnapshotAnswer::StaleTerm { term: Term(3) }),
         (followed, N3, useless),
     ] {
-        let (applied, last) = (bench.replica.applied_index(), bench.replica.raft().last_log_id());
-        bench.step(vec![came(from, 2)]);
-        assert_eq!(bench.verdict(), Some(answer));
-        assert_eq!((bench.installed(), bench.pruned()), (None, None));
-        assert_eq!(bench.replica.applied_index(), applied);
-        assert_eq!(bench.replica.raft().last_log_id(), last);
+        let (applied, last) =
+            (fixture.replica.applied_index(), fixture.replica.raft().last_log_id());
+        fixture.step(vec![came(from, 2)]);
+        assert_eq!(fixture.verdict(), Some(answer));
+        assert_eq!((fixture.installed(), fixture.pruned()), (None, None));
+        assert_eq!(fixture.replica.applied_index(), applied);
+        assert_eq!(fixture.replica.raft().last_log_id(), last);
     }
 }

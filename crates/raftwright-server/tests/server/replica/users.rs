@@ -7,7 +7,7 @@ use raftwright_protocol::users::{AdminCommand, Permission, Scope};
 use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, Sections, UserId, fill};
 use raftwright_server::replica::Origin;
 
-use super::bench::{Bench, asked_by, read, write};
+use super::fixture::{Fixture, asked_by, read, write};
 
 const ALICE: &str = "alice";
 
@@ -23,7 +23,7 @@ fn set_role(read: bool, write: bool) -> AdminCommand {
 
 /// A leader with a session of root.
 struct Cluster {
-    bench: Bench,
+    fixture: Fixture,
     session: u64,
     sequence: u64,
     requests: u64,
@@ -31,9 +31,9 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let mut bench = Bench::leading();
-        let session = bench.session();
-        Self { bench, session, sequence: 0, requests: 100 }
+        let mut fixture = Fixture::leading();
+        let session = fixture.session();
+        Self { fixture, session, sequence: 0, requests: 100 }
     }
 
     fn origin(&mut self, user: UserId) -> Origin {
@@ -42,14 +42,14 @@ impl Cluster {
     }
 
     fn commit(&mut self) {
-        self.bench.persisted();
-        let last = self.bench.replica.raft().last_log_id().index.0;
-        self.bench.matched(super::bench::N2, last);
+        self.fixture.persisted();
+        let last = self.fixture.replica.raft().last_log_id().index.0;
+        self.fixture.matched(super::fixture::N2, last);
     }
 
     fn ask(&mut self, user: UserId, request: Request) -> Origin {
         let origin = self.origin(user);
-        self.bench.step(vec![asked_by(origin, request)]);
+        self.fixture.step(vec![asked_by(origin, request)]);
         origin
     }
 
@@ -64,7 +64,7 @@ impl Cluster {
         let request = self.command(command);
         let origin = self.ask(UserId::ROOT, request);
         self.commit();
-        let Some(Answer::Written { response, .. }) = self.bench.answer(origin) else {
+        let Some(Answer::Written { response, .. }) = self.fixture.answer(origin) else {
             panic!("no answer");
         };
         assert_eq!(response, "", "the command was carried out");
@@ -73,14 +73,14 @@ impl Cluster {
     fn session_of(&mut self, user: UserId) -> u64 {
         let origin = self.ask(user, Request::Register { one_shot: false });
         self.commit();
-        match self.bench.answer(origin) {
+        match self.fixture.answer(origin) {
             Some(Answer::Registered { session }) => session,
             other => panic!("no session: {other:?}"),
         }
     }
 
     fn is_denied(&self, origin: Origin) -> bool {
-        match self.bench.answer(origin) {
+        match self.fixture.answer(origin) {
             Some(Answer::Refused(refusal)) => {
                 assert!(matches!(refusal.reason, Reason::Denied { .. }), "{refusal:?}");
                 assert_eq!(refusal.outcome, Outcome::NotApplied);
@@ -102,12 +102,12 @@ fn a_user_does_what_the_roles_allow() {
     let session = cluster.session_of(alice);
     let origin = cluster.ask(alice, write(session, 1, b"x"));
     cluster.commit();
-    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
     let origin = cluster.ask(alice, read(Consistency::Local));
     assert!(cluster.is_denied(origin), "she may only write");
     cluster.administer(set_role(true, false));
     let origin = cluster.ask(alice, read(Consistency::Local));
-    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Read(_))));
+    assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Read(_))));
     let origin = cluster.ask(alice, write(session, 2, b"x"));
     assert!(cluster.is_denied(origin), "she may only read");
 }
@@ -140,15 +140,15 @@ fn only_administrators_administer() {
         let origin = cluster.ask(alice, request.clone());
         assert!(cluster.is_denied(origin), "{request:?}");
     }
-    assert!(!cluster.bench.replica.machine().users().view(9).audit_records.is_empty());
+    assert!(!cluster.fixture.replica.machine().users().view(9).audit_records.is_empty());
     let origin = cluster.ask(alice, Request::STATUS);
     assert!(!cluster.is_denied(origin));
     cluster.administer(set_user(&["root"]));
     let origin = cluster.ask(alice, administer);
     cluster.commit();
-    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
     let origin = cluster.ask(alice, users);
-    let Some(Answer::Users(view)) = cluster.bench.answer(origin) else { panic!("no users") };
+    let Some(Answer::Users(view)) = cluster.fixture.answer(origin) else { panic!("no users") };
     assert_eq!(view.audit_records[0].user, format!("cert:{ALICE}"));
 }
 
@@ -164,15 +164,15 @@ fn a_revocation_holds_for_all_writes_after_it() {
     let revocation = cluster.command(set_user(&[]));
     let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(alice));
     let copy = write(session, 1, b"x");
-    cluster.bench.step(vec![asked_by(root, revocation), asked_by(late, copy.clone())]);
-    assert!(cluster.bench.answer(late).is_none(), "both are in the log");
+    cluster.fixture.step(vec![asked_by(root, revocation), asked_by(late, copy.clone())]);
+    assert!(cluster.fixture.answer(late).is_none(), "both are in the log");
     cluster.commit();
     assert!(cluster.is_denied(late));
     // The client was told that the write is not applied. So a copy must not be, either.
     cluster.administer(set_user(&["role"]));
     let origin = cluster.ask(alice, copy);
     cluster.commit();
-    let reason = cluster.bench.refusal(origin).reason;
+    let reason = cluster.fixture.refusal(origin).reason;
     assert!(matches!(reason, Reason::Withdrawn { .. }), "{reason:?}");
 }
 
@@ -182,11 +182,11 @@ fn without_a_login_a_client_writes_until_logins_are_required() {
     let session = cluster.session_of(UserId::ANONYMOUS);
     let origin = cluster.ask(UserId::ANONYMOUS, write(session, 1, b"x"));
     cluster.commit();
-    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
     // The leader accepts the second write, too, because the command before it is not applied yet.
     let end = cluster.command(AdminCommand::RequireLogins { token_key: Some("key".into()) });
     let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(UserId::ANONYMOUS));
-    cluster.bench.step(vec![asked_by(root, end), asked_by(late, write(session, 2, b"x"))]);
+    cluster.fixture.step(vec![asked_by(root, end), asked_by(late, write(session, 2, b"x"))]);
     cluster.commit();
     assert!(cluster.is_denied(late));
     let origin = cluster.ask(UserId::ANONYMOUS, read(Consistency::Local));
@@ -195,15 +195,15 @@ fn without_a_login_a_client_writes_until_logins_are_required() {
 
 #[test]
 fn a_follower_names_the_user_to_the_leader() {
-    let mut bench = Bench::new();
-    bench.step(vec![super::bench::link(super::bench::N2, true)]);
-    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
-    bench.persisted();
-    assert_eq!(bench.replica.applied_index(), Index(1));
+    let mut fixture = Fixture::new();
+    fixture.step(vec![super::fixture::link(super::fixture::N2, true)]);
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
+    fixture.persisted();
+    assert_eq!(fixture.replica.applied_index(), Index(1));
     let (user, command) = (UserId::of_certificate(ALICE), Bytes::from_static(b"x"));
     let request = Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command };
     let origin = Origin { connection: 9, request: 1, user, ..Origin::default() };
-    bench.step(vec![asked_by(origin, request)]);
-    let named = bench.find(|ready| ready.forwards.first().map(|forward| forward.user));
+    fixture.step(vec![asked_by(origin, request)]);
+    let named = fixture.find(|ready| ready.forwards.first().map(|forward| forward.user));
     assert_eq!(named, Some(user));
 }

@@ -10,11 +10,11 @@ use raftwright_protocol::{
 };
 use raftwright_server::replica::Origin;
 
-use super::bench::{Bench, N2, N3, read, space, write};
+use super::fixture::{Fixture, N2, N3, read, space, write};
 
-fn diagnosis(bench: &mut Bench) -> ServerReport {
-    let origin = bench.ask(Request::Report(Sections::DIAGNOSIS));
-    match bench.answer(origin) {
+fn diagnosis(fixture: &mut Fixture) -> ServerReport {
+    let origin = fixture.ask(Request::Report(Sections::DIAGNOSIS));
+    match fixture.answer(origin) {
         Some(Answer::Report(diagnosis)) => *diagnosis,
         other => panic!("no diagnosis: {other:?}"),
     }
@@ -22,19 +22,19 @@ fn diagnosis(bench: &mut Bench) -> ServerReport {
 
 #[test]
 fn refusals_are_recorded_and_equal_ones_are_counted() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    assert_eq!(diagnosis(&mut bench).refused, []);
-    bench.step(vec![space(10)]);
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    assert_eq!(diagnosis(&mut fixture).refused, []);
+    fixture.step(vec![space(10)]);
     for sequence in [1, 2, 3] {
-        bench.now += 100;
-        bench.ask(write(session, sequence, b"a"));
+        fixture.now += 100;
+        fixture.ask(write(session, sequence, b"a"));
     }
-    bench.step(vec![space(u64::MAX)]);
-    bench.now += 50;
-    bench.ask(write(session, 4, b"too much"));
-    bench.now += 7;
-    let refused = diagnosis(&mut bench).refused;
+    fixture.step(vec![space(u64::MAX)]);
+    fixture.now += 50;
+    fixture.ask(write(session, 4, b"too much"));
+    fixture.now += 7;
+    let refused = diagnosis(&mut fixture).refused;
     let words: Vec<_> =
         refused.iter().map(|past| (&past.what, past.count, past.first_ms, past.last_ms)).collect();
     let client = |reason| {
@@ -43,17 +43,17 @@ fn refusals_are_recorded_and_equal_ones_are_counted() {
     };
     let full = client(Reason::Full { what: "the counter is full".into() });
     assert_eq!(words, [(&client(Reason::DiskFull), 3, 257, 57), (&full, 1, 7, 7)]);
-    assert_eq!(refused[0].knew.leader, bench.replica.raft().leader());
+    assert_eq!(refused[0].knew.leader, fixture.replica.raft().leader());
 }
 
 #[test]
 fn a_follower_reports_refused_entries_and_unconfirmed_reads() {
-    let mut bench = Bench::new();
-    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
-    bench.step(vec![space(64 * 1024)]);
-    bench.follow(LogId::new(1, 2), &[(Kind::NOOP, &[0; 100])], 0);
-    bench.ask(read(raftwright_protocol::Consistency::Linearizable));
-    let refused = diagnosis(&mut bench).refused;
+    let mut fixture = Fixture::new();
+    fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
+    fixture.step(vec![space(64 * 1024)]);
+    fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, &[0; 100])], 0);
+    fixture.ask(read(raftwright_protocol::Consistency::Linearizable));
+    let refused = diagnosis(&mut fixture).refused;
     assert!(
         matches!(refused[0].what, RefusedItem::Entries { from: N2, bytes, .. } if bytes > 100),
         "{refused:?}"
@@ -66,9 +66,9 @@ fn a_follower_reports_refused_entries_and_unconfirmed_reads() {
 
 #[test]
 fn a_leader_reports_the_connection_and_log_of_each_peer() {
-    let mut bench = Bench::leading();
-    bench.now += 30;
-    let said = diagnosis(&mut bench);
+    let mut fixture = Fixture::leading();
+    fixture.now += 30;
+    let said = diagnosis(&mut fixture);
     assert_eq!(said.reaches, [N2, N3]);
     let n2 = said.peers.iter().find(|peer| peer.id == N2).expect("a peer");
     assert_eq!((n2.match_index, n2.connected, n2.answered_ms), (Index(1), true, Some(30)));
@@ -82,61 +82,61 @@ fn result(session: u64, sequence: u64) -> Request {
 }
 
 /// Commits the log and returns the answer.
-fn committed(bench: &mut Bench, origin: Origin) -> Option<Answer> {
-    assert_eq!(bench.answer(origin), None, "no answer before the commit");
-    bench.persisted();
-    let last = bench.replica.raft().last_log_id().index.0;
-    bench.matched(N2, last);
-    bench.answer(origin)
+fn committed(fixture: &mut Fixture, origin: Origin) -> Option<Answer> {
+    assert_eq!(fixture.answer(origin), None, "no answer before the commit");
+    fixture.persisted();
+    let last = fixture.replica.raft().last_log_id().index.0;
+    fixture.matched(N2, last);
+    fixture.answer(origin)
 }
 
 #[test]
 fn the_answer_never_applied_requires_a_commit() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let asked = bench.ask(result(session, 1));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let asked = fixture.ask(result(session, 1));
     let at = LogId::new(3, 1);
     assert_eq!(
-        committed(&mut bench, asked),
+        committed(&mut fixture, asked),
         Some(Answer::WriteResult(WriteResult::Withdrawn { at }))
     );
     // The request itself arrives now, twice.
     for _ in 0..2 {
-        let late = bench.ask(write(session, 1, b"a"));
+        let late = fixture.ask(write(session, 1, b"a"));
         let refusal = Refusal::not_applied(Reason::Withdrawn { at: at.index });
-        assert_eq!(committed(&mut bench, late), Some(refusal.into()));
+        assert_eq!(committed(&mut fixture, late), Some(refusal.into()));
     }
     // The next request of the session is not affected.
-    let next = bench.ask(write(session, 2, b"b"));
+    let next = fixture.ask(write(session, 2, b"b"));
     let response = Bytes::from_static(b"1");
     let at = LogId::new(6, 1);
     let written = Answer::Written { at, response: response.clone() };
-    assert_eq!(committed(&mut bench, next), Some(written));
+    assert_eq!(committed(&mut fixture, next), Some(written));
     // The result of an applied request is answered at once.
-    let asked = bench.ask(result(session, 2));
+    let asked = fixture.ask(result(session, 2));
     assert_eq!(
-        bench.answer(asked),
+        fixture.answer(asked),
         Some(Answer::WriteResult(WriteResult::Applied { at, response }))
     );
 }
 
 #[test]
 fn a_request_before_the_question_in_the_log_is_reported_as_applied() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
     // The write is not committed yet.
-    bench.ask(write(session, 1, b"a"));
-    let asked = bench.ask(result(session, 1));
+    fixture.ask(write(session, 1, b"a"));
+    let asked = fixture.ask(result(session, 1));
     let (at, response) = (LogId::new(3, 1), Bytes::from_static(b"1"));
     assert_eq!(
-        committed(&mut bench, asked),
+        committed(&mut fixture, asked),
         Some(Answer::WriteResult(WriteResult::Applied { at, response }))
     );
     // The no-op at this index opened no session.
-    let asked = bench.ask(result(1, 1));
-    assert_eq!(committed(&mut bench, asked), Some(Answer::WriteResult(WriteResult::Expired)));
+    let asked = fixture.ask(result(1, 1));
+    assert_eq!(committed(&mut fixture, asked), Some(Answer::WriteResult(WriteResult::Expired)));
     // A session with this number may be opened later.
-    let asked = bench.ask(result(77, 1));
-    let answer = bench.answer(asked);
+    let asked = fixture.ask(result(77, 1));
+    let answer = fixture.answer(asked);
     assert!(matches!(answer, Some(Answer::Refused(_))), "{answer:?}");
 }

@@ -8,62 +8,62 @@ use raftwright_protocol::stats::{Stats, Usage, complete_status};
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Limits, Replica};
 
-use super::bench::{Bench, N2, call, write};
+use super::fixture::{Fixture, N2, call, write};
 
 #[test]
 fn a_write_is_answered_only_after_it_is_committed_and_applied() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    assert!(!bench.replica.has_unanswered_requests());
-    let origin = bench.ask(write(session, 1, b"a"));
-    assert_eq!(bench.answer(origin), None);
-    bench.persisted();
-    assert_eq!(bench.answer(origin), None, "the entry is on one of three disks");
-    assert!(bench.replica.has_unanswered_requests());
-    bench.matched(N2, 3);
-    assert!(!bench.replica.has_unanswered_requests());
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    assert!(!fixture.replica.has_unanswered_requests());
+    let origin = fixture.ask(write(session, 1, b"a"));
+    assert_eq!(fixture.answer(origin), None);
+    fixture.persisted();
+    assert_eq!(fixture.answer(origin), None, "the entry is on one of three disks");
+    assert!(fixture.replica.has_unanswered_requests());
+    fixture.matched(N2, 3);
+    assert!(!fixture.replica.has_unanswered_requests());
     let expected = Answer::Written { at: LogId::new(3, 1), response: Bytes::from_static(b"1") };
-    assert_eq!(bench.answer(origin), Some(expected));
+    assert_eq!(fixture.answer(origin), Some(expected));
 }
 
 #[test]
 fn writes_of_one_call_are_one_batch_and_one_operation() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let events = (1..=20).map(|sequence| bench.asked(write(session, sequence, b"a")).0).collect();
-    bench.step(events);
-    let (_, last) = bench.writes.last().expect("a write");
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let events = (1..=20).map(|sequence| fixture.asked(write(session, sequence, b"a")).0).collect();
+    fixture.step(events);
+    let (_, last) = fixture.writes.last().expect("a write");
     assert_eq!((last.first, last.count), (Index(3), 20));
-    let appends = bench.messages_to(N2).count();
+    let appends = fixture.messages_to(N2).count();
     assert_eq!(appends, 1);
 }
 
 #[test]
 fn a_repetition_gets_the_first_answer_without_another_entry() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let first = bench.ask(write(session, 1, b"a"));
-    bench.persisted();
-    bench.matched(N2, 3);
-    let answer = bench.answer(first);
-    let again = bench.ask(write(session, 1, b"a"));
-    assert_eq!(bench.answer(again), answer);
-    assert_eq!(bench.replica.raft().last_log_id(), LogId::new(3, 1));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let first = fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    fixture.matched(N2, 3);
+    let answer = fixture.answer(first);
+    let again = fixture.ask(write(session, 1, b"a"));
+    assert_eq!(fixture.answer(again), answer);
+    assert_eq!(fixture.replica.raft().last_log_id(), LogId::new(3, 1));
 }
 
 #[test]
 fn two_copies_of_a_write_in_the_log_are_applied_once() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let (one, first) = bench.asked(write(session, 1, b"a"));
-    let (two, second) = bench.asked(write(session, 1, b"a"));
-    bench.step(vec![one, two]);
-    bench.persisted();
-    bench.matched(N2, 4);
-    assert!(bench.answer(first).is_some());
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let (one, first) = fixture.asked(write(session, 1, b"a"));
+    let (two, second) = fixture.asked(write(session, 1, b"a"));
+    fixture.step(vec![one, two]);
+    fixture.persisted();
+    fixture.matched(N2, 4);
+    assert!(fixture.answer(first).is_some());
     assert_eq!(
-        bench.answer(first),
-        bench.answer(second),
+        fixture.answer(first),
+        fixture.answer(second),
         "both entries are in the log, and one was applied"
     );
 }
@@ -71,59 +71,59 @@ fn two_copies_of_a_write_in_the_log_are_applied_once() {
 #[test]
 fn requests_refused_before_the_log_are_not_applied() {
     let small = Limits { command_bytes_max: 2, uncommitted_bytes_max: 100, ..Limits::default() };
-    let mut bench = Bench::with(small, Index(0));
-    bench.lead();
-    let session = bench.session();
-    let large = bench.ask(write(session, 1, b"abc"));
+    let mut fixture = Fixture::with(small, Index(0));
+    fixture.lead();
+    let session = fixture.session();
+    let large = fixture.ask(write(session, 1, b"abc"));
     let too_large = Reason::TooLarge { limit: 2, size: 3 };
-    assert_eq!(bench.refusal(large), Refusal::not_applied(too_large));
-    bench.ask(write(session, 2, b"a"));
-    bench.ask(write(session, 3, b"a"));
-    let busy = bench.ask(write(session, 4, b"a"));
-    let refusal = bench.refusal(busy);
+    assert_eq!(fixture.refusal(large), Refusal::not_applied(too_large));
+    fixture.ask(write(session, 2, b"a"));
+    fixture.ask(write(session, 3, b"a"));
+    let busy = fixture.ask(write(session, 4, b"a"));
+    let refusal = fixture.refusal(busy);
     assert_eq!(refusal.outcome, Outcome::NotApplied);
     assert!(matches!(refusal.reason, Reason::Busy { .. }));
-    assert_eq!(bench.replica.raft().last_log_id().index, Index(4), "nothing else was appended");
+    assert_eq!(fixture.replica.raft().last_log_id().index, Index(4), "nothing else was appended");
 }
 
 #[test]
 fn commands_that_the_state_machine_refuses_are_not_applied() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let origin = bench.ask(write(session, 1, b"too much"));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let origin = fixture.ask(write(session, 1, b"too much"));
     let reason = Reason::Full { what: "the counter is full".into() };
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(reason));
-    let origin = bench.ask(write(session, 2, b"nonsense"));
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+    let origin = fixture.ask(write(session, 2, b"nonsense"));
     let reason = Reason::Invalid("it is no command".into());
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(reason));
-    assert_eq!(bench.replica.raft().last_log_id(), LogId::new(2, 1), "nothing was appended");
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(reason));
+    assert_eq!(fixture.replica.raft().last_log_id(), LogId::new(2, 1), "nothing was appended");
 }
 
 #[test]
 fn the_state_machine_knows_the_accepted_commands_in_progress() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    let first = bench.ask(write(session, 1, b"much"));
-    let second = bench.ask(write(session, 2, b"much"));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let first = fixture.ask(write(session, 1, b"much"));
+    let second = fixture.ask(write(session, 2, b"much"));
     let reason = Reason::Busy { what: "it may be full soon".into() };
-    assert_eq!(bench.refusal(second), Refusal::not_applied(reason));
-    bench.persisted();
-    bench.matched(N2, 3);
-    assert!(matches!(bench.answer(first), Some(Answer::Written { .. })));
-    let again = bench.ask(write(session, 2, b"much"));
-    assert_eq!(bench.answer(again), None, "the write is in progress");
-    assert_eq!(bench.replica.raft().last_log_id(), LogId::new(4, 1));
+    assert_eq!(fixture.refusal(second), Refusal::not_applied(reason));
+    fixture.persisted();
+    fixture.matched(N2, 3);
+    assert!(matches!(fixture.answer(first), Some(Answer::Written { .. })));
+    let again = fixture.ask(write(session, 2, b"much"));
+    assert_eq!(fixture.answer(again), None, "the write is in progress");
+    assert_eq!(fixture.replica.raft().last_log_id(), LogId::new(4, 1));
 }
 
 #[test]
 fn the_status_says_how_full_the_state_machine_is() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    bench.ask(write(session, 1, b"a"));
-    bench.persisted();
-    bench.matched(N2, 3);
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    fixture.matched(N2, 3);
     let fill = |bytes| vec![Usage { what: "counter".into(), bytes, bytes_max: 9, evicts: false }];
-    let mut status = bench.replica.status();
+    let mut status = fixture.replica.status();
     assert_eq!(status.stats.usage, fill(1));
     complete_status(&mut status, fill!(Stats { syncs: 7 }), 1000);
     assert_eq!((status.stats.syncs, &status.stats.usage), (7, &fill(1)));
@@ -137,15 +137,15 @@ fn the_status_says_how_full_the_state_machine_is() {
 
 #[test]
 fn truncating_and_appending_is_one_disk_operation() {
-    let mut bench = Bench::leading();
-    let session = bench.session();
-    bench.ask(write(session, 1, b"lost"));
-    bench.ask(write(session, 2, b"lost too"));
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    fixture.ask(write(session, 1, b"lost"));
+    fixture.ask(write(session, 2, b"lost too"));
     let prev = LogId::new(2, 1);
-    let first = bench.append(prev, &[(Kind::NOOP, b"")], 0);
-    let second = bench.append(LogId::new(3, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
-    bench.step(vec![first, second]);
-    let (_, last) = bench.writes.last().expect("a write");
+    let first = fixture.append(prev, &[(Kind::NOOP, b"")], 0);
+    let second = fixture.append(LogId::new(3, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
+    fixture.step(vec![first, second]);
+    let (_, last) = fixture.writes.last().expect("a write");
     assert_eq!(last.truncate_from, Some(Index(3)));
     assert_eq!((last.first, last.count), (Index(3), 3));
     assert_eq!(last.hard_state.map(|state| state.term), Some(Term(2)));
@@ -153,8 +153,8 @@ fn truncating_and_appending_is_one_disk_operation() {
 
 #[test]
 fn a_stopping_replica_refuses_new_requests() {
-    let mut bench = Bench::leading();
-    bench.step(vec![call(Replica::hand_over)]);
-    let origin = bench.ask(Request::Register { one_shot: true });
-    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
+    let mut fixture = Fixture::leading();
+    fixture.step(vec![call(Replica::hand_over)]);
+    let origin = fixture.ask(Request::Register { one_shot: true });
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
 }

@@ -290,7 +290,7 @@ pub(super) const ALL: &[Mutant] = &[
             find: "    match apply_step(cluster, Step::Abort { epoch }).await {",
             replace: "    if MUTATED {
         let (source, state) = (connect().await?, read_following(cluster).await?);
-        look(&source, &state).await?;
+        poll_source(&source, &state).await?;
         source.set_fence(state.epoch, false).await?;
         }
     match apply_step(cluster, Step::Abort { epoch }).await {",
@@ -396,7 +396,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: TAKE_OVER,
             find: "        let stop = operator.stop_source();",
-            replace: "        while MUTATED && operator.stop_source() == StopCommand::Running { cluster.sleep(LOOK_MS).await; }
+            replace: "        while MUTATED && operator.stop_source() == StopCommand::Running { cluster.sleep(POLL_MS).await; }
         let stop = operator.stop_source();",
         }],
     },
