@@ -1,4 +1,4 @@
-//! What the calls of one connection may hold and do.
+//! Memory and CPU limits of one connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::message::{Kind, Message};
 use crate::services::Etcd;
 use crate::status::{Code, Status};
 
-/// Work after which the other connections of a thread have their turns. Work is counted as the bytes whose copy takes as long.
+/// Work after which a connection yields to the other tasks of its thread. One unit of work is the time to copy a
+/// byte.
 const TURN_BYTES: usize = 256 * 1024;
 
-/// Work of a call below which the call itself is enough of a turn.
+/// Work below this amount is not metered.
 const METERED_BYTES_MIN: usize = 32 * 1024;
 
 /// Work and memory for a key or a lease in a list.
@@ -27,8 +28,8 @@ pub(crate) const RENEWALS_MAX: usize = 64;
 /// Memory that a response takes until it is written, besides its bytes.
 const RESPONSE_BYTES: usize = 1024;
 
-/// Bytes of a response to a write up to which it takes the place of its call, however much the connection holds.
-const KEPT_BYTES_MAX: usize = 4096;
+/// Size up to which the response to a write is sent even if the connection is over its memory budget.
+const GUARANTEED_BYTES_MAX: usize = 4096;
 
 /// Interval at which a connection that is over its share looks for room again. A signal at each release would wake
 /// all such connections for each call of the others.
@@ -37,9 +38,11 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(50);
 /// The state of one connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
+    /// Memory of requests and responses.
     pub(crate) account: Arc<Account>,
-    /// Watchers stay for long, and must not take the room for their events. Renewals need room at any time.
+    /// Memory of watchers. They are long-lived, and must not use up the budget that their events need.
     pub(crate) watcher_account: Arc<Account>,
+    /// Memory of lease renewals, which must proceed even if `account` is exhausted.
     pub(crate) renewal_account: Arc<Account>,
     work: Meter,
     /// Renewals do not wait for the other work of their connection.
@@ -69,8 +72,8 @@ impl Caller {
 }
 
 impl Meter {
-    pub(crate) async fn spend(&self, bytes: usize) {
-        // Other calls of the connection wait here during the turn.
+    pub(crate) async fn throttle(&self, bytes: usize) {
+        // The lock is held while yielding, so that the other calls of this connection wait, too.
         let mut spent = self.0.lock().await;
         *spent = spent.saturating_add(bytes);
         while *spent >= TURN_BYTES {
@@ -83,9 +86,9 @@ impl Meter {
 impl Etcd {
     /// Waits until this connection may do work that takes as long as a copy of these bytes. Other calls of the thread
     /// run meanwhile, so long work must be done in slices.
-    pub(crate) async fn spend(&self, bytes: usize) {
+    pub(crate) async fn throttle(&self, bytes: usize) {
         if bytes >= METERED_BYTES_MIN {
-            Box::pin(self.caller.work.spend(bytes)).await;
+            Box::pin(self.caller.work.throttle(bytes)).await;
         }
     }
 
@@ -94,9 +97,9 @@ impl Etcd {
         Ok(self.caller.account.charge(bytes)?)
     }
 
-    /// Waits for the turns to build a list of keys or leases, and charges its memory.
+    /// Throttles the connection for building a list of keys or leases, and charges the memory of that list.
     pub(crate) async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
-        self.spend(items * LISTED_BYTES).await;
+        self.throttle(items * LISTED_BYTES).await;
         self.charge(items * LISTED_BYTES)
     }
 
@@ -110,7 +113,7 @@ impl Etcd {
         let total = RESPONSE_BYTES + bytes;
         match message.kind {
             Kind::Read => charge.resize(total)?,
-            Kind::Write if message.len() > KEPT_BYTES_MAX => charge.resize(total).map_err(|error| {
+            Kind::Write if message.len() > GUARANTEED_BYTES_MAX => charge.resize(total).map_err(|error| {
                 let text = format!("applied, but the response is dropped: {error}; do not send the request again");
                 Status::refusal(Code::Internal, text)
             })?,

@@ -46,7 +46,7 @@ pub use services::cluster::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use services::health::{Phase, READY_CHECKS};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::watch::PROGRESS_INTERVAL;
-pub use services::{Counts, Etcd};
+pub use services::{Counts, Etcd, StandbyLag};
 pub use status::{Code, Status};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 

@@ -256,7 +256,7 @@ pub(crate) fn end_when_denied(
     if response.body().size_hint().exact().is_some() {
         return response;
     }
-    let stop = etcd.reach_phase(|phase| phase != Phase::Open);
+    let stop = etcd.wait_for_phase(|phase| phase != Phase::Open);
     let is_allowed = move |_: &_| ready(etcd.is_administrator(&headers, &client));
     response.map(|body| {
         Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed).take_until(stop)))

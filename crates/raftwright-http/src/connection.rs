@@ -89,7 +89,7 @@ pub(crate) async fn serve(
     let begun = tokio::select! {
         begun = Box::pin(begin) => begun,
         () = permit.displaced() => None,
-        () = reach_phase(etcd, |phase| phase == Phase::Stopping) => None,
+        () = wait_for_phase(etcd, |phase| phase == Phase::Stopping) => None,
     };
     let Some((stream, proof, is_http2)) = begun else { return };
     // Many connections of a gRPC client carry no call for a long time.
@@ -104,8 +104,8 @@ pub(crate) async fn serve(
     let connection = Connection { endpoint, permit, peer, proof, api, is_unwanted: false.into() };
     // A removed server still answers its operator.
     let closing = match etcd.map(Etcd::phase) {
-        Some(Phase::Removed) if !is_http2 => reach_phase(etcd, |phase| phase == Phase::Stopping),
-        _ => reach_phase(etcd, |phase| phase != Phase::Open),
+        Some(Phase::Removed) if !is_http2 => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
+        _ => wait_for_phase(etcd, |phase| phase != Phase::Open),
     };
     match is_http2 {
         true => Box::pin(http2::serve(Box::new(stream), &connection, closing)).await,
@@ -113,9 +113,9 @@ pub(crate) async fn serve(
     }
 }
 
-async fn reach_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
+async fn wait_for_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
     match etcd {
-        Some(etcd) => etcd.reach_phase(is_reached).await,
+        Some(etcd) => etcd.wait_for_phase(is_reached).await,
         None => pending().await,
     }
 }

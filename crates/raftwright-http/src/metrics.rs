@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use raftwright::budget::Budget;
-use raftwright_etcd::{Counts, metrics_page};
+use raftwright_etcd::{Counts, StandbyLag, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_store::StoreStatus;
 
@@ -51,7 +51,7 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
     page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
-    let [ms, revisions] = counts.standby_lag.unwrap_or_default();
+    let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
     page.gauge("standby", "1 if the cluster is a standby.", u8::from(counts.standby_lag.is_some()));
     let help = "Age of the last state of the source that the standby is known to have.";
     page.gauge("standby_lag_seconds", help, ms as f64 / 1000.0);

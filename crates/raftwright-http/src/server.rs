@@ -180,7 +180,7 @@ async fn run(
     let Some((node, etcd)) = own else { return future::pending().await };
     tokio::select! {
         () = stop.notified() => {}
-        () = etcd.reach_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
+        () = etcd.wait_for_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
             tracing::warn!(target: "raft", "stopping, because this server was removed from its cluster; to add it again, move its data directory aside and use etcdctl member add");
         }
         _ = node.ended() => return,

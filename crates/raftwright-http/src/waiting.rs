@@ -33,7 +33,7 @@ pub(crate) async fn open_when_promoted(
     let mut told = None;
     let mut has_warned = false;
     loop {
-        match node.read_inline(Consistency::Local, read, |_, _| true).await {
+        match node.read_inline_for_any_user(Consistency::Local, read).await {
             Ok((false, _)) => match held.take().map_or_else(|| closed.open(), Ok) {
                 Ok(open) => {
                     tracing::info!(target: "raft", "this server now serves {}", open.url());

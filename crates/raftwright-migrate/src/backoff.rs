@@ -17,14 +17,14 @@ impl Backoff {
     }
 
     /// Begins the pause after a failure, and returns its length.
-    pub(crate) fn fail(&self) -> u64 {
+    pub(crate) fn record_failure(&self) -> u64 {
         self.pause_ms.set((2 * self.pause_ms.get()).clamp(POLL_MS, self.max_ms));
         self.left_ms.set(self.pause_ms.get());
         self.pause_ms.get()
     }
 
     /// Begins the longest pause.
-    pub(crate) fn fail_badly(&self) {
+    pub(crate) fn record_severe_failure(&self) {
         self.pause_ms.set(self.max_ms);
         self.left_ms.set(self.max_ms);
     }
@@ -36,7 +36,7 @@ impl Backoff {
     }
 
     /// Forgets one failure.
-    pub(crate) fn relax(&self) {
+    pub(crate) fn forget_one_failure(&self) {
         self.pause_ms.set(self.pause_ms.get() / 2);
     }
 

@@ -9,7 +9,7 @@ use raftwright_store::standby::{Phase, Standby};
 use raftwright_store::{Answer, Keys, Query, Range, Record};
 
 use crate::follow::read_following;
-use crate::{Cluster, Error, Source, decode};
+use crate::{CURRENT_REVISION, Cluster, Error, Source, decode};
 
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;
@@ -21,7 +21,8 @@ pub(crate) async fn check_continuity(
 ) -> Result<(), Error> {
     let state = read_following(cluster).await?;
     poll_source(source, &state).await?;
-    compare_keys(cluster, source, 0, |_, _| {}).await?;
+    let ignore_progress = |_, _| {};
+    compare_keys(cluster, source, CURRENT_REVISION, ignore_progress).await?;
     users_version(source, &state).await.map(drop)
 }
 
@@ -79,13 +80,13 @@ pub(crate) async fn compare_keys<C: Cluster>(
     let mut count = 0;
     loop {
         // At an older revision, the store scans all the rest for each page. So those pages are as large as possible.
-        let limit = if revision == 0 { C::PAGE_KEYS } else { 0 };
+        let limit = if revision == CURRENT_REVISION { C::PAGE_KEYS } else { 0 };
         let range = Range { revision, limit, ..Range::of(Keys::From(from.clone())) };
         let answer = decode(&cluster.read(Query::Range(range).encode()).await?)?;
         let Answer::Range { found, revision: newest } = answer else {
             return Err(Error::NoStandby);
         };
-        let revision = if revision == 0 { newest } else { revision };
+        let revision = if revision == CURRENT_REVISION { newest } else { revision };
 
         // etcd counts all keys of a range, so this one ends with the page.
         let last = found.records.last().filter(|_| found.more);

@@ -9,13 +9,15 @@ use std::convert::Infallible;
 use std::pin::pin;
 
 use futures_util::future::{Either, select, try_join5};
-use raftwright_store::standby::{LEASES_MAX, Phase, Reimport, Standby, Step, WAYS_ON};
-use raftwright_store::{Answer, Query};
+use raftwright_store::standby::{DIVERGENCE_ADVICE, LEASES_MAX, Phase, Reimport, Standby, Step};
+use raftwright_store::{Answer, LeaseTtl, Query};
 
 use crate::backoff::Backoff;
 use crate::continuity::{check_continuity, poll_source, users_version};
 use crate::upload::Upload;
-use crate::{Cluster, Error, Records, Snapshot, Source, apply_step, decode, read_state};
+use crate::{
+    CURRENT_REVISION, Cluster, Error, Records, Snapshot, Source, apply_step, decode, read_state,
+};
 
 /// Interval of the polls of the source from which the lag follows, and shortest pause after a failure.
 pub(crate) const POLL_MS: u64 = 250;
@@ -44,15 +46,15 @@ const COMPARE_PAUSE_FACTOR: u64 = 100;
 /// What a leader remembers from one connection to the next.
 struct Follower<'a, C> {
     cluster: &'a C,
-    connections: Backoff,
+    connect_backoff: Backoff,
     /// For the import or the comparison with which a connection begins.
-    starts: Backoff,
-    users: Chore,
-    comparison: Chore,
+    start_backoff: Backoff,
+    users: RecurringTask,
+    comparison: RecurringTask,
 }
 
-/// Recurring work, without which the keys can be followed all the same.
-struct Chore {
+/// Recurring work with a backoff of its own. Revisions are still copied while it waits to retry.
+struct RecurringTask {
     name: &'static str,
     backoff: Backoff,
     problem: RefCell<Option<String>>,
@@ -67,33 +69,33 @@ pub async fn follow<S: Source>(
 ) {
     let follower = Follower {
         cluster,
-        connections: Backoff::up_to(CONNECT_PAUSE_MS),
-        starts: Backoff::up_to(COPY_PAUSE_MS),
-        users: Chore::new("copying the users"),
-        comparison: Chore::new("comparing the keys"),
+        connect_backoff: Backoff::up_to(CONNECT_PAUSE_MS),
+        start_backoff: Backoff::up_to(COPY_PAUSE_MS),
+        users: RecurringTask::new("copying the users"),
+        comparison: RecurringTask::new("comparing the keys"),
     };
     let mut logged = None;
     loop {
-        let news = match read_following(cluster).await {
+        let new_problem = match read_following(cluster).await {
             Err(Error::Promoted) => return log(&Error::Promoted),
             Err(error @ Error::Diverged(_)) => Some(error).filter(|it| logged.as_ref() != Some(it)),
             Err(_) => None,
             Ok(before) => {
                 let Err(error) = follower.follow_member(&connect).await;
-                follower.record(error, &before).await.ok().flatten()
+                follower.record_problem(error, &before).await.ok().flatten()
             }
         };
-        if let Some(error) = news {
+        if let Some(error) = new_problem {
             log(&error);
             logged = Some(error);
         }
-        cluster.sleep(follower.connections.fail()).await;
+        cluster.sleep(follower.connect_backoff.record_failure()).await;
     }
 }
 
 impl<C: Cluster> Follower<'_, C> {
     /// Records why a connection has ended. Returns the reason, if it is new.
-    async fn record(&self, error: Error, before: &Standby) -> Result<Option<Error>, Error> {
+    async fn record_problem(&self, error: Error, before: &Standby) -> Result<Option<Error>, Error> {
         let state = read_following(self.cluster).await?;
         let error = match error {
             Error::Differs { .. } => Error::Diverged(error.to_string()),
@@ -101,9 +103,9 @@ impl<C: Cluster> Follower<'_, C> {
             error => error,
         };
 
-        let is_repeated = self.starts.is_repeated() || self.connections.is_repeated();
+        let is_repeated = self.start_backoff.is_repeated() || self.connect_backoff.is_repeated();
         let step = match &error {
-            // The request came after this connection, and has had no attempt yet.
+            // The new import was requested after this connection began, so this is not its failure.
             _ if matches!(state.reimport, Reimport::Requested { .. })
                 && state.epoch != before.epoch =>
             {
@@ -112,13 +114,13 @@ impl<C: Cluster> Follower<'_, C> {
             _ if state.reimport != Reimport::No => {
                 Step::Problem(format!("the new import has failed: {error}"))
             }
-            // The source is meant to stop then.
+            // In this phase the source is being stopped, so its errors are expected.
             Error::Source(_) if state.phase == Phase::Stopping => return Ok(None),
             Error::Cluster(_) | Error::StaleStep if !is_repeated => return Ok(None),
             Error::StaleStep => Step::Problem("the leader is interrupted again and again".into()),
             Error::Diverged(why) => Step::Diverged(why.clone()),
             Error::Gap(_) | Error::OtherSource { .. } => {
-                Step::Problem(format!("{error}. {WAYS_ON}"))
+                Step::Problem(format!("{error}. {DIVERGENCE_ADVICE}"))
             }
             _ => Step::Problem(error.to_string()),
         };
@@ -137,25 +139,26 @@ impl<C: Cluster> Follower<'_, C> {
     ) -> Result<Infallible, Error> {
         let source = &connect().await?;
         self.await_start(source).await?;
-        self.connections.reset();
+        self.connect_backoff.reset();
         let Err(error) = self.copy(source).await;
         match error {
-            Error::Unfit(_) => self.starts.fail_badly(),
-            _ => _ = self.starts.fail(),
+            Error::Unfit(_) => self.start_backoff.record_severe_failure(),
+            _ => _ = self.start_backoff.record_failure(),
         }
         Err(error)
     }
 
-    /// Waits for the end of the pause after a failure, unless an operator waits, too.
+    /// Waits until the backoff after a failure is over. A requested import or a take-over ends the
+    /// wait at once.
     async fn await_start(&self, source: &impl Source) -> Result<(), Error> {
         loop {
             let state = read_following(self.cluster).await?;
             match state.reimport {
                 Reimport::No => _ = poll_source(source, &state).await?,
-                Reimport::Requested { .. } => self.starts.reset(),
+                Reimport::Requested { .. } => self.start_backoff.reset(),
                 Reimport::Running => return Err(Error::Cluster("the leader has changed".into())),
             }
-            if self.starts.tick() || state.phase == Phase::Fencing {
+            if self.start_backoff.tick() || state.phase == Phase::Fencing {
                 return Ok(());
             }
             record_answer(self.cluster).await?;
@@ -169,14 +172,15 @@ impl<C: Cluster> Follower<'_, C> {
         let (mut upload, mut state) = Upload::begin(cluster).await?;
         let imports = state.phase == Phase::Importing || state.reimport == Reimport::Running;
 
-        // The watch comes first. So the changes during an import wait in it, even if the source compacts them. And it
-        // breaks if the source that was checked ends.
-        let watch = source.watch(if imports { 0 } else { state.revision }).await?;
+        // Open the watch first. It then buffers the changes during an import, even if the source
+        // compacts them. It also fails if the source is replaced after the continuity check.
+        let watch = source.watch(if imports { CURRENT_REVISION } else { state.revision }).await?;
         if imports {
             let import = self.import(source, &mut upload, &state);
-            state = beside(import, show_life_patiently(cluster, source)).await?;
+            state = run_alongside(import, record_liveness_with_retries(cluster, source)).await?;
         } else {
-            beside(check_continuity(cluster, source), show_life(cluster, source)).await?;
+            let check = check_continuity(cluster, source);
+            run_alongside(check, record_liveness(cluster, source)).await?;
         }
 
         let all = try_join5(
@@ -196,7 +200,7 @@ impl<C: Cluster> Follower<'_, C> {
         before: &Standby,
     ) -> Result<Standby, Error> {
         let is_first = before.phase == Phase::Importing;
-        if is_first && !before.problem.is_empty() && !self.starts.is_repeated() {
+        if is_first && !before.problem.is_empty() && !self.start_backoff.is_repeated() {
             apply_step(self.cluster, Step::Problem(String::new())).await?;
         }
 
@@ -205,7 +209,9 @@ impl<C: Cluster> Follower<'_, C> {
         let version = source.users_version().await?;
         let mut snapshot = source.snapshot().await?;
 
-        // The first keys must not be open to all. But an old copy keeps its users as long as its keys.
+        // The first import copies the users before the keys, so that the keys are never
+        // unprotected. A later import copies them afterwards, so that the old users protect the old
+        // keys.
         if is_first {
             // This is refused if another leader has imported meanwhile.
             upload.send(|after, bytes| Step::Stage { after, bytes }).await?;
@@ -226,8 +232,8 @@ impl<C: Cluster> Follower<'_, C> {
         if !is_first {
             copy_users(self.cluster, &snapshot, version).await?;
         }
-        self.starts.reset();
-        self.users.succeed();
+        self.start_backoff.reset();
+        self.users.record_success();
         Ok(state)
     }
 
@@ -249,7 +255,7 @@ impl<C: Cluster> Follower<'_, C> {
             }
             if good_polls == GOOD_POLLS {
                 good_polls = 0;
-                self.starts.relax();
+                self.start_backoff.forget_one_failure();
                 let problem =
                     self.users.problem().or(self.comparison.problem()).unwrap_or_default();
                 if problem != state.problem {
@@ -295,8 +301,8 @@ impl<C: Cluster> Follower<'_, C> {
         }
     }
 
-    /// Finds what no broken connection shows: damage, or a source that was replaced behind a proxy. `begun` is the date
-    /// at which the last import or comparison began.
+    /// Compares all keys with the source at intervals. This detects damage, or a source that was
+    /// replaced behind a proxy. `begun` is the date at which the last import or comparison began.
     async fn compare_regularly(
         &self,
         source: &impl Source,
@@ -306,12 +312,12 @@ impl<C: Cluster> Follower<'_, C> {
         let [shortest, longest] = C::COMPARE_PAUSES_MS;
         loop {
             let pause_ms = cluster.date_ms().abs_diff(begun).saturating_mul(COMPARE_PAUSE_FACTOR);
-            self.comparison.succeed();
+            self.comparison.record_success();
             cluster.sleep(pause_ms.clamp(shortest, longest)).await;
             let mut is_done = false;
             while !is_done {
                 cluster.sleep(POLL_MS).await;
-                // A take-over needs the link for itself.
+                // Do not compare during a take-over, which needs the bandwidth.
                 if self.comparison.backoff.tick()
                     && read_following(cluster).await?.phase == Phase::Following
                 {
@@ -323,7 +329,7 @@ impl<C: Cluster> Follower<'_, C> {
     }
 }
 
-impl Chore {
+impl RecurringTask {
     const fn new(name: &'static str) -> Self {
         Self { name, backoff: Backoff::up_to(COPY_PAUSE_MS), problem: RefCell::new(None) }
     }
@@ -332,7 +338,7 @@ impl Chore {
         self.problem.borrow().clone()
     }
 
-    fn succeed(&self) {
+    fn record_success(&self) {
         self.backoff.reset();
         self.problem.take();
     }
@@ -345,13 +351,13 @@ impl Chore {
                 .borrow_mut()
                 .get_or_insert_with(|| format!("{} is interrupted again and again", self.name));
         }
-        self.backoff.fail();
+        self.backoff.record_failure();
         let Err(error) = work.await else {
-            self.succeed();
+            self.record_success();
             return Ok(true);
         };
         if matches!(error, Error::Unfit(_)) {
-            self.backoff.fail_badly();
+            self.backoff.record_severe_failure();
         }
         if self.backoff.is_repeated() {
             self.problem.replace(Some(format!("{} has failed: {error}", self.name)));
@@ -364,7 +370,7 @@ impl Chore {
 }
 
 /// Does some work, and meanwhile a task that ends only by failing.
-async fn beside<T>(
+async fn run_alongside<T>(
     work: impl Future<Output = Result<T, Error>>,
     task: impl Future<Output = Result<Infallible, Error>>,
 ) -> Result<T, Error> {
@@ -379,7 +385,10 @@ async fn record_answer(cluster: &impl Cluster) -> Result<(), Error> {
     apply_step(cluster, Step::Seen { revision: 0, date_ms: cluster.date_ms() }).await.map(drop)
 }
 
-async fn show_life(cluster: &impl Cluster, source: &impl Source) -> Result<Infallible, Error> {
+async fn record_liveness(
+    cluster: &impl Cluster,
+    source: &impl Source,
+) -> Result<Infallible, Error> {
     loop {
         cluster.sleep(POLL_MS).await;
         source.revision().await?;
@@ -387,15 +396,18 @@ async fn show_life(cluster: &impl Cluster, source: &impl Source) -> Result<Infal
     }
 }
 
-/// The same beside an import, which a passing failure must not end. It may have taken minutes, and has its own time limits.
-async fn show_life_patiently(
+/// Like [`record_liveness`], but retries after errors of the source or the cluster. A transient
+/// error must not cancel an import, which may take minutes and has its own time limits.
+async fn record_liveness_with_retries(
     cluster: &impl Cluster,
     source: &impl Source,
 ) -> Result<Infallible, Error> {
     let backoff = Backoff::up_to(CONNECT_PAUSE_MS);
     loop {
-        match show_life(cluster, source).await {
-            Err(Error::Source(_) | Error::Cluster(_)) => cluster.sleep(backoff.fail()).await,
+        match record_liveness(cluster, source).await {
+            Err(Error::Source(_) | Error::Cluster(_)) => {
+                cluster.sleep(backoff.record_failure()).await
+            }
             end => return end,
         }
     }
@@ -466,7 +478,8 @@ async fn copy_revisions(
 async fn refresh_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     let version = source.users_version().await?;
     let snapshot = source.snapshot().await?;
-    // Wrong users can open the copy to everybody, so not even a proxy that hides a new source may bring them.
+    // A proxy may have switched to another source, whose users could open the copy to everybody. So
+    // verify the source before copying them.
     check_continuity(cluster, source).await?;
     copy_users(cluster, &snapshot, version).await
 }
@@ -477,7 +490,7 @@ async fn copy_users(
     snapshot: &impl Snapshot,
     version: Option<u64>,
 ) -> Result<(), Error> {
-    // No take-over begins meanwhile.
+    // Mark the users as invalid, so that no take-over begins while they are copied.
     apply_step(cluster, Step::INVALIDATE_USERS).await?;
     snapshot.copy_users().await?;
     apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await.map(drop)
@@ -491,7 +504,8 @@ async fn copy_leases_and_compactions(
     loop {
         let state = read_following(cluster).await?;
         let mut leases = 0;
-        // Only a take-over knows when the source is fenced, and its list is final.
+        // During a take-over, its command copies the leases: only it knows when the source is
+        // fenced, and so when the list is final.
         if state.phase == Phase::Following {
             leases = match copy_leases(cluster, source, state.epoch, 0).await {
                 // A take-over has just begun, and must not wait for a new connection.
@@ -520,28 +534,28 @@ pub(crate) async fn copy_leases(
     let Answer::Leases(own) = decode(&cluster.read(Query::Leases.encode()).await?)? else {
         return Err(Error::NoStandby);
     };
-    let own: BTreeMap<u64, u64> = own.into_iter().map(Into::into).collect();
-    let known = |id: &u64| own.get(id).copied().unwrap_or(0);
+    let own: BTreeMap<u64, u64> = own.iter().map(|lease| (lease.id, lease.ttl_ms)).collect();
+    let known_ttl_ms = |id: &u64| own.get(id).copied().unwrap_or(0);
 
-    // A member lists its own leases, so it must be up to date.
+    // A member lists leases from its local state. This linearizable read brings it up to date.
     source.revision().await?;
     let listed = BTreeSet::from_iter(source.leases().await?);
 
     // Unknown leases have the time 0, so they come first, and the shortest ones next.
-    let mut asked = Vec::from_iter(listed.iter().copied());
-    asked.sort_by_key(known);
-    let unknown = asked.partition_point(|id| known(id) == 0);
-    asked.truncate(unknown.saturating_add(rechecked));
-    let answers = source.ttls_ms(&asked).await?;
+    let mut ids_to_read = Vec::from_iter(listed.iter().copied());
+    ids_to_read.sort_by_key(known_ttl_ms);
+    let unknown = ids_to_read.partition_point(|id| known_ttl_ms(id) == 0);
+    ids_to_read.truncate(unknown.saturating_add(rechecked));
+    let answers = source.ttls_ms(&ids_to_read).await?;
 
     let mut changes = Vec::new();
-    for (id, ttl_ms) in asked.into_iter().zip(answers) {
-        if known(&id) != ttl_ms {
-            changes.push([id, ttl_ms]);
+    for (id, ttl_ms) in ids_to_read.into_iter().zip(answers) {
+        if known_ttl_ms(&id) != ttl_ms {
+            changes.push(LeaseTtl { id, ttl_ms });
         }
     }
     let gone = own.keys().filter(|id| !listed.contains(id));
-    changes.extend(gone.map(|id| [*id, 0]));
+    changes.extend(gone.map(|id| LeaseTtl { id: *id, ttl_ms: 0 }));
 
     for ttls_ms in changes.chunks(LEASES_MAX) {
         apply_step(cluster, Step::Leases { epoch, ttls_ms: ttls_ms.into() }).await?;

@@ -28,6 +28,9 @@ pub use take_over::{
     promote_without_source, take_over,
 };
 
+/// In a request, stands for the current revision of the store that answers.
+const CURRENT_REVISION: u64 = 0;
+
 /// The standby's cluster, and a clock.
 pub trait Cluster {
     /// Bytes of records in one log entry.

@@ -7,7 +7,7 @@ use std::pin::pin;
 
 use futures_util::future::{Either, join_all, select};
 use raftwright_store::standby::{Phase, Standby, Step};
-use raftwright_store::{Answer, Query};
+use raftwright_store::{Answer, LeaseTtl, Query};
 
 use crate::backoff::Backoff;
 use crate::continuity::{check_no_gap, compare_keys, poll_source, users_version};
@@ -126,10 +126,10 @@ pub async fn check(
     if read_following(cluster).await?.phase == Phase::Importing {
         operator.report(Progress::Importing);
     }
-    let state = wait(cluster, |state| state.phase != Phase::Importing).await?;
+    let state = wait_for_state(cluster, |state| state.phase != Phase::Importing).await?;
 
     poll_source(source, &state).await?;
-    own_fences(source, &state).await?;
+    check_fences_are_own(source, &state).await?;
     let addresses = live_addresses(source, operator).await?;
 
     await_users(cluster, source).await?;
@@ -186,7 +186,7 @@ pub async fn take_over<S: Source>(
     };
     let result = finish.await;
     if let Err(error) = &result {
-        match give_up(cluster, connect, epoch, error).await {
+        match abort_after_failure(cluster, connect, epoch, error).await {
             Ok(false) => {}
             Ok(true) => operator.report(Progress::Aborted),
             Err(_) => operator.report(Progress::NotAborted),
@@ -217,7 +217,8 @@ async fn abort_before_stop<S: Source>(
     abort_epoch(cluster, connect, unused).await
 }
 
-/// An abort that arrives late must not end a later attempt, whose source may have stopped already.
+/// Aborts the attempt with this epoch, and lifts its fences. The epoch keeps a late abort from
+/// ending a later attempt, whose source may have stopped already.
 async fn abort_epoch<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -253,7 +254,7 @@ pub async fn check_lost(
             _ => cluster.sleep(POLL_MS).await,
         }
 
-        // Silence proves something only if a poll could have been committed.
+        // Commit a no-op: missing polls show a lost source only if the standby is able to commit.
         let seen_before_ms = state.seen_ms;
         state = apply_step(cluster, Step::NO_OP).await?;
         if state.seen_ms != seen_before_ms {
@@ -345,26 +346,26 @@ async fn copy_fenced(
     copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;
     let addresses = live_addresses(source, operator).await?;
     // Of two standbys that take over at once, at least one sees the fence of the other.
-    own_fences(source, state).await?;
+    check_fences_are_own(source, state).await?;
     check_intact(source, state).await?;
     Ok((revision, addresses))
 }
 
-/// Aborts a take-over that has failed, unless the source is to be stopped and nothing speaks against that. Returns
-/// `true` if it is aborted.
-async fn give_up<S: Source>(
+/// Aborts a take-over that has failed. In [`Phase::Stopping`], it does so only if the fence was
+/// lifted or the users have changed. Returns `true` if the take-over is aborted.
+async fn abort_after_failure<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
     epoch: u64,
     error: &Error,
 ) -> Result<bool, Error> {
     let state = read_state(cluster).await?;
-    let is_spoilt = matches!(error, Error::FenceLifted | Error::UsersChanged);
+    let source_has_changed = matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
         Phase::Fencing if state.epoch == epoch => {
             abort_before_stop(cluster, connect, epoch).await.map(|_| true)
         }
-        Phase::Stopping if is_spoilt && state.epoch == epoch => {
+        Phase::Stopping if source_has_changed && state.epoch == epoch => {
             abort_epoch(cluster, connect, epoch).await.map(|_| true)
         }
         // This fence may have been set after another command's abort.
@@ -471,7 +472,7 @@ async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Er
         return Ok(Error::FenceLifted);
     }
     if let Answer::Leases(all) = leases
-        && let Some([id, _]) = all.iter().find(|[_, ttl_ms]| *ttl_ms == 0)
+        && let Some(LeaseTtl { id, .. }) = all.iter().find(|lease| lease.ttl_ms == 0)
     {
         return Ok(Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease")));
     }
@@ -496,7 +497,7 @@ async fn live_addresses(
 }
 
 /// Returns the fences of the source, if all are of this standby.
-async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, Error> {
+async fn check_fences_are_own(source: &impl Source, state: &Standby) -> Result<Vec<u64>, Error> {
     let fences = source.fences().await?;
     match fences.iter().find(|id| !(state.first_epoch..=state.epoch).contains(id)) {
         Some(id) => Err(Error::ForeignFence(*id)),
@@ -508,7 +509,7 @@ async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, E
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
     let before = read_following(cluster).await?;
     let (_, revision) = poll_source(source, &before).await?;
-    wait(cluster, |state| state.revision >= revision).await?;
+    wait_for_state(cluster, |state| state.revision >= revision).await?;
     Ok(revision)
 }
 
@@ -548,12 +549,12 @@ async fn await_small_lag(
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     let backoff = Backoff::up_to(STALL_TIMEOUT_MS);
     loop {
-        let state = wait(cluster, |state| state.users.is_ok()).await?;
+        let state = wait_for_state(cluster, |state| state.users.is_ok()).await?;
         if users_version(source, &state).await?.is_none_or(|version| state.users == Ok(version)) {
             return Ok(());
         }
         // Each round costs a snapshot.
-        let pause_ms = backoff.fail();
+        let pause_ms = backoff.record_failure();
         if pause_ms == STALL_TIMEOUT_MS {
             return Err(Error::UsersChanged);
         }
@@ -565,7 +566,7 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
 }
 
 /// Waits for a state, as long as the standby follows its source.
-async fn wait(
+async fn wait_for_state(
     cluster: &impl Cluster,
     is_reached: impl Fn(&Standby) -> bool,
 ) -> Result<Standby, Error> {

@@ -16,24 +16,24 @@ pub(crate) struct Upload<'a, C> {
     /// Number of the last step of the chain.
     after: u64,
     /// Bytes that are not staged yet.
-    rest: Vec<u8>,
+    unstaged: Vec<u8>,
 }
 
 impl<'a, C: Cluster> Upload<'a, C> {
     /// Ends all other uploads. Returns the state at that moment.
     pub(crate) async fn begin(cluster: &'a C) -> Result<(Self, Standby), Error> {
         let state = apply_step(cluster, Step::Stage { after: 0, bytes: Bytes::new() }).await?;
-        Ok((Self { cluster, after: state.piece, rest: Vec::new() }, state))
+        Ok((Self { cluster, after: state.piece, unstaged: Vec::new() }, state))
     }
 
     /// Adds records, and stages all but the last piece.
     pub(crate) async fn add(&mut self, records: Vec<Record>) -> Result<(), Error> {
         for record in records {
-            stage_record(&mut self.rest, &record);
-            while self.rest.len() > C::PIECE_BYTES {
-                let rest = self.rest.split_off(C::PIECE_BYTES);
+            stage_record(&mut self.unstaged, &record);
+            while self.unstaged.len() > C::PIECE_BYTES {
+                let unstaged = self.unstaged.split_off(C::PIECE_BYTES);
                 self.send(|after, bytes| Step::Stage { after, bytes }).await?;
-                self.rest = rest;
+                self.unstaged = unstaged;
             }
         }
         Ok(())
@@ -44,7 +44,7 @@ impl<'a, C: Cluster> Upload<'a, C> {
         &mut self,
         step: impl FnOnce(u64, Bytes) -> Step,
     ) -> Result<Standby, Error> {
-        let bytes = mem::take(&mut self.rest).into();
+        let bytes = mem::take(&mut self.unstaged).into();
         let state = apply_step(self.cluster, step(self.after, bytes)).await?;
         self.after = state.piece;
         Ok(state)

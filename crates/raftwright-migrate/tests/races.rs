@@ -13,7 +13,7 @@ use raftwright_migrate::{
 };
 use raftwright_server::{Entry, LogId, Output, Queries, StateMachine};
 use raftwright_store::standby::{Phase, Step, stage_record};
-use raftwright_store::{Command, Keys, Record, Store};
+use raftwright_store::{Command, Keys, Record, RecordMeta, Store};
 
 /// Id of the source, and the epoch of the first fence at the date 0.
 const SOURCE: u64 = 7;
@@ -46,7 +46,10 @@ impl Pair {
 
     fn import(&self) {
         let mut bytes = Vec::new();
-        stage_record(&mut bytes, &Record::checked(b"a", b"", [2, 2, 1, 0]).expect("a record"));
+        stage_record(
+            &mut bytes,
+            &Record::checked(b"a", b"", RecordMeta::created_at(2)).expect("a record"),
+        );
         self.apply(Step::Import { after: 0, source: SOURCE, compacted: 1, bytes: bytes.into() });
     }
 
@@ -152,7 +155,7 @@ impl Source for &Pair {
     }
 
     async fn range(&self, _: Keys, _: u64, _: u64) -> Result<Vec<Record>, Error> {
-        Ok(Vec::from_iter(Record::checked(b"a", b"", [2, 2, 1, 0])))
+        Ok(Vec::from_iter(Record::checked(b"a", b"", RecordMeta::created_at(2))))
     }
 
     async fn leases(&self) -> Result<Vec<u64>, Error> {

@@ -145,14 +145,14 @@ impl Cluster {
             to.receive_message(NOW, id, message, chunk, u64::MAX);
         }
         if let Some((write_id, _)) = write.take() {
-            self.replicas[at].persisted(NOW, write_id);
+            self.replicas[at].handle_persisted(NOW, write_id);
         }
         if let Some(frozen) = frozen.take() {
             let info = SnapshotInfo { id: frozen.at(), file_bytes: 0, bytes: 0, checksum: 0 };
-            self.replicas[at].snapshot_written(NOW, Ok(info));
+            self.replicas[at].handle_snapshot_written(NOW, Ok(info));
         }
         if let Some(compaction) = compaction.take() {
-            self.replicas[at].compacted(NOW, compaction.unneeded);
+            self.replicas[at].handle_compacted(NOW, compaction.unneeded);
         }
         for (origin, reply) in replies.drain(..) {
             let client = &mut self.clients[origin.connection as usize];

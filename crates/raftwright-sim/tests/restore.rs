@@ -139,15 +139,15 @@ impl Process {
         assert!(ready.halt.is_none() && ready.alarms.is_empty(), "{ready:?}");
         if let Some((write_id, write)) = ready.write.take() {
             self.log.writer.write(&[write]).expect("written");
-            self.replica.persisted(now, write_id);
+            self.replica.handle_persisted(now, write_id);
         }
         for read in &ready.log_reads {
             let range = self.log.reader.read(read.first, read.last, read.bytes_max);
-            self.replica.log_read(now, read.request, range.ok());
+            self.replica.handle_log_read(now, read.request, range.ok());
         }
         if let Some(frozen) = &ready.frozen {
             let info = snapshots::write(&self.log.snapshots, frozen).expect("written");
-            self.replica.snapshot_written(now, Ok(info));
+            self.replica.handle_snapshot_written(now, Ok(info));
         }
     }
 }
@@ -245,7 +245,7 @@ impl Cluster {
             // This makes the member write its snapshot again, even before the bump.
             let (peer, answer) =
                 (id_of((place + 1) % MEMBERS), SnapshotAnswer::Useless(String::new()));
-            process.replica.snapshot_answered(now, peer, LogId::new(1, 1), &answer);
+            process.replica.handle_snapshot_answer(now, peer, LogId::new(1, 1), &answer);
         }
         let results = process.step(now);
         drop(process.view.try_read(|store| self.checker.check_store(store)));

@@ -67,18 +67,18 @@ impl Quota {
 
 impl Admission for Store {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        self.admits_if_closed(command)?;
+        self.check_standby_and_fence(command)?;
         // A long scan would stall every member, so it must not reach the log.
         scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
         self.check_alarms(command)?;
-        self.check_room(command, ahead)
+        self.admit_by_size(command, ahead)
     }
 
     /// Returns `true` if the map has no room for the last command that was to grow it, or for any put, even
     /// without its history.
     fn is_full(&self) -> bool {
         let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
-        more > self.nearer_quota(Area::Map, 0).room()
+        more > self.tightest_quota(Area::Map, 0).room()
     }
 
     fn usage(&self) -> Vec<Usage> {
@@ -112,15 +112,15 @@ impl Admission for Store {
     }
 
     fn cost(&self, command: &Bytes) -> u32 {
-        txn_in(command).map_or(0, |txn| self.map.units(&txn))
+        txn_in(command).map_or(0, |txn| self.map.work_units(&txn))
     }
 }
 
 impl Store {
     /// Checks a command for a store that is a standby or fenced. `apply` refuses the changes of the map: this member may
     /// not have applied a promotion yet.
-    fn admits_if_closed(&self, command: &Bytes) -> Result<(), NotAdmitted> {
-        match (command.first(), self.closed()) {
+    fn check_standby_and_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+        match (command.first(), self.write_refusal()) {
             _ if self.is_new_standby() && command.first() != Some(&STANDBY_FORMAT) => {
                 Err(NotAdmitted::Undecided("this cluster is about to become a standby".into()))
             }
@@ -139,7 +139,7 @@ impl Store {
         }
     }
 
-    /// As in etcd, an alarm leaves the commands that make room.
+    /// Refuses a command that grows the map while a `NOSPACE` alarm is set. As in etcd, all others are admitted.
     fn check_alarms(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         let grows_map =
             || Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0);
@@ -150,10 +150,11 @@ impl Store {
         Err(NotAdmitted::Full(why.into()))
     }
 
-    /// Checks that the command fits after `ahead` bytes of other commands.
-    fn check_room(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+    /// Admits a command if it fits after `ahead` bytes of other commands. If only the history is in its way,
+    /// raises `awaited_bytes` to request a compaction.
+    fn admit_by_size(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         let area = Area::of(command)?;
-        let quota = self.nearer_quota(area, self.map.history.bytes());
+        let quota = self.tightest_quota(area, self.map.history.bytes());
         let fits = |added: u64| area.growth(ahead).saturating_add(added) <= quota.room();
 
         // Far from a limit, which is the usual case, a put is not even decoded.
@@ -165,11 +166,11 @@ impl Store {
             Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
             command => added_map_bytes(&command),
         };
-        // Deletions and compactions are the way out of a full store.
+        // A full store must admit deletions and compactions, because they free space.
         if added == 0 {
             return Ok(());
         }
-        self.check_room_without_history(area, added)?;
+        self.admit_without_history(area, added)?;
         if fits(added) {
             return Ok(());
         }
@@ -184,9 +185,10 @@ impl Store {
         )))
     }
 
-    /// The history makes way, so only a command that does not fit without it is refused for good.
-    fn check_room_without_history(&self, area: Area, added: u64) -> Result<(), NotAdmitted> {
-        let quota = self.nearer_quota(area, 0);
+    /// Refuses a command that would not fit even after a compaction of the whole history. For the map, records
+    /// the outcome in `refused_bytes`.
+    fn admit_without_history(&self, area: Area, added: u64) -> Result<(), NotAdmitted> {
+        let quota = self.tightest_quota(area, 0);
         let fits = added <= quota.room();
         if area == Area::Map {
             // The alarm NOSPACE is on for as long as this command would not fit: see `is_full`.
@@ -226,7 +228,7 @@ impl Store {
     }
 
     /// Returns the quota of an area, or that of the memory if it has less room.
-    fn nearer_quota(&self, area: Area, history_bytes: u64) -> Quota {
+    fn tightest_quota(&self, area: Area, history_bytes: u64) -> Quota {
         let own = match area {
             Area::TextLog => self.text_log_quota(),
             Area::Map => self.map_quota(history_bytes),
@@ -244,7 +246,7 @@ impl Store {
 
     /// Returns the size above which the leader compacts the history.
     pub(crate) fn history_bytes_max(&self) -> u64 {
-        let room = self.nearer_quota(Area::Map, 0).room();
+        let room = self.tightest_quota(Area::Map, 0).room();
         let unawaited = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
         self.limits.history.bytes_max(room).min(unawaited)
     }

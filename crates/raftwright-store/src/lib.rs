@@ -61,7 +61,7 @@ use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 use standby::{Staged, Standby, Step};
 
-pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
+pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, LeaseTtl, Query};
 pub use command::compare::{Compare, Is, Test};
 pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
@@ -72,7 +72,7 @@ pub use command::txn::{
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
-pub use map::{KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadView, Record};
+pub use map::{KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadView, Record, RecordMeta};
 pub use permissions::permits_txn;
 pub use retention::Retention;
 pub use status::StoreStatus;
@@ -89,14 +89,23 @@ pub const PRINT: &[u8] = b"print";
 pub const MESSAGE_BYTES: u64 = 4;
 
 /// The text log and the map as a state machine.
+///
+/// The leader first checks a command against its own [`Limits`] (`admission.rs`). Once the command is committed,
+/// every member applies it. The fields from `messages` to `staged` are replicated, and saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
+    /// The text log.
     messages: Messages,
+    /// Keys with their history, and leases.
     map: VersionedMap,
+    /// `NOSPACE` alarms. While there is one, the leader admits no command that grows the map.
     alarms: Alarms,
+    /// `CORRUPT` alarms. While there is one, no key changes.
     fences: Alarms,
+    /// `None` if the store never was a standby.
     standby: Option<Standby>,
+    /// Records that a standby has received, but not yet added to the map.
     staged: Staged,
     /// Cluster time of the last command.
     time_ms: u64,
@@ -104,6 +113,7 @@ pub struct Store {
     refused_bytes: AtomicU64,
     /// Bytes of the largest command that waits for a compaction to make room.
     awaited_bytes: AtomicU64,
+    /// Cluster times of some revisions, for compaction by age.
     revision_times: RevisionTimes,
 }
 
@@ -169,6 +179,12 @@ impl Store {
         self.map.view()
     }
 
+    /// Returns a view for reads at the newest revision only.
+    #[must_use]
+    pub fn newest_view(&self) -> ReadView {
+        self.read_view(self.revision())
+    }
+
     /// Returns a view for reads at the newest revision, and at older ones from `oldest_wanted` on.
     #[must_use]
     pub fn read_view(&self, oldest_wanted: u64) -> ReadView {
@@ -205,12 +221,12 @@ impl Store {
     /// Keeps the changes after a revision for [`Self::changes`], even if they are compacted. A member may apply
     /// a change and its compaction at once, and its watchers must not miss it.
     pub fn hold_changes(&self, after: u64) {
-        self.map.held.fetch_min(after, Ordering::Relaxed);
+        self.map.held_after.fetch_min(after, Ordering::Relaxed);
     }
 
     /// Stops holding the changes up to a revision.
     pub fn release_changes(&self, through: u64) {
-        self.map.held.fetch_max(through, Ordering::Relaxed);
+        self.map.held_after.fetch_max(through, Ordering::Relaxed);
     }
 
     /// Returns a lease.
@@ -249,24 +265,25 @@ impl Store {
             Query::Events { keys, after, skip } => self.map.events(keys, *after, *skip),
             Query::Count => Answer::Count(self.messages.count()),
             Query::Standby => Answer::Standby(self.standby.clone().map(Box::new)),
-            Query::Leases => {
-                Answer::Leases(self.map.leases.iter().map(|(id, it)| [id, it.ttl_ms]).collect())
-            }
+            Query::Leases => Answer::Leases(
+                self.map.leases.iter().map(|(id, it)| LeaseTtl { id, ttl_ms: it.ttl_ms }).collect(),
+            ),
         }
     }
 
     /// Returns the reason why neither clients nor the time may change keys, leases or the history.
-    fn closed(&self) -> Option<Refusal> {
+    fn write_refusal(&self) -> Option<Refusal> {
         let fenced = (!self.fences.0.is_empty()).then_some(Refusal::Fenced);
         self.is_following().then_some(Refusal::Standby).or(fenced)
     }
 
     /// Refuses a command that a standby or a fenced store does not apply.
-    fn check_open(&self, command: Command) -> Result<Command, Refusal> {
-        match (self.closed(), &command) {
+    fn check_writable(&self, command: Command) -> Result<Command, Refusal> {
+        match (self.write_refusal(), &command) {
             (None, _) | (_, Command::Message(_) | Command::Standby(_)) => Ok(command),
             (_, Command::SetAlarm { .. } | Command::SetFence { .. }) => Ok(command),
-            // As in etcd, leases outlast a fence. A renewal of none only tells the time.
+            // As in etcd, a fenced store still renews leases. An empty renewal only updates the cluster time, so
+            // a standby accepts it, too.
             (Some(why), Command::RenewLeases(ids)) if why == Refusal::Fenced || ids.is_empty() => {
                 Ok(command)
             }
@@ -277,8 +294,12 @@ impl Store {
     /// Returns the revision up to which the history should be compacted, unless it is already.
     fn due_compaction(&self, time_ms: u64) -> Option<u64> {
         let bytes_max = self.history_bytes_max();
-        let oldest =
-            self.limits.history.oldest_kept(&self.map, &self.revision_times, time_ms, bytes_max);
+        let oldest = self.limits.history.oldest_revision_to_keep(
+            &self.map,
+            &self.revision_times,
+            time_ms,
+            bytes_max,
+        );
         (oldest > self.map.oldest).then_some(oldest)
     }
 
@@ -324,7 +345,7 @@ impl StateMachine for Store {
 
         // Most commands are single puts, which are read in place.
         if let Some((key, value)) = parse_single_put(&entry.command)
-            && self.closed().is_none()
+            && self.write_refusal().is_none()
         {
             *self.refused_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value);
@@ -332,7 +353,8 @@ impl StateMachine for Store {
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
 
-        let command = Command::decode(&entry.command).and_then(|command| self.check_open(command));
+        let command =
+            Command::decode(&entry.command).and_then(|command| self.check_writable(command));
         if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
             *self.refused_bytes.get_mut() = 0;
         }
@@ -347,7 +369,7 @@ impl StateMachine for Store {
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
             Ok(Command::Compact(revision)) => self.compact(revision),
             Ok(Command::MarkCompacted(revision)) => {
-                self.map.marked = self.map.marked.max(revision);
+                self.map.marked_compacted = self.map.marked_compacted.max(revision);
                 Answer::Changed { revision: self.revision() }
             }
             Ok(Command::SetAlarm { member, is_on }) => {
@@ -374,7 +396,7 @@ impl StateMachine for Store {
     }
 
     fn next_wake(&self) -> Option<u64> {
-        self.map.leases.next_end().filter(|_| self.closed().is_none())
+        self.map.leases.next_end().filter(|_| self.write_refusal().is_none())
     }
 
     /// Deletes the keys of leases that have ended.
@@ -471,7 +493,7 @@ impl Maintenance for Store {
         if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) {
             return None;
         }
-        let command = match self.closed() {
+        let command = match self.write_refusal() {
             None => Command::Compact(self.due_compaction(time_ms)?),
             Some(Refusal::Standby) => {
                 Command::Standby(Step::Compact(self.due_compaction(time_ms)?))

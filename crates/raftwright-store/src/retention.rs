@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use crate::map::VersionedMap;
 
-/// A policy compacts this many times while its history is renewed once.
+/// Number of compactions per retention period.
 const STEPS: u64 = 10;
 
 /// History that the leader keeps: the changes of some time, and the last revisions however old they are. The oldest
@@ -57,7 +57,7 @@ impl Retention {
 
     /// Returns the oldest revision to keep at the cluster time `now`. It moves in steps, so that few log entries
     /// are compactions.
-    pub(crate) fn oldest_kept(
+    pub(crate) fn oldest_revision_to_keep(
         self,
         map: &VersionedMap,
         times: &RevisionTimes,
@@ -72,8 +72,8 @@ impl Retention {
 
         let by_size = if map.history.bytes() > bytes_max {
             // The margin keeps the next put from causing another compaction.
-            let kept = bytes_max - bytes_max / (2 * STEPS);
-            map.history.oldest_within(kept).unwrap_or(map.revision)
+            let target_bytes = bytes_max - bytes_max / (2 * STEPS);
+            map.history.compaction_to_fit(target_bytes).unwrap_or(map.revision)
         } else {
             0
         };

@@ -53,7 +53,7 @@ impl Snapshot for StoreSnapshot {
         } else if part == sealed.len() {
             write_messages(REST, part, open, to)?;
             self.map.write(to)?;
-            to.write_all(&self.map.marked.to_le_bytes())?;
+            to.write_all(&self.map.marked_compacted.to_le_bytes())?;
             self.alarms.write(to)?;
             self.fences.write(to)?;
 
@@ -90,7 +90,7 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
 
     let messages = read_messages(from)?;
     let mut map = VersionedMap::read(from)?;
-    map.marked = from.u64()?;
+    map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
     let standby = read_standby(from.piece()?)?;

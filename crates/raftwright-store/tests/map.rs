@@ -377,7 +377,7 @@ fn a_transaction_deletes_any_number_of_keys() {
     let mut next = |store: &Store| {
         let answer = store.query(&watch.query());
         assert!(answer.len() < 17 << 20);
-        watch.take(Answer::decode(&answer).expect("an answer"), 0).expect("events")
+        watch.handle_answer(Answer::decode(&answer).expect("an answer"), 0).expect("events")
     };
     assert_eq!(next(&store), []);
     // A server that is behind has none of the events.

@@ -6,15 +6,16 @@ use std::io;
 
 use raftwright_core::Random;
 use raftwright_server::StateMachine;
-use raftwright_store::{Command, Keys, MapImport, Store, Txn};
+use raftwright_store::{Command, Keys, MapImport, RecordMeta, Store, Txn};
 
 use support::{apply, run, saved};
 
 /// Imports changes of the key `k`: its revision, and the revision that created it and its version.
 fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
     let mut map = MapImport::new(compacted, true, u64::MAX)?;
-    for [revision, created, version] in changes {
-        map.add_change(b"k", b"", [*created, *revision, *version, 0])?;
+    for &[mod_revision, create_revision, version] in changes {
+        let meta = RecordMeta { create_revision, mod_revision, version, lease: 0 };
+        map.add_change(b"k", b"", meta)?;
     }
     let store = map.finish()?;
     Store::default().restore(&mut &*saved(&store)).expect("a valid state");
@@ -24,8 +25,8 @@ fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
 fn copy(store: &Store, keeps_history: bool) -> Store {
     let mut map = MapImport::new(store.oldest_revision(), keeps_history, u64::MAX).unwrap();
     for record in store.map_view().all_records() {
-        let numbers = [record.create_revision(), record.mod_revision(), record.version(), 0];
-        map.add_change(record.key(), record.value(), numbers).unwrap();
+        let meta = RecordMeta { lease: 0, ..record.meta() };
+        map.add_change(record.key(), record.value(), meta).unwrap();
     }
     map.finish().unwrap()
 }
@@ -80,8 +81,9 @@ fn a_rewind_brings_back_keys_unless_their_lease_has_ended() {
         ("held", [0, 5, 0, 0]),
         ("late", [6, 6, 1, 7]),
     ];
-    for (key, numbers) in changes {
-        import.add_change(key.as_bytes(), b"", numbers).expect("a change");
+    for (key, [create_revision, mod_revision, version, lease]) in changes {
+        let meta = RecordMeta { create_revision, mod_revision, version, lease };
+        import.add_change(key.as_bytes(), b"", meta).expect("a change");
     }
     let mut store = import.finish().expect("a store");
     assert!(store.rewind(7).is_err());

@@ -31,27 +31,27 @@ impl<T> Changes<T> {
 pub(crate) struct Watched<T> {
     /// `None` before the first run of the server.
     value: Option<T>,
-    watches: Vec<mpsc::UnboundedSender<T>>,
+    subscribers: Vec<mpsc::UnboundedSender<T>>,
 }
 
 impl<T: Clone + PartialEq> Watched<T> {
     pub(crate) const fn new() -> Self {
-        Self { value: None, watches: Vec::new() }
+        Self { value: None, subscribers: Vec::new() }
     }
 
     pub(crate) fn set(&mut self, value: T) {
         if self.value.as_ref() != Some(&value) {
-            self.watches.retain(|watch| watch.send(value.clone()).is_ok());
+            self.subscribers.retain(|subscriber| subscriber.send(value.clone()).is_ok());
             self.value = Some(value);
         }
     }
 
     /// Sends the value, and each change from now on.
-    pub(crate) fn watch(&mut self, watch: mpsc::UnboundedSender<T>) {
-        // A program may read only the first value of many streams.
-        self.watches.retain(|watch| !watch.is_closed());
-        if self.value.clone().is_none_or(|value| watch.send(value).is_ok()) {
-            self.watches.push(watch);
+    pub(crate) fn subscribe(&mut self, subscriber: mpsc::UnboundedSender<T>) {
+        // Remove dropped streams, which would otherwise pile up while the value does not change.
+        self.subscribers.retain(|subscriber| !subscriber.is_closed());
+        if self.value.clone().is_none_or(|value| subscriber.send(value).is_ok()) {
+            self.subscribers.push(subscriber);
         }
     }
 }

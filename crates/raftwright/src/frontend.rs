@@ -75,6 +75,18 @@ pub trait Frontend<M: StateMachine>: Sized {
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError>;
 
+    /// Like [`Self::read_inline`], but the user needs no particular permission. Use it if every user
+    /// may see the result, or if the caller checks the permissions itself.
+    ///
+    /// # Errors
+    /// The time limit has passed, the node has ended, or the user is unknown or has to log in.
+    #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
+    async fn read_inline_for_any_user<T>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T,
+    ) -> Result<T, ClientError>;
+
     /// Returns the budget for the clients of this node. A program charges its own listeners to it.
     #[must_use]
     fn budget(&self) -> &Arc<Budget>;
@@ -122,7 +134,7 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
         let (batches, calls) = mpsc::unbounded_channel();
         node.admin.batches = Some(batches);
         let send = move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox));
-        (node, batch::carry(calls, send))
+        (node, batch::forward_batches(calls, send))
     }
 
     fn urgent(&self) -> Self {
@@ -145,6 +157,14 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     ) -> Result<T, ClientError> {
         let until = self.begin_read(consistency).await?;
         self.finish_read(until, read, permits).await
+    }
+
+    async fn read_inline_for_any_user<T>(
+        &self,
+        consistency: Consistency,
+        read: impl FnOnce(&M) -> T,
+    ) -> Result<T, ClientError> {
+        self.read_inline(consistency, read, |_permissions, _result| true).await
     }
 
     fn budget(&self) -> &Arc<Budget> {

@@ -48,13 +48,17 @@ pub struct Node<M> {
 /// What the handles of a node share with it, and with each other.
 #[derive(Debug)]
 pub(crate) struct SharedHandle {
+    /// Sends requests to the event loop.
     pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    /// Gets the result of the node when it ends.
     pub(crate) end: watch::Receiver<End>,
     pub(crate) security: Arc<Security>,
     pub(crate) address: Address,
     pub(crate) observed: Arc<Observed>,
     pub(crate) budget: Arc<Budget>,
+    /// Runtime and limits for health checks.
     pub(crate) checks: Checks,
+    /// The last client number that `for_new_client` has assigned.
     pub(crate) last_client: AtomicU64,
     pub(crate) readers: Readers,
 }
@@ -221,7 +225,8 @@ impl<M: StateMachine> Node<M> {
         consistency: Consistency,
     ) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
-        // A local read needs the server only for its turn, and the program's own reads take none.
+        // A local read goes through the server only for fair scheduling among clients. Urgent reads
+        // and those of the program itself are exempt.
         let takes_turns = ![PROGRAM, URGENT].contains(&self.client);
         if consistency == Consistency::Linearizable || takes_turns {
             self.read_barrier(consistency).await?;
@@ -241,7 +246,8 @@ impl<M: StateMachine> Node<M> {
                 Ok(result) => break result,
                 Err(again) => read = again,
             }
-            // The state machine is at work, or not ready. It answers when it can be read.
+            // The state machine is busy or not loaded yet. A local barrier completes once it is
+            // readable.
             let left = until.saturating_duration_since(Instant::now());
             self.with_timeout(left).read_barrier(Consistency::Local).await?;
         };
@@ -375,7 +381,7 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
-/// The levers of [`Cluster`](crate::testing::Cluster).
+/// Controls for [`Cluster`](crate::testing::Cluster).
 #[cfg(feature = "testing")]
 impl<M> Node<M> {
     /// Lets the node end as after a failure of its disk: without any step of a clean stop.
@@ -402,7 +408,8 @@ impl<M> Node<M> {
     }
 }
 
-/// Returns a read that only asks when the state may be read.
+/// Returns a read without a query. Its answer means that the local state is fresh enough for this
+/// consistency.
 const fn barrier(consistency: Consistency) -> Request {
     Request::Read { query: bytes::Bytes::new(), consistency, wait: None }
 }

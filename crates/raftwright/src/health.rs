@@ -26,16 +26,17 @@ const UNANSWERED_MAX: usize = 64;
 /// What the health checks of a node need.
 #[derive(Debug)]
 pub(crate) struct Checks {
-    /// Keeps their time. It is neither the event loop's nor the program's, which may have none.
+    /// Runs the timeouts of the checks. The event loop may hang, and the program may have no
+    /// runtime.
     pub(crate) runtime: Handle,
-    questions: Arc<Semaphore>,
+    status_permits: Arc<Semaphore>,
     /// Reads that wait for a quorum must not take the permits of questions for the status.
-    reads: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
 }
 
 impl Checks {
     pub(crate) fn new(runtime: Handle) -> Self {
-        Self { runtime, questions: new_permits(), reads: new_permits() }
+        Self { runtime, status_permits: new_permits(), read_permits: new_permits() }
     }
 }
 
@@ -65,7 +66,7 @@ impl<M: StateMachine> Node<M> {
         status.leader.ok_or("this server knows no leader")?;
 
         let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);
-        let read = self.check(&self.checks().reads, READ_TIMEOUT, barrier).await;
+        let read = self.check(&self.checks().read_permits, READ_TIMEOUT, barrier).await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 
@@ -86,7 +87,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The same as for [`Node::liveness`].
     pub async fn checked_status(&self) -> Result<NodeStatus, String> {
-        let status = self.check(&self.checks().questions, TIMEOUT, |node| node.status()).await;
+        let status = self.check(&self.checks().status_permits, TIMEOUT, |node| node.status()).await;
         status.map_err(|why| format!("this server does not answer: {why}"))
     }
 

@@ -65,12 +65,13 @@ fn use_join_token(
     file: Option<&Path>,
     is_new: bool,
 ) -> Result<(), Failure> {
-    let given = match file {
+    let received_secret = match file {
         Some(file) if secret.is_empty() || is_unused(file) => {
-            let given = redeem(token)?;
-            store(&given, file).map_err(|error| file_failure("create", file, error))?;
+            let received_secret = redeem(token)?;
+            store_secret(&received_secret, file)
+                .map_err(|error| file_failure("create", file, error))?;
             read_into(secret, file)?;
-            Some(given)
+            Some(received_secret)
         }
         None if secret.is_empty() => {
             let what = "a node with a join token needs a file for the secret of the cluster";
@@ -80,7 +81,7 @@ fn use_join_token(
         _ if is_new => redeem(token).ok(),
         _ => None,
     };
-    if given.is_some_and(|given| !secret.accepts(&given)) {
+    if received_secret.is_some_and(|received_secret| !secret.accepts(&received_secret)) {
         let what = "this user has the secret of another cluster than that of the join token".into();
         return Err(Failure { class: FailureClass::OtherSecret, what });
     }
@@ -96,13 +97,13 @@ fn read_into(secret: &Secret, file: &Path) -> Result<(), Failure> {
 }
 
 /// Stores the secret that a join token gave, unless the file has that of a cluster by now: nodes may share it.
-fn store(given: &Secret, file: &Path) -> io::Result<()> {
+fn store_secret(received_secret: &Secret, file: &Path) -> io::Result<()> {
     if is_unused(file) {
-        remove(file)?;
-        remove(&mark_of(file))?;
+        remove_if_exists(file)?;
+        remove_if_exists(&unused_marker_path(file))?;
     }
     let stored = format!("the secret of the cluster is now in {}", file.display());
-    match given.save(file) {
+    match received_secret.save(file) {
         Ok(()) => notice::emit(&Notice::Fact(stored)),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
@@ -111,31 +112,32 @@ fn store(given: &Secret, file: &Path) -> io::Result<()> {
 }
 
 fn is_unused(file: &Path) -> bool {
-    matches!((Secret::read(mark_of(file)), Secret::read(file)), (Ok(mark), Ok(secret)) if mark == secret)
+    matches!((Secret::read(unused_marker_path(file)), Secret::read(file)), (Ok(mark), Ok(secret)) if mark == secret)
 }
 
 /// Makes the secret in this file that of a cluster, which no join token replaces.
 pub(crate) fn mark_as_used(file: &Path) {
-    if let Err(error) = remove(&mark_of(file)) {
+    if let Err(error) = remove_if_exists(&unused_marker_path(file)) {
         notice::emit(&Notice::Warning(format!("the secret is still marked as unused: {error}")));
     }
 }
 
 fn create_unused_secret(file: &Path) -> io::Result<()> {
     let secret = Secret::single(&Secret::create());
-    let mark = mark_of(file);
+    let mark = unused_marker_path(file);
     // The mark comes first, so that a crash leaves no secret without it.
-    remove(&mark)?;
+    remove_if_exists(&mark)?;
     secret.save(&mark)?;
     secret.save(file)
 }
 
-fn mark_of(file: &Path) -> PathBuf {
+fn unused_marker_path(file: &Path) -> PathBuf {
     file.with_added_extension("unused")
 }
 
-/// Removes a file, if it exists. Without one, the file system may be read-only.
-fn remove(file: &Path) -> io::Result<()> {
+/// Removes a file if it exists. It checks first, because on a read-only file system even the
+/// removal of a missing file fails.
+fn remove_if_exists(file: &Path) -> io::Result<()> {
     if file.exists() { fs::remove_file(file) } else { Ok(()) }
 }
 
@@ -181,7 +183,7 @@ impl Join {
         options: ClientOptions,
         mut changes: Changes<Membership>,
     ) {
-        // The first one comes when the node listens.
+        // The first membership arrives once the node listens.
         if changes.next().await.is_none_or(|first| first.state != MembershipState::New) {
             return;
         }

@@ -81,9 +81,9 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    /// Returns `true` if a refused connection is to be reported: the refusal is new, and the limit
+    /// Remembers a refusal. Returns `true` if it is to be reported: the refusal is new, and the limit
     /// is not reached.
-    pub(crate) fn is_new_refusal(&mut self, refused: &HelloRefused) -> bool {
+    pub(crate) fn insert_refusal(&mut self, refused: &HelloRefused) -> bool {
         // The expected server was added again under another id. A dialler of the old id is about to
         // receive the new configuration.
         if let HelloReason::WrongNode { believed } = &refused.reason
@@ -96,15 +96,14 @@ impl Reported {
         self.refusals.len() < REFUSALS_MAX && self.refusals.insert(refused.to_string())
     }
 
-    /// Returns `true` if a connection without access is to be reported. Unknown peers can cause any number of
-    /// these, so they have a limit of their own.
-    pub(crate) fn is_new_denial(&mut self, text: &str) -> bool {
+    /// Remembers a denial of access. Returns `true` if it is new and within the limit. Unknown
+    /// peers can cause any number of denials, so they have a limit of their own.
+    pub(crate) fn insert_denial(&mut self, text: &str) -> bool {
         self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())
     }
 
-    /// Returns `true` if a message about another server or client is to be reported: it is new, and
-    /// the limit is not reached.
-    pub(crate) fn is_new(&mut self, text: &str) -> bool {
+    /// Remembers a message. Returns `true` if it is new and within the limit.
+    pub(crate) fn insert_message(&mut self, text: &str) -> bool {
         self.messages.len() < MESSAGES_MAX && self.messages.insert(text.to_owned())
     }
 }

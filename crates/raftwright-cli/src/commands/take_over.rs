@@ -13,7 +13,7 @@ use raftwright_etcd::{MEMBER_CLIENT_URLS, date_ms};
 use raftwright_migrate::etcd::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
 use raftwright_migrate::{self as migrate, Error, Operator, Probe, Progress, StopCommand};
 use raftwright_protocol::{Consistency, Sections};
-use raftwright_store::standby::{Phase, Standby, WAYS_ON};
+use raftwright_store::standby::{DIVERGENCE_ADVICE, Phase, Standby};
 use raftwright_store::{Answer, Command, Query};
 use serde_json::json;
 use tokio::net::{TcpStream, lookup_host};
@@ -414,7 +414,9 @@ pub(super) fn problem(error: Error) -> Problem {
             (Exit::Refused, "it may have accepted writes, so the source must never serve again")
         }
         Error::OtherSource { .. } => (Exit::Identity, "give the same --source as to the servers"),
-        Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => (Exit::Damaged, WAYS_ON),
+        Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => {
+            (Exit::Damaged, DIVERGENCE_ADVICE)
+        }
         Error::Compacted => (
             Exit::Refused,
             "let the source keep its history for longer than a comparison takes, and run the command again",

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::{UserId, fill};
-use raftwright_store::{MapImport, Store};
+use raftwright_store::{MapImport, RecordMeta, Store};
 
 use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
@@ -66,7 +66,7 @@ pub fn read_database(
     })?;
 
     reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
-    database.visit_changes(|key, value, numbers| map.add_change(key, value, numbers))?;
+    database.visit_changes(|key, value, meta| map.add_change(key, value, meta))?;
     Ok(Imported { store: map.finish()?, users, file: database.file, has_corrupt_alarm })
 }
 
@@ -97,23 +97,28 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     /// Calls `visit` for each change in order, with the arguments of [`MapImport::add_change`].
     pub fn visit_changes(
         &mut self,
-        mut visit: impl FnMut(&[u8], &[u8], [u64; 4]) -> io::Result<()>,
+        mut visit: impl FnMut(&[u8], &[u8], RecordMeta) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut newest = self.compacted.max(1);
         self.reader.visit("key", |revision, change| {
             let (revision, mark) = split_revision(&revision)?;
             let KeyValue { key, value, create_revision, mod_revision, version, lease } =
                 KeyValue::decode(change)?;
-            let numbers = [create_revision, mod_revision, version, lease].map(i64::cast_unsigned);
+            let meta = RecordMeta {
+                create_revision: create_revision.cast_unsigned(),
+                mod_revision: mod_revision.cast_unsigned(),
+                version: version.cast_unsigned(),
+                lease: lease.cast_unsigned(),
+            };
             let is_known = revision <= newest;
             newest = newest.max(revision);
             match mark {
                 // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
                 [] if key.is_empty() && is_known => Ok(()),
                 [] if mod_revision.cast_unsigned() == revision && version > 0 => {
-                    visit(&key, &value, numbers)
+                    visit(&key, &value, meta)
                 }
-                DELETION => visit(&key, b"", [0, revision, 0, 0]),
+                DELETION => visit(&key, b"", RecordMeta::deleted_at(revision)),
                 _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
             }
         })

@@ -18,7 +18,7 @@ use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
 use crate::method::Method;
-use crate::services::view::View;
+use crate::services::view::{NEWEST_ONLY, View};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
@@ -73,9 +73,9 @@ impl ConsoleService<'_> {
         };
         // The read of each span is checked against all permissions.
         let spans = self.readable()?.0.len();
-        self.etcd.spend(request.prefix.len() + spans * spans * KEY_WORK).await;
+        self.etcd.throttle(request.prefix.len() + spans * spans * KEY_WORK).await;
 
-        let mut view = self.etcd.view(consistency, u64::MAX).await?;
+        let mut view = self.etcd.view(consistency, NEWEST_ONLY).await?;
         let (spans, _) = self.readable()?;
         let header = self.etcd.header(view.revision()).await?;
         let within = span_of(&request.prefix);
@@ -100,7 +100,7 @@ impl ConsoleService<'_> {
                 work += ROW_WORK;
             }
         }
-        self.etcd.spend(work).await;
+        self.etcd.throttle(work).await;
         Ok(response)
     }
 
@@ -112,7 +112,7 @@ impl ConsoleService<'_> {
         let count = self.etcd.read_own(Store::lease_count).await?;
         let _list = self.etcd.begin_list(count).await?;
         if count > 0 {
-            // This changes nothing, but tells the store the present cluster time.
+            // An empty renewal updates the store's cluster time, from which the remaining TTL is computed.
             self.etcd.write(Command::RenewLeases(Vec::new())).await?;
         }
 
@@ -124,9 +124,9 @@ impl ConsoleService<'_> {
             Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
         };
         let mut rows =
-            self.etcd.node.read_inline(Consistency::Linearizable, read, |_, _| true).await??;
+            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
         self.etcd
-            .spend(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum())
+            .throttle(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum())
             .await;
 
         // The row after the last one was read only to find the start of the next page.

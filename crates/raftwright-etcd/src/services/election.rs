@@ -84,7 +84,7 @@ impl ElectionService<'_> {
         request: LeaderRequest,
         responses: mpsc::Sender<Result<LeaderResponse, Status>>,
     ) {
-        let mut changes = self.etcd.changes();
+        let mut changes = self.etcd.subscribe_to_feed();
         loop {
             let answer = self.find_leader(&request).await.transpose();
             let leader = answer.as_ref().and_then(|answer| answer.as_ref().ok()?.kv.clone());

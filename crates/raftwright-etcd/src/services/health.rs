@@ -34,7 +34,7 @@ const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 /// repairs are possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It does.
+    /// It accepts and keeps connections.
     Open,
     /// It was removed from its cluster. gRPC clients leave a server only when its connection ends.
     Removed,
@@ -81,7 +81,8 @@ impl Etcd {
                         self.set_removed(false);
                     }
                     has_leader = leadership != Leadership::Unknown;
-                    // The next poll finds an obstacle again. That of a new server is gone.
+                    // A new server's obstacle ends with its first leader. The next poll detects any that
+                    // remains.
                     has_obstacle = false;
                 }
                 status = poll => if let Ok(status) = status {
@@ -102,15 +103,16 @@ impl Etcd {
         if self.has_vote.load(Ordering::Relaxed) {
             return Ok(());
         }
-        if Box::pin(self.is_learner_now()).await? {
+        if Box::pin(self.fetch_is_learner()).await? {
             return Err(precondition("rpc not supported for learner"));
         }
         Ok(())
     }
 
-    /// A status is costly and takes no turn, so the calls of a short time share one.
-    async fn is_learner_now(&self) -> Result<bool, Status> {
-        let mut last = self.was_learner.lock().await;
+    /// Returns `true` if this member is a learner. Reading the status is costly and not throttled, so the result
+    /// is cached for [`LEARNER_INTERVAL`].
+    async fn fetch_is_learner(&self) -> Result<bool, Status> {
+        let mut last = self.learner_cache.lock().await;
         if let Some((_, was)) = last.filter(|(at, _)| at.elapsed() < LEARNER_INTERVAL) {
             return Ok(was);
         }
@@ -141,7 +143,7 @@ impl Etcd {
     }
 
     /// Completes as soon as `is_reached` holds for the phase.
-    pub fn reach_phase(
+    pub fn wait_for_phase(
         &self,
         is_reached: fn(Phase) -> bool,
     ) -> impl Future<Output = ()> + Send + use<> {

@@ -39,19 +39,21 @@ impl LongResponses {
     pub(crate) fn expire(&self, oldest: u64) {
         locked(&self.0).retain(|response| {
             let Some(response) = response.upgrade() else { return false };
-            locked(&response).take_if(|unsent| unsent.has_expired(oldest)).is_none()
+            locked(&response).take_if(|unsent| !unsent.try_keep_alive(oldest)).is_none()
         });
     }
 }
 
 impl Unsent {
-    fn has_expired(&mut self, oldest: u64) -> bool {
+    /// Charges the full size of the response once its records are compacted. Returns `false` if that fails, or if
+    /// the client has stopped reading.
+    fn try_keep_alive(&mut self, oldest: u64) -> bool {
         let is_compacted = self.message.shared_at.take_if(|revision| *revision < oldest).is_some();
         if self.last_read.elapsed() > STALL_MAX {
-            return true;
+            return false;
         }
         // From now on, only the response may keep its records alive.
-        is_compacted && self.charge.grow(self.message.len()).is_err()
+        !is_compacted || self.charge.grow(self.message.len()).is_ok()
     }
 }
 
@@ -66,7 +68,7 @@ fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
     (Some(chunk), response.is_none())
 }
 
-/// Returns the chunks of a response. The connection takes turns for those of a read.
+/// Returns the chunks of a response. Those of a read or of a long response are throttled.
 pub(crate) fn chunks(
     etcd: Arc<Etcd>,
     message: Message,
@@ -74,8 +76,8 @@ pub(crate) fn chunks(
     let under_way = CHUNKS_UNDER_WAY * message.chunk_bytes_max();
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
     // Records that the store still has cost only the chunks into which they are copied.
-    let held = if message.shared_at.is_some() { under_way } else { usize::MAX };
-    let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
+    let charged_bytes_max = if message.shared_at.is_some() { under_way } else { usize::MAX };
+    let bytes = message.len().min(charged_bytes_max) + message.items() * ITEM_BYTES;
     let charge = etcd.charge_response(&message, bytes)?;
 
     let is_long = message.len() > under_way;
@@ -89,7 +91,7 @@ pub(crate) fn chunks(
     Ok(stream::unfold(Some((etcd, response)), move |state| async move {
         let (etcd, response) = state?;
         if is_read || is_long {
-            etcd.spend(chunk_bytes).await;
+            etcd.throttle(chunk_bytes).await;
         }
         let (chunk, is_last) = take_chunk(&response);
         let chunk = chunk.ok_or_else(|| io::ErrorKind::TimedOut.into());

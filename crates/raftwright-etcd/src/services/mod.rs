@@ -86,12 +86,18 @@ const FIRST_DIGIT: u64 = 1 << 60;
 type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 
 /// Service that answers the calls of etcd's API from a node, for one client and one user.
+///
+/// [`Self::start`] creates the shared state and its background tasks. Each serving thread derives a handle with
+/// [`Self::for_this_thread`], and [`Api`](crate::Api) derives one from that for each connection and user. To shut
+/// down, call [`Self::hand_over`] and then [`Self::close`].
 #[derive(Clone, derive_more::Debug, derive_more::Deref)]
 #[debug("Etcd {{ .. }}")]
 pub struct Etcd {
     /// Handle with the client and the user.
     pub(crate) node: Node<Store>,
+    /// Memory accounts and work meters of the connection.
     pub(crate) caller: Arc<Caller>,
+    /// Name of the client in `raft top`.
     pub(crate) client: Arc<ClientName>,
     /// Counters and recorder of the thread that serves the client.
     pub(crate) counters: Arc<CallCounters>,
@@ -102,39 +108,49 @@ pub struct Etcd {
 
 /// State that all clients share.
 pub struct Shared {
-    /// Handle for the service's own questions, which need no permission and wait for no turn.
+    /// Handle for the service's own requests. They need no permission, and do not queue behind those of clients.
     pub(crate) own: Node<Store>,
     /// Creates clients for servers that are to be added.
     pub(crate) connect: Connect,
+    /// Id for response headers, read once from the status of the node.
     cluster_id: OnceCell<u64>,
-    /// A repair gives this member a new, higher id.
+    /// Id for response headers. A repair gives this member a new, higher one.
     member_id: AtomicU64,
+    /// Term of the last known leader, for response headers.
     term: AtomicU64,
     /// Highest revision in the answer to a write through this member.
-    written: AtomicU64,
+    written_revision: AtomicU64,
     /// `true` while this member knows a leader, and nothing else keeps it from serving.
     pub(crate) is_serving: Sender<bool>,
+    /// Connections and streams watch this to end when the server stops or is removed.
     pub(crate) phase: Sender<Phase>,
+    /// Recent changes, and the keys of all watchers.
     feed: Mutex<Feed>,
     /// Interval at which idle watchers are told the revision, if they ask for it.
     pub(crate) progress_interval: Duration,
     /// Revision up to which the feed has all changes.
     through: Sender<u64>,
+    /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
+    /// Hashes and verifies passwords, one at a time.
     pub(crate) passwords: PasswordHashes,
+    /// Last use of each login token, which extends its validity.
     pub(crate) used_tokens: Mutex<UsedTokens>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: AtomicBool,
-    /// It is also no standby that waits for the users of its source.
+    /// `is_current` holds, and this node is not a standby that still waits for the users of its source.
     pub(crate) knows_users: AtomicBool,
     /// This member had a vote at the last poll, so calls need not ask if it is a learner.
     has_vote: AtomicBool,
-    /// Time at which a call last asked that, and the answer.
-    was_learner: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    /// Time and result of the last check whether this member is a learner.
+    learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    /// Limits the number of snapshots that are sent at once.
     pub(crate) snapshots: Arc<Semaphore>,
+    /// Large responses in progress, which expire if their clients stop reading.
     pub(crate) long_responses: LongResponses,
     /// The counts of the calls at this server.
     pub call_counts: CallCounts,
+    /// Builds the reports of `raft top`.
     collector: Arc<Collector>,
 }
 
@@ -142,6 +158,15 @@ impl Shared {
     pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
         locked(&self.feed)
     }
+}
+
+/// How far a standby is behind its source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StandbyLag {
+    /// Lag in milliseconds.
+    pub ms: u64,
+    /// Number of revisions that the standby is known to lack.
+    pub revisions: u64,
 }
 
 /// Numbers for metrics.
@@ -153,8 +178,8 @@ pub struct Counts {
     pub leases: usize,
     /// Watchers of this server.
     pub watchers: usize,
-    /// Milliseconds and revisions by which a standby is behind its source.
-    pub standby_lag: Option<[u64; 2]>,
+    /// `None` unless the cluster is a standby.
+    pub standby_lag: Option<StandbyLag>,
     /// The cluster is a standby for which `raft status` reports a problem with following.
     pub has_standby_problem: bool,
 }
@@ -175,7 +200,7 @@ impl Etcd {
             cluster_id: OnceCell::new(),
             member_id: AtomicU64::new(0),
             term: AtomicU64::new(0),
-            written: AtomicU64::new(0),
+            written_revision: AtomicU64::new(0),
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
@@ -187,7 +212,7 @@ impl Etcd {
             is_current: AtomicBool::new(false),
             knows_users: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
-            was_learner: None.into(),
+            learner_cache: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
             call_counts: CallCounts::default(),
@@ -203,7 +228,7 @@ impl Etcd {
 
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
-        tokio::spawn(Arc::clone(&service).do_chores());
+        tokio::spawn(Arc::clone(&service).run_periodic_tasks());
         service
     }
 
@@ -242,7 +267,7 @@ impl Etcd {
 
         let mut version = 0;
         loop {
-            match self.read_changes(version).await {
+            match self.update_feed(version).await {
                 Ok(newer) => version = newer,
                 Err(_) if self.node.has_ended() => return,
                 Err(_) => sleep(RETRY).await,
@@ -251,7 +276,7 @@ impl Etcd {
     }
 
     /// Reads the changes for the feed, and then waits for the next ones.
-    async fn read_changes(&self, version: u64) -> Result<u64, ClientError> {
+    async fn update_feed(&self, version: u64) -> Result<u64, ClientError> {
         let everything = Keys::From(Bytes::from_static(&[0]));
         loop {
             let (after, has_watchers) = {
@@ -265,14 +290,14 @@ impl Etcd {
                     has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
                 (changes, store.revision(), store.oldest_revision(), store.replaced_revisions())
             };
-            let (changes, revision, oldest, copy) = self.read_own(read).await?;
+            let (changes, revision, oldest, generation) = self.read_own(read).await?;
 
-            let is_replaced = copy != self.feed().copy();
+            let is_replaced = generation != self.feed().generation();
             let (through, marked) = match changes {
                 _ if is_replaced => {
                     // A standby has replaced its copy, so the old revisions mean nothing.
-                    self.written.store(0, Ordering::Relaxed);
-                    self.feed().replace(copy, revision);
+                    self.written_revision.store(0, Ordering::Relaxed);
+                    self.feed().begin_generation(generation, revision);
                     (revision, 0)
                 }
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
@@ -302,17 +327,17 @@ impl Etcd {
         &self,
         read: impl FnOnce(&Store) -> T,
     ) -> Result<T, ClientError> {
-        self.own.read_inline(Consistency::Local, read, |_, _| true).await
+        self.own.read_inline_for_any_user(Consistency::Local, read).await
     }
 
     /// Returns a receiver that is notified of new changes.
-    pub(crate) fn changes(&self) -> Receiver<u64> {
+    pub(crate) fn subscribe_to_feed(&self) -> Receiver<u64> {
         self.through.subscribe()
     }
 
     /// Waits until the feed has all changes up to a revision.
-    pub(crate) async fn reach(&self, revision: u64) {
-        let mut through = self.changes();
+    pub(crate) async fn wait_for_feed(&self, revision: u64) {
+        let mut through = self.subscribe_to_feed();
         // The sender lives as long as this service.
         let _reached = through.wait_for(|through| *through >= revision).await;
     }
@@ -322,18 +347,14 @@ impl Etcd {
     pub async fn counts(&self) -> Option<Counts> {
         let read = |store: &Store| {
             let standby = store.standby().filter(|_| store.is_standby());
-            let lag = standby.map(|it| [it.lag_ms(date_ms()), it.lag_revisions()]);
+            let lag = standby
+                .map(|it| StandbyLag { ms: it.lag_ms(date_ms()), revisions: it.lag_revisions() });
             let has_problem = standby.is_some_and(|it| it.diagnose(date_ms()).is_some());
-            (
-                store.read_view(u64::MAX).count(&Keys::prefix("")),
-                store.lease_count(),
-                lag,
-                has_problem,
-            )
+            (store.newest_view().count(&Keys::prefix("")), store.lease_count(), lag, has_problem)
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
         let (keys, leases, standby_lag, has_standby_problem) =
-            own.read_inline(Consistency::Local, read, |_, _| true).await.ok()?;
+            own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
         Some(Counts {
             keys: keys as u64,
             leases,
@@ -344,7 +365,7 @@ impl Etcd {
     }
 
     /// Does the periodic work of the service, in one task so that an idle server wakes up once for it.
-    async fn do_chores(self: Arc<Self>) {
+    async fn run_periodic_tasks(self: Arc<Self>) {
         let mut announced = 0;
         let mut was_standby = false;
         while !self.node.has_ended() {
@@ -364,7 +385,7 @@ impl Etcd {
     /// Copies the counts to the status of the node, from which the console gets them.
     fn publish_counts(&self, counts: Counts, with_standby: bool) {
         if with_standby {
-            let [ms, revisions] = counts.standby_lag.unwrap_or_default();
+            let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
             self.node.set_gauge("standby", counts.standby_lag.is_some().into());
             self.node.set_gauge("standby_problem", counts.has_standby_problem.into());
             self.node.set_gauge("standby_lag_ms", ms);
@@ -420,7 +441,7 @@ impl Etcd {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
             Ok(answer) => {
                 if let Answer::Txn { revision, .. } | Answer::Changed { revision } = answer {
-                    self.written.fetch_max(revision, Ordering::Relaxed);
+                    self.written_revision.fetch_max(revision, Ordering::Relaxed);
                 }
                 Ok(answer)
             }
@@ -429,16 +450,16 @@ impl Etcd {
 
     /// Waits until this member has applied the writes that it has answered. A follower passes on the leader's
     /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
-    pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
-        let written = self.written.load(Ordering::Relaxed);
+    pub(crate) async fn wait_for_own_writes(&self) -> Result<(), Status> {
+        let written_revision = self.written_revision.load(Ordering::Relaxed);
         let revision = self.read_own(Store::revision).await?;
         // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
         if revision == 1 && !self.is_current.load(Ordering::Relaxed) {
             self.node.ready().await?;
-        } else if revision < written {
+        } else if revision < written_revision {
             // The feed needs no quorum, but it pauses if there are many watchers.
             tokio::select! {
-                () = Box::pin(self.reach(written)) => {}
+                () = Box::pin(self.wait_for_feed(written_revision)) => {}
                 ready = self.node.ready() => ready?,
             }
         }
@@ -459,17 +480,19 @@ impl Etcd {
     async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
         let operation_bytes = check_request(method, &request)? * OPERATION_BYTES;
         let _decoded = self.charge(operation_bytes)?;
-        self.spend(operation_bytes).await;
+        self.throttle(operation_bytes).await;
 
         if method == Method::Check {
             let health = HealthService { etcd: self };
             return Ok(encode(&Box::pin(health.check(&decode(request)?)).await?));
         }
-        // A write that was applied must not fail for the lack of a header.
+        // Fetch the ids for the response header first, so that building it cannot fail after a write was
+        // applied.
         self.cluster_id().await?;
         match method.row().service {
             Service::Kv => KvService { etcd: self }.call(method, request).await,
-            // The state of these calls is large, and would be copied for each of the frequent ones.
+            // These futures are large. Boxing them keeps the future of the frequent calls small and cheap to
+            // move.
             _ => Box::pin(self.dispatch_rare(method, request)).await,
         }
     }

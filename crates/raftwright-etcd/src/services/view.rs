@@ -24,6 +24,9 @@ const REVISION_WORK: usize = 16;
 /// Memory that a view is charged once it pauses, for the nodes of the tree that the store copies meanwhile.
 const VIEW_BYTES: usize = 128 * 1024;
 
+/// Argument of [`Etcd::view`] for a view without older revisions.
+pub(crate) const NEWEST_ONLY: u64 = u64::MAX;
+
 /// Time after which a view expires.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -62,11 +65,11 @@ impl Etcd {
         oldest_wanted: u64,
     ) -> Result<View<'_>, Status> {
         if consistency == Consistency::Local {
-            self.apply_own_writes().await?;
+            self.wait_for_own_writes().await?;
         }
         let read = |store: &Store| (store.read_view(oldest_wanted), store.is_standby());
         // Each read of the view checks its keys.
-        let (map, is_standby) = self.node.read_inline(consistency, read, |_, _| true).await?;
+        let (map, is_standby) = self.node.read_inline_for_any_user(consistency, read).await?;
         if is_standby && consistency == Consistency::Linearizable {
             // The source may have acknowledged newer writes.
             return Err(Refusal::Standby.into());
@@ -92,7 +95,7 @@ impl Etcd {
             oldest: store.oldest_revision(),
             compacted: compacted_revision(store),
         };
-        Ok(self.node.read_inline(consistency, read, |_, _| true).await?)
+        Ok(self.node.read_inline_for_any_user(consistency, read).await?)
     }
 }
 
@@ -141,7 +144,7 @@ impl View<'_> {
 
         let records = self.map.scan(keys, revision)?;
         if !is_newest {
-            self.etcd.spend((self.revision() - revision) as usize * REVISION_WORK).await;
+            self.etcd.throttle((self.revision() - revision) as usize * REVISION_WORK).await;
         }
 
         let mut bytes = 0;
@@ -167,7 +170,7 @@ impl ViewMemory {
         if first_pause.elapsed() > VIEW_TIMEOUT {
             return Err(Status::too_many_requests("the read has waited 30 s for its turns"));
         }
-        etcd.spend(SLICE_KEYS * KEY_WORK).await;
+        etcd.throttle(SLICE_KEYS * KEY_WORK).await;
         Ok(())
     }
 }

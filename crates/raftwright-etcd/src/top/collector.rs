@@ -31,14 +31,14 @@ const PAUSES: u32 = 100;
 /// Time after that pause for which the sizes are still reported while they are counted again.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
-/// Number of records that take no time worth a pause, and between two looks at the clock.
+/// Number of records between two reads of the clock. A count of fewer records is not followed by a pause.
 const SLICE_RECORDS: u64 = 16 * 1024;
 
 /// Receiver of a report or an inspection.
 type Done = Box<dyn FnOnce(Value) + Send>;
 
 /// A request for a report: the number of seconds, and its receiver.
-type Asked = (u32, Done);
+type ReportRequest = (u32, Done);
 
 /// Collects the calls of all clients of a server, in whichever protocol, and reports them.
 #[derive(derive_more::Debug)]
@@ -49,11 +49,11 @@ pub struct Collector {
     epoch: Instant,
     recorders: Mutex<Vec<Arc<Recorder>>>,
     /// The recorder for the own protocol, and its last client.
-    own: Arc<Recorder>,
+    own_recorder: Arc<Recorder>,
     last_client: Mutex<Option<(UserId, IpAddr, Arc<ClientName>)>>,
     /// etcd's API with its watchers, if the server has it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
-    asked: SyncSender<Asked>,
+    report_requests: SyncSender<ReportRequest>,
     #[debug(skip)]
     inspector: OnceLock<Box<dyn Fn(Done) + Send + Sync>>,
 }
@@ -66,17 +66,17 @@ impl Collector {
     pub fn start(node: &Node<Store>) -> io::Result<Arc<Self>> {
         let started = Instant::now();
         let epoch = started.checked_sub(Duration::from_millis(date_ms() % 1000)).unwrap_or(started);
-        let own = Arc::new(Recorder::new(epoch));
-        let (asked, requests) = sync_channel(WAITING_MAX);
+        let own_recorder = Arc::new(Recorder::new(epoch));
+        let (report_requests, requests) = sync_channel(WAITING_MAX);
         let collector = Arc::new(Self {
             node: node.with_timeout(SIZES_TIMEOUT),
             started,
             epoch,
-            recorders: Mutex::new(vec![Arc::clone(&own)]),
-            own,
+            recorders: Mutex::new(vec![Arc::clone(&own_recorder)]),
+            own_recorder,
             last_client: Mutex::default(),
             etcd: OnceLock::new(),
-            asked,
+            report_requests,
             inspector: OnceLock::new(),
         });
         let weak = Arc::downgrade(&collector);
@@ -97,8 +97,8 @@ impl Collector {
         recorder
     }
 
-    fn answer(&self, asked: impl Iterator<Item = Asked>, sizes: Option<&Sizes>) {
-        for (seconds, done) in asked.take(WAITING_MAX) {
+    fn answer(&self, pending: impl Iterator<Item = ReportRequest>, sizes: Option<&Sizes>) {
+        for (seconds, done) in pending.take(WAITING_MAX) {
             let first =
                 self.epoch.elapsed().as_secs().saturating_sub(seconds.min(SECONDS_MAX).into());
             let began = self.started.max(self.epoch + Duration::from_secs(first));
@@ -122,7 +122,7 @@ impl Collector {
 
     /// Counts the sizes, and calls `meanwhile` whenever that has taken too long. Returns the number of records, too.
     fn count_sizes(&self, mut meanwhile: impl FnMut()) -> Option<(Sizes, u64)> {
-        let read = self.node.read_inline(Consistency::Local, Store::map_view, |_, _| true);
+        let read = self.node.read_inline_for_any_user(Consistency::Local, Store::map_view);
         let view = block_on(read).ok()?;
         let counted_ms = date_ms();
         let bytes = |record: &Record| record.as_bytes().len() as u64;
@@ -148,23 +148,23 @@ impl Collector {
 }
 
 /// Answers requests for reports. The sizes are only counted when somebody asks.
-fn serve(collector: &Weak<Collector>, requests: &Receiver<Asked>) {
+fn serve(collector: &Weak<Collector>, requests: &Receiver<ReportRequest>) {
     let mut sizes = None;
     let mut due = Instant::now();
     while let Some((first, collector)) = requests.recv().ok().zip(collector.upgrade()) {
         let began = Instant::now();
-        let mut asked = iter::once(first);
+        let mut pending = iter::once(first);
         if began >= due {
             sizes = sizes.filter(|_| began < due + STALE_AFTER);
             let answer_early =
-                || collector.answer(asked.by_ref().chain(requests.try_iter()), sizes.as_ref());
+                || collector.answer(pending.by_ref().chain(requests.try_iter()), sizes.as_ref());
             if let Some((counted, records)) = collector.count_sizes(answer_early) {
                 let pauses = if records < SLICE_RECORDS { 0 } else { PAUSES };
                 sizes = Some(counted);
                 due = Instant::now() + began.elapsed() * pauses;
             }
         }
-        collector.answer(asked, sizes.as_ref());
+        collector.answer(pending, sizes.as_ref());
     }
 }
 
@@ -196,16 +196,16 @@ impl Monitor for Collector {
         let (.., client) = last.get_or_insert_with(|| {
             (user, address, ClientName::new(self.node.users().name(user), address, b"raft").into())
         });
-        self.own.record(client, calls, Load { calls: 1, ..Load::default() });
+        self.own_recorder.record(client, calls, Load { calls: 1, ..Load::default() });
     }
 
     fn record_delays(&self, requests: u64) {
-        self.own.record_delays(requests);
+        self.own_recorder.record_delays(requests);
     }
 
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>) {
         // If too many wait, the asker times out.
-        let _queued = self.asked.try_send((seconds, done));
+        let _queued = self.report_requests.try_send((seconds, done));
     }
 
     fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {

@@ -54,6 +54,14 @@ pub(crate) struct Recording<'a> {
     ended: Option<Instant>,
 }
 
+/// Number and size of some messages within a stream.
+#[derive(Clone, Copy)]
+pub(crate) struct Traffic {
+    pub(crate) requests: usize,
+    pub(crate) received_bytes: usize,
+    pub(crate) sent_bytes: usize,
+}
+
 impl Seconds {
     fn add_to_run(&mut self, client: &Arc<ClientName>, name: &'static str, load: Load) {
         match &mut self.run {
@@ -80,7 +88,7 @@ impl Recorder {
         Self { epoch, seconds: Mutex::default() }
     }
 
-    fn lock(&self, now: Instant) -> MutexGuard<'_, Seconds> {
+    fn lock_and_rotate(&self, now: Instant) -> MutexGuard<'_, Seconds> {
         let mut seconds = locked(&self.seconds);
         let number = now.saturating_duration_since(self.epoch).as_secs();
         if number > seconds.number {
@@ -100,7 +108,7 @@ impl Recorder {
     }
 
     fn record_at(&self, now: Instant, client: &Arc<ClientName>, calls: &[Call], count: Load) {
-        let mut seconds = self.lock(now);
+        let mut seconds = self.lock_and_rotate(now);
         for call in calls {
             let time_us = call.began.map_or(0, |began| (now - began).as_micros() as u64);
             let received_bytes = call.received as u64;
@@ -121,12 +129,12 @@ impl Recorder {
     }
 
     pub(super) fn record_delays(&self, requests: u64) {
-        self.lock(Instant::now()).current.delayed += requests;
+        self.lock_and_rotate(Instant::now()).current.delayed += requests;
     }
 
     /// Adds the calls from this second on to a sum.
     pub(super) fn add_to(&self, sum: &mut Calls, first: u64) {
-        let mut seconds = self.lock(Instant::now());
+        let mut seconds = self.lock_and_rotate(Instant::now());
         seconds.end_run();
         let current = seconds.current.clone();
         let past = seconds.past.clone();
@@ -154,27 +162,28 @@ impl Etcd {
         Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() }, ended: None }
     }
 
-    /// Records messages within a stream: this many requests, and the bytes of requests and responses.
-    pub(crate) fn record_messages(
-        &self,
-        name: &'static str,
-        key: &[u8],
-        calls: usize,
-        bytes: [usize; 2],
-    ) {
+    /// Records a response within a stream, without counting a request.
+    pub(crate) fn record_stream_response(&self, name: &'static str, key: &[u8], sent_bytes: usize) {
+        self.record_messages(name, key, Traffic { requests: 0, received_bytes: 0, sent_bytes });
+    }
+
+    /// Records messages within a stream.
+    pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], traffic: Traffic) {
         let mut call = Call::new(name, None);
         call.set_key(key);
-        [call.received, call.sent] = bytes;
+        call.received = traffic.received_bytes;
+        call.sent = traffic.sent_bytes;
         self.recorder.record(
             &self.client,
             &[call],
-            Load { calls: calls as u64, ..Load::default() },
+            Load { calls: traffic.requests as u64, ..Load::default() },
         );
     }
 }
 
 impl Recording<'_> {
-    /// Returns the time of the call's arrival. A look at the clock is a quarter of a percent of a read.
+    /// Returns the time of the call's arrival. Callers reuse it, because reading the clock costs 0.25 % of a
+    /// read call.
     pub(crate) fn began(&self) -> Instant {
         self.call.began.unwrap_or_else(Instant::now)
     }

@@ -52,7 +52,7 @@ pub(super) fn limit_stream(
 ) -> impl Stream<Item = Responses> + Send {
     let end = async move {
         tokio::select! {
-            () = etcd.reach_phase(|phase| phase != Phase::Open) => Status::stopped(),
+            () = etcd.wait_for_phase(|phase| phase != Phase::Open) => Status::stopped(),
             () = wait_without_leader(&etcd), if needs_leader => Status::no_leader(),
         }
     };

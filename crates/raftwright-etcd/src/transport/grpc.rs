@@ -22,7 +22,7 @@ use crate::services::long_responses::chunks;
 use crate::services::watch::WatchService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
-use crate::top::Recording;
+use crate::top::{Recording, Traffic};
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
 use crate::transport::request_body::{BodyReader, discard};
 use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
@@ -137,7 +137,7 @@ async fn answer_stream(
     let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
     // After the trailers of an error, nothing more is sent.
     let frames = responses.flat_map(move |responses| {
-        let _held = &charge;
+        let _charged_until_stream_ends = &charge;
         frames_of(&etcd, responses).unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
                 log_refusal("the rest of a stream", reason);
@@ -183,8 +183,12 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
                 etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
-            let bytes = [encoded_bytes(&requests), encoded_bytes(&responses)];
-            etcd.record_messages("LeaseKeepAlive", b"", requests.len(), bytes);
+            let traffic = Traffic {
+                requests: requests.len(),
+                received_bytes: encoded_bytes(&requests),
+                sent_bytes: encoded_bytes(&responses),
+            };
+            etcd.record_messages("LeaseKeepAlive", b"", traffic);
             Ok(responses.iter().map(encode).collect())
         }
     };
@@ -210,8 +214,8 @@ pub(super) fn call_of(path: &str) -> Result<Method, Status> {
         let known = known.row().service;
         service.rsplit_once('.') == Some((known.package(), known.name()))
     };
-    let mut named = Method::ALL.iter().copied().filter(|known| known.row().name == method);
-    if let Some(found) = named.find(is_in_service) {
+    let mut candidates = Method::ALL.iter().copied().filter(|known| known.row().name == method);
+    if let Some(found) = candidates.find(is_in_service) {
         return Ok(found);
     }
     let text = match Method::ALL.iter().any(is_in_service) {

@@ -139,7 +139,7 @@ async fn convert(
 ) -> Result<Chunk, Status> {
     let bytes = BYTE_BYTES * message.len() + ITEM_BYTES * message.items();
     let mut charge = etcd.charge_response(&message, bytes)?;
-    etcd.spend(BYTE_WORK * message.len()).await;
+    etcd.throttle(BYTE_WORK * message.len()).await;
 
     let is_large = message.len() > CHUNK_BYTES;
     let work = move || {
@@ -202,7 +202,7 @@ pub(super) async fn answer(
     let (request, response) = types_of(method)?;
     let mut reader = BodyReader::new(&etcd, body);
     let json = read_body(&head.headers, &mut reader).await?;
-    etcd.spend(BYTE_WORK * json.len()).await;
+    etcd.throttle(BYTE_WORK * json.len()).await;
 
     let bytes = json.len();
     let responses = match method {
@@ -218,7 +218,7 @@ pub(super) async fn answer(
 
     let charge = etcd.charge(STREAM_BYTES + bytes)?;
     let responses = responses.inspect(move |_| {
-        let _held = &charge;
+        let _charged_until_stream_ends = &charge;
     });
     Ok(stream_response(Arc::clone(&etcd), limit_stream(etcd, false, responses), response))
 }

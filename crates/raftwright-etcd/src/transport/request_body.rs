@@ -100,7 +100,7 @@ impl BodyReader {
     pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Bytes, Status> {
         let read = async {
             let (message, plain_bytes) = self.next_frame().await?.ok_or_else(Status::incomplete)?;
-            etcd.spend(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
+            etcd.throttle(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
             decompress(message, plain_bytes)
         };
         let message = timeout(REQUEST_TIMEOUT, read).await.map_err(|_| Status::incomplete())??;

@@ -51,7 +51,7 @@ fn encoded<M: prost::Message>(
 ) -> impl Stream<Item = Responses> {
     stream::poll_fn(move |context| {
         receiver.poll_recv(context).map_ok(|message| {
-            etcd.record_messages(call, b"", 0, [0, message.encoded_len()]);
+            etcd.record_stream_response(call, b"", message.encoded_len());
             vec![encode(&message)]
         })
     })

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::connection::{Connection, TIMEOUT, within};
-use super::handshake::{Shown, shake_hands};
+use super::handshake::{TlsObservation, shake_hands};
 use super::{Connector, SourceConfig};
 use crate::{Error, Source};
 
@@ -66,7 +66,7 @@ pub(super) async fn find_scheme(url: &ClientUrl) -> Option<ClientUrl> {
 }
 
 async fn speaks_tls(url: &ClientUrl) -> Result<bool, Failure> {
-    let mut shown = Shown::default();
+    let mut shown = TlsObservation::default();
     // The files for the source may be what is wrong.
     let config = SourceConfig::default();
     let failure = shake_hands(&config, url.host(), dial(url).await?, &mut shown).await.err();

@@ -13,12 +13,12 @@ use raftwright_etcd::messages::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, RangeRequest,
     RangeResponse, StatusResponse,
 };
-use raftwright_store::{Keys, Record};
+use raftwright_store::{Keys, Record, RecordMeta};
 
-use super::connection::{Connection, says};
+use super::connection::{Connection, error_contains};
 use super::snapshot;
 use super::watch::{Changes, Watch};
-use crate::{Error, Records, Snapshot, Source};
+use crate::{CURRENT_REVISION, Error, Records, Snapshot, Source};
 
 /// Time limit for a response that takes much work.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,9 +31,20 @@ pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
 
 const COMPACTED: &str = "required revision has been compacted";
 
+/// The URLs of one member of the source.
+pub(super) struct MemberUrls {
+    peers: Vec<ClientUrl>,
+    pub(super) clients: Vec<ClientUrl>,
+}
+
 pub(super) fn record_of(kv: &KeyValue) -> Result<Record, Error> {
-    let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
-    let record = Record::checked(&kv.key, &kv.value, numbers.map(i64::cast_unsigned));
+    let meta = RecordMeta {
+        create_revision: kv.create_revision.cast_unsigned(),
+        mod_revision: kv.mod_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
+        lease: kv.lease.cast_unsigned(),
+    };
+    let record = Record::checked(&kv.key, &kv.value, meta);
     record
         .ok_or_else(|| Error::Unfit(format!("a key at revision {} is malformed", kv.mod_revision)))
 }
@@ -60,7 +71,7 @@ impl Connection {
                 "while etcd {version} is fenced, it lets every client change its users and roles"
             ));
         }
-        for [peers, clients] in self.members().await? {
+        for MemberUrls { peers, clients } in self.members().await? {
             for url in clients {
                 let address = url.authority();
                 if !peers.iter().any(|peer| peer.host() == url.host() || peer.address.is_loopback())
@@ -75,7 +86,7 @@ impl Connection {
     }
 
     /// Returns the peer URLs and the client URLs of each member that mean the same on all machines.
-    pub(super) async fn members(&self) -> Result<Vec<[Vec<ClientUrl>; 2]>, Error> {
+    pub(super) async fn members(&self) -> Result<Vec<MemberUrls>, Error> {
         let list: MemberListResponse = self.call(Method::MemberList, &()).await?;
         let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
         let is_local =
@@ -87,7 +98,7 @@ impl Connection {
             clients.retain(|url| !self.proxies.contains(&url.authority()));
             match peers.is_empty() {
                 true => Err(Error::Unfit(format!("its member {:x} has no peer port", member.id))),
-                false => Ok([peers, clients]),
+                false => Ok(MemberUrls { peers, clients }),
             }
         });
         urls.collect()
@@ -102,7 +113,7 @@ impl Connection {
 
 impl Source for Connection {
     async fn revision(&self) -> Result<(u64, u64), Error> {
-        let header = self.read_at(0).await?.header.unwrap_or_default();
+        let header = self.read_at(CURRENT_REVISION).await?.header.unwrap_or_default();
         Ok((header.cluster_id, header.revision.cast_unsigned()))
     }
 
@@ -116,7 +127,7 @@ impl Source for Connection {
 
     async fn compacted_above(&self, revision: u64) -> Result<Option<u64>, Error> {
         match self.read_at(revision).await {
-            Err(error) if says(&error, COMPACTED) => {}
+            Err(error) if error_contains(&error, COMPACTED) => {}
             result => return result.map(|_| None),
         }
         // Only a watch is told the revision of the compaction.
@@ -133,7 +144,7 @@ impl Source for Connection {
         let limit = limit.cast_signed();
         let request = RangeRequest { key, range_end, revision, limit, ..Default::default() };
         match self.call_within::<RangeResponse>(Method::Range, &request, LONG_TIMEOUT).await {
-            Err(error) if says(&error, COMPACTED) => Err(Error::Compacted),
+            Err(error) if error_contains(&error, COMPACTED) => Err(Error::Compacted),
             response => response?.kvs.iter().map(record_of).collect(),
         }
     }
@@ -155,7 +166,7 @@ impl Source for Connection {
 
     async fn users_version(&self) -> Result<Option<u64>, Error> {
         match self.call::<AuthStatusResponse>(Method::AuthStatus, &()).await {
-            Err(error) if says(&error, "unknown method") => Ok(None),
+            Err(error) if error_contains(&error, "unknown method") => Ok(None),
             // `auth enable` does not raise etcd's revision.
             status => status.map(|it| Some(it.auth_revision << 1 | u64::from(it.enabled))),
         }
@@ -174,7 +185,11 @@ impl Source for Connection {
     /// etcd closes its client ports at the beginning of a stop, and goes on serving the open connections. Only the end
     /// of its peer port shows that it has stopped.
     async fn addresses(&self) -> Result<Vec<String>, Error> {
-        let urls = self.members().await?.into_iter().flatten().flatten();
+        let urls = self
+            .members()
+            .await?
+            .into_iter()
+            .flat_map(|member| member.peers.into_iter().chain(member.clients));
         Ok(BTreeSet::from_iter(urls.map(|url| url.authority())).into_iter().collect())
     }
 }

@@ -50,7 +50,7 @@ pub(super) struct Responses {
 }
 
 /// Returns `true` if an error of the source has this text of etcd.
-pub(super) fn says(error: &Error, text: &str) -> bool {
+pub(super) fn error_contains(error: &Error, text: &str) -> bool {
     matches!(error, Error::Source(why) if why.contains(text))
 }
 
@@ -131,7 +131,7 @@ impl Connection {
         let Some(login) = &self.login else { return Ok(()) };
         self.token.take();
         match self.call_once(Method::Authenticate, login, TIMEOUT).await {
-            Err(error) if says(&error, "authentication is not enabled") => {}
+            Err(error) if error_contains(&error, "authentication is not enabled") => {}
             response => {
                 *self.token.borrow_mut() = response.map(|it: AuthenticateResponse| it.token)?
             }
@@ -156,7 +156,7 @@ impl Connection {
         limit: Duration,
     ) -> Result<R, Error> {
         match self.call_once(method, request, limit).await {
-            Err(error) if LOGIN_ERRORS.iter().any(|text| says(&error, text)) => {
+            Err(error) if LOGIN_ERRORS.iter().any(|text| error_contains(&error, text)) => {
                 if self.login.is_none() {
                     let how = "give --source-user and --source-password-file, or their variables";
                     return Err(failed(&self.url, format!("{NEEDS_LOGIN}: {how}")));

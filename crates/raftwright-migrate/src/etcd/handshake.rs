@@ -22,7 +22,7 @@ use super::connection::{TIMEOUT, within};
 
 /// What a server has shown in a handshake. Names of issuers are in the format DER.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shown {
+pub(super) struct TlsObservation {
     /// Issuer of its certificate; `None` if it has sent none.
     pub(super) issuer: Option<Vec<u8>>,
     /// Reason why a client with the source's CA refuses that certificate.
@@ -35,7 +35,7 @@ pub(super) struct Shown {
 struct Recorder {
     verifier: Option<Arc<WebPkiServerVerifier>>,
     own: Arc<dyn ResolvesClientCert>,
-    shown: Mutex<Shown>,
+    shown: Mutex<TlsObservation>,
 }
 
 /// Does a handshake with the certificate for the source, if there is one. Fills `shown` even if that fails.
@@ -43,7 +43,7 @@ pub(super) async fn shake_hands<S: Stream>(
     config: &SourceConfig,
     host: &str,
     stream: S,
-    shown: &mut Shown,
+    shown: &mut TlsObservation,
 ) -> Result<TlsStream<S>, Failure> {
     let mut tls = client_config(RootCertStore::empty(), config.certificate.as_ref())?;
     let provider = Arc::clone(tls.crypto_provider());
@@ -66,7 +66,7 @@ pub(super) async fn shake_hands<S: Stream>(
 
 /// Returns `true` if the source asks for a client certificate at a URL, and there is none.
 pub(super) async fn lacks_certificate(config: &SourceConfig, url: &ClientUrl) -> bool {
-    let mut shown = Shown::default();
+    let mut shown = TlsObservation::default();
     if url.is_tls && config.certificate.is_none() {
         let shake = async { shake_hands(config, url.host(), dial(url).await?, &mut shown).await };
         let _may_be_refused = within(url, TIMEOUT, shake).await;
@@ -86,7 +86,7 @@ impl ResolvesClientCert for Recorder {
 }
 
 impl Recorder {
-    fn shown(&self) -> MutexGuard<'_, Shown> {
+    fn shown(&self) -> MutexGuard<'_, TlsObservation> {
         self.shown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

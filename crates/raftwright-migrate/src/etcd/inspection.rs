@@ -1,8 +1,9 @@
 //! What a member of a standby finds out before a promotion: whether the source answers it, and whether it would receive
 //! clients as the source does.
 //!
-//! Settings would not tell that: the source's are unknown, and files may have changed. So the same client visits the
-//! source and this server. The latter's ports may still be the source's, so it enters through a pair of sockets.
+//! Comparing settings is not enough: those of the source are unknown, and files may have changed.
+//! So the same test client connects to the source and to this server. The source may still hold
+//! this server's ports, so the client reaches this server through a Unix socket pair.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -89,16 +90,16 @@ impl Inspector {
     ) -> io::Result<Self> {
         let node = node.urgent().with_timeout(TIMEOUT);
         let member = Member { node, connector: Connector::new(config), listeners, advertised };
-        let (asked, requests) = sync_channel::<Done>(WAITING_MAX);
+        let (request_sender, requests) = sync_channel::<Done>(WAITING_MAX);
         let run = move || {
             for done in requests {
-                // Its end closes the connections.
+                // Use a runtime per inspection, because dropping it closes the connections.
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                 let inspection = runtime.ok().map(|runtime| runtime.block_on(member.inspect()));
                 done(serde_json::to_value(inspection).unwrap_or_default());
             }
         };
-        thread::Builder::new().name("inspector".into()).spawn(run).map(|_| Self(asked))
+        thread::Builder::new().name("inspector".into()).spawn(run).map(|_| Self(request_sender))
     }
 
     /// Queues an inspection, and passes its result to `done`.
@@ -124,19 +125,19 @@ impl Member {
     async fn compare(&self) -> Result<Vec<String>, Failure> {
         // The users may just have been copied.
         self.node.ready().await?;
-        let olds = self.visit_source().await?;
+        let old_urls = self.visit_source().await?;
 
         let mut found = Vec::new();
         for listener in &self.listeners {
-            found.extend(self.compare_listener(listener, &olds).await?);
+            found.extend(self.compare_listener(listener, &old_urls).await?);
         }
-        for OldUrl { url, .. } in olds.iter().filter(|old| old.is_inherited) {
+        for OldUrl { url, .. } in old_urls.iter().filter(|old| old.is_inherited) {
             if is_on_this_machine(url).await && !self.listens_at(url).await {
                 found.push(format!("the source serves {url}, where this server would not listen"));
             }
         }
         for own in &self.advertised {
-            let same = || olds.iter().map(|old| &old.url).filter(|url| is_same_place(url, own));
+            let same = || old_urls.iter().map(|old| &old.url).filter(|url| is_same_place(url, own));
             if let Some(url) = same().next().filter(|_| same().all(|url| url.is_tls != own.is_tls))
             {
                 found.push(format!("it advertises {own} in the place of {url}"));
@@ -149,7 +150,7 @@ impl Member {
     async fn visit_source(&self) -> Result<Vec<OldUrl>, Failure> {
         let config = &self.connector.config;
         let members = self.connector.open().await?.members().await?;
-        let listed = Vec::from_iter(members.into_iter().flat_map(|[_, clients]| clients));
+        let listed = Vec::from_iter(members.into_iter().flat_map(|member| member.clients));
         let mut guessed = self.guess_source_urls()?;
         guessed.retain(|url| !listed.iter().any(|known| is_same_place(known, url)));
         let mut urls = listed;
@@ -192,11 +193,11 @@ impl Member {
     async fn compare_listener(
         &self,
         listener: &ClientListener,
-        olds: &[OldUrl],
+        old_urls: &[OldUrl],
     ) -> Result<Vec<String>, Failure> {
         let mut compared = Vec::new();
-        for old in olds {
-            if listener.gets(&old.url).await {
+        for old in old_urls {
+            if listener.receives_connections_to(&old.url).await {
                 let new = self.visit(listener, &old.url).await?;
                 compared.push((old, new.differences(&old.reception)));
             }
@@ -213,7 +214,7 @@ impl Member {
             let new = self.visit(listener, advertised.unwrap_or(&listener.url)).await?;
             let counts =
                 |it: &Difference| advertised.is_some() || it.opens() && !listener.is_private;
-            let each = olds.iter().map(|old| {
+            let each = old_urls.iter().map(|old| {
                 (old, Vec::from_iter(new.differences(&old.reception).into_iter().filter(counts)))
             });
             let closest = each.min_by_key(|(_, found)| found.len());
@@ -235,7 +236,7 @@ impl Member {
     async fn advertised_for(&self, listener: &ClientListener) -> Option<&ClientUrl> {
         for url in &self.advertised {
             let may_lead_there = !listener.url.address.is_loopback() && !self.listens_at(url).await;
-            if may_lead_there || listener.gets(url).await {
+            if may_lead_there || listener.receives_connections_to(url).await {
                 return Some(url);
             }
         }
@@ -243,7 +244,9 @@ impl Member {
     }
 
     async fn listens_at(&self, url: &ClientUrl) -> bool {
-        join_all(self.listeners.iter().map(|listener| listener.gets(url))).await.contains(&true)
+        join_all(self.listeners.iter().map(|listener| listener.receives_connections_to(url)))
+            .await
+            .contains(&true)
     }
 
     /// Enters a listener as a client that knows it by the host of this URL.
@@ -258,7 +261,7 @@ impl Member {
 
 impl ClientListener {
     /// Returns `true` if this listener would get the connections to a URL.
-    async fn gets(&self, url: &ClientUrl) -> bool {
+    async fn receives_connections_to(&self, url: &ClientUrl) -> bool {
         covers_url(&resolve(&self.url).await, url).await
     }
 }

@@ -145,7 +145,7 @@ impl Cluster for StandbyCluster {
         let fresh = Consistency::Linearizable;
         match self {
             Self::Node(node) => {
-                node.read_inline(fresh, |store| store.query(&query), |_, _| true).await
+                node.read_inline_for_any_user(fresh, |store| store.query(&query)).await
             }
             Self::Client(client) => client.read(query, fresh).await.map(|read| read.0.response),
         }
@@ -167,7 +167,7 @@ impl Cluster for StandbyCluster {
 /// # Errors
 /// The system has no thread left.
 pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> io::Result<()> {
-    // As a busy client, the copy would pause for every reader.
+    // Use an urgent handle: otherwise fair scheduling would delay the copy behind other clients.
     let node = node.urgent().with_timeout(LEADER_TIMEOUT).without_request_tokens();
     let connector = Connector { member: Some((node.clone(), dir)), ..Connector::new(config) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -193,7 +193,7 @@ async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {
     let read = |store: &Store| (store.is_standby(), store.standby().is_some());
     let mut pause = BEGIN_PAUSE;
     loop {
-        match node.read_inline(Consistency::Linearizable, read, |_, _| true).await {
+        match node.read_inline_for_any_user(Consistency::Linearizable, read).await {
             Ok((true, true)) => break,
             Ok((false, true)) => return,
             Ok((false, false)) => {

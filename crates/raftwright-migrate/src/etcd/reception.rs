@@ -7,8 +7,8 @@ use raftwright_etcd::messages::{RangeRequest, RangeResponse};
 
 use super::SourceConfig;
 use super::calls::ZERO;
-use super::connection::{Connection, NEEDS_LOGIN, TIMEOUT, says, within};
-use super::handshake::{Shown, shake_hands};
+use super::connection::{Connection, NEEDS_LOGIN, TIMEOUT, error_contains, within};
+use super::handshake::{TlsObservation, shake_hands};
 use crate::Error;
 
 /// How a server receives a client that has the standby's CA and certificate for the source, but no password.
@@ -16,7 +16,7 @@ use crate::Error;
 pub(super) struct Reception {
     /// Only clients on the server's machine get there.
     is_local: bool,
-    tls: Option<Shown>,
+    tls: Option<TlsObservation>,
     read: Read,
 }
 
@@ -80,7 +80,7 @@ impl Reception {
         stream: impl Stream,
         is_local: bool,
     ) -> Self {
-        let mut tls = url.is_tls.then(Shown::default);
+        let mut tls = url.is_tls.then(TlsObservation::default);
         let connect = async {
             let Some(shown) = &mut tls else { return Connection::on(stream, url).await };
             Connection::on(shake_hands(config, url.host(), stream, shown).await?, url).await
@@ -92,8 +92,8 @@ impl Reception {
             async { within(url, TIMEOUT, connect).await?.call(Method::Range, &request).await };
         let read = match read.await {
             Ok(RangeResponse { .. }) => Read::Works,
-            Err(error) if says(&error, NEEDS_LOGIN) => Read::NeedsLogin,
-            Err(error) if says(&error, "etcdserver: permission denied") => Read::Denied,
+            Err(error) if error_contains(&error, NEEDS_LOGIN) => Read::NeedsLogin,
+            Err(error) if error_contains(&error, "etcdserver: permission denied") => Read::Denied,
             Err(Error::Source(why)) => Read::Fails(why),
             Err(error) => Read::Fails(error.to_string()),
         };
@@ -116,7 +116,8 @@ impl Reception {
         if std::mem::discriminant(&self.read) != std::mem::discriminant(&old.read) {
             found.push(Difference::Login { new: self.read.clone(), old: old.read.clone() });
         }
-        let is_protected = |tls: &Shown| tls.client_issuers.is_some() || self.read != Read::Works;
+        let is_protected =
+            |tls: &TlsObservation| tls.client_issuers.is_some() || self.read != Read::Works;
         if old.is_local && !self.is_local && !self.tls.as_ref().is_some_and(is_protected) {
             found.push(Difference::Exposed);
         }
@@ -124,7 +125,7 @@ impl Reception {
     }
 }
 
-fn tls_differences(new: &Shown, old: &Shown) -> Vec<Difference> {
+fn tls_differences(new: &TlsObservation, old: &TlsObservation) -> Vec<Difference> {
     let mut found = Vec::new();
     match (&new.client_issuers, &old.client_issuers) {
         (Some(new), Some(old)) => {

@@ -27,7 +27,7 @@ type Batch = Result<Option<Vec<Record>>, Error>;
 pub(super) struct Download<'a> {
     node: &'a Node<Store>,
     /// The node's users before the download. Another leader may copy newer ones meanwhile.
-    before: Arc<Users>,
+    users_before: Arc<Users>,
     users: Users,
     compacted: u64,
     records: mpsc::Receiver<Batch>,
@@ -50,8 +50,9 @@ impl Snapshot for Download<'_> {
     }
 
     async fn copy_users(&self) -> Result<(), Error> {
-        let commands = changes(self.before.whole_view(), self.users.whole_view());
-        let command = AdminCommand::IfUnchanged { since: self.before.last_change(), commands };
+        let commands = user_sync_commands(self.users_before.whole_view(), self.users.whole_view());
+        let command =
+            AdminCommand::IfUnchanged { since: self.users_before.last_change(), commands };
         let (result, _) = self.node.administer(command).await.map_err(cluster_error)?;
         result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))
     }
@@ -62,7 +63,7 @@ pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
     let (node, dir) = source.member.as_ref().ok_or(Error::NoStandby)?;
     node.ready().await.map_err(cluster_error)?;
     tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
-    let before = node.users();
+    let users_before = node.users();
 
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
     let mut responses = source.stream(Method::Snapshot, &(), LONG_TIMEOUT).await?;
@@ -80,7 +81,7 @@ pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
         // The reader has failed before the first record, so its only message is the error.
         return Err(records.recv().await.and_then(Result::err).unwrap_or(Error::NoStandby));
     };
-    Ok(Download { node, before, users, compacted, records })
+    Ok(Download { node, users_before, users, compacted, records })
 }
 
 /// Sends the compacted revision and the users of a file, and then its records.
@@ -102,10 +103,10 @@ fn read(
     };
     let mut batch = Vec::new();
     let mut bytes = 0;
-    database.visit_changes(|key, value, numbers| {
+    database.visit_changes(|key, value, meta| {
         let malformed =
-            || io::Error::other(format!("a key at revision {} is malformed", numbers[1]));
-        batch.push(Record::checked(key, value, numbers).ok_or_else(malformed)?);
+            || io::Error::other(format!("a key at revision {} is malformed", meta.mod_revision));
+        batch.push(Record::checked(key, value, meta).ok_or_else(malformed)?);
         bytes += key.len() + value.len();
         if bytes < BATCH_BYTES {
             return Ok(());
@@ -117,21 +118,23 @@ fn read(
 }
 
 /// Returns the commands that make users and roles equal to the wanted ones. Logins that are not affected stay valid.
-fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
-    let users = own.users.keys().filter(|name| !wanted.users.contains_key(*name)).cloned();
-    let roles = own.roles.keys().filter(|name| !wanted.roles.contains_key(*name)).cloned();
+fn user_sync_commands(own_view: &UsersView, source_view: &UsersView) -> Vec<AdminCommand> {
+    let users =
+        own_view.users.keys().filter(|name| !source_view.users.contains_key(*name)).cloned();
+    let roles =
+        own_view.roles.keys().filter(|name| !source_view.roles.contains_key(*name)).cloned();
     let mut commands: Vec<_> = users.map(|name| AdminCommand::RemoveUser { name }).collect();
     commands.extend(roles.map(|name| AdminCommand::RemoveRole { name }));
     // A user can have the role root without an entry for it, but loses it with the entry.
     let has_removed = !commands.is_empty();
 
     for (name, role) in
-        wanted.roles.iter().filter(|(name, role)| own.roles.get(*name) != Some(role))
+        source_view.roles.iter().filter(|(name, role)| own_view.roles.get(*name) != Some(role))
     {
         commands.push(AdminCommand::SetRole { name: name.clone(), permissions: role.0.clone() });
     }
-    for (name, user) in &wanted.users {
-        let known = own.users.get(name);
+    for (name, user) in &source_view.users {
+        let known = own_view.users.get(name);
         if has_removed || known.is_none_or(|known| known.roles != user.roles) {
             commands.push(AdminCommand::SetUser { name: name.clone(), roles: user.roles.clone() });
         }
@@ -142,8 +145,8 @@ fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
         }
     }
 
-    if own.token_key.is_some() != wanted.token_key.is_some() {
-        let token_key = wanted.token_key.is_some().then(new_token_key);
+    if own_view.token_key.is_some() != source_view.token_key.is_some() {
+        let token_key = source_view.token_key.is_some().then(new_token_key);
         commands.push(AdminCommand::RequireLogins { token_key });
     }
     commands

@@ -7,18 +7,15 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{
-    Answer, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestToken, Rules,
+    Answer, ClientId, InitObstacle, Outcome, Reason, Refusal, Reply, Request, RequestToken, Rules,
     WriteResult,
 };
 
 use super::members::ChangeRequest;
 use super::postponed::PostponedRequest;
-use super::proposals::{EntryHeader, QueuedRequest, SessionChange};
+use super::proposals::{EntryHeader, QueuedRequest, SessionChange, SessionPosition};
 use super::queries::QueryRequest;
 use super::{Origin, Replica};
-
-/// Session and sequence numbers of the leader's own commands, which nobody waits for or repeats.
-pub(super) const NO_SESSION: [u64; 3] = [0; 3];
 
 impl Replica {
     /// Handles a request of a client, or of a member for its client. The reply may come later.
@@ -26,9 +23,9 @@ impl Replica {
         self.begin_call(now);
         // Requests keep the order of their arrival.
         self.continue_postponed_requests(now);
-        let asked = request.rules().asked;
+        let request_kind = request.rules().asked;
         self.dispatch_request(now, origin, request);
-        self.note_refusals(now, asked);
+        self.note_refusals(now, request_kind);
     }
 
     /// Handles the reply of the leader `from` to a forwarded request.
@@ -95,7 +92,8 @@ impl Replica {
         if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
-        // The sessions are away with the state machine. To its stand-in, all would seem expired.
+        // A running job owns the state machine and the session table. `self.machine` is then an empty
+        // placeholder, in which every session would look expired, so the request waits for the job.
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
@@ -123,15 +121,17 @@ impl Replica {
                 self.queue_session_change(origin, SessionChange::End, &[session]);
             }
             Request::Write { session, sequence, lowest_unacknowledged, command } => {
-                if self.is_new_write(origin, session, sequence) {
-                    let numbers = [session, sequence, lowest_unacknowledged];
-                    self.queue_command(origin, numbers, command);
+                let position = SessionPosition { session, sequence, lowest_unacknowledged };
+                match self.answer_without_entry(origin, position) {
+                    Some(answer) => self.ready.reply(origin, answer),
+                    None => self.queue_command(origin, position, command),
                 }
             }
             Request::Administer { session, sequence, lowest_unacknowledged, command } => {
-                if self.is_new_write(origin, session, sequence) {
-                    let numbers = [session, sequence, lowest_unacknowledged];
-                    self.queue_admin(origin, numbers, &command);
+                let position = SessionPosition { session, sequence, lowest_unacknowledged };
+                match self.answer_without_entry(origin, position) {
+                    Some(answer) => self.ready.reply(origin, answer),
+                    None => self.queue_admin(origin, position, &command),
                 }
             }
             Request::Users { audit_records } => self.list_users(origin, audit_records),
@@ -143,7 +143,7 @@ impl Replica {
             Request::FinishUpgrade => self.finish_upgrade(origin),
             Request::AcceptLoss => self.accept_loss(now, origin),
             Request::Verify => self.queue_verification(origin),
-            Request::Hash { at } => self.want_hash(now, origin, at),
+            Request::Hash { at } => self.handle_hash_request(now, origin, at),
             Request::Refill { member } => self.begin_refill(now, origin, member),
         }
     }
@@ -152,14 +152,16 @@ impl Replica {
     /// request was already forwarded.
     fn forward_request(&mut self, origin: Origin, request: Request) {
         let leader = self.raft.leader().filter(|id| *id != self.raft.id());
-        let named = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
-        let newest = self.machine.newest_format;
+        let leader_address = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
+        let newest_format = self.machine.newest_format;
         let refusal = match leader {
-            // That leader knows of no upgrade, and would call it finished.
+            // A leader with an older program does not know the newest format, and would wrongly
+            // report the upgrade as finished.
             Some(to)
-                if request == Request::FinishUpgrade && !self.peers.understands(to, newest) =>
+                if request == Request::FinishUpgrade
+                    && !self.peers.understands(to, newest_format) =>
             {
-                let leader = named.unwrap_or_default();
+                let leader = leader_address.unwrap_or_default();
                 Reason::Invalid(format!("the leader {leader} runs an older program"))
             }
             Some(to) if !origin.forwarded && self.peers.is_linked(to) => {
@@ -167,7 +169,7 @@ impl Replica {
                 let forward = self.forwards.add(number, to, origin, request);
                 return self.ready.forwards.push(forward);
             }
-            Some(_) => Reason::NotLeader { leader: named },
+            Some(_) => Reason::NotLeader { leader: leader_address },
             None => Reason::NoLeader,
         };
         self.ready.refuse(origin, Outcome::NotApplied, refusal);
@@ -183,7 +185,7 @@ impl Replica {
         }
     }
 
-    /// Handles the postponed requests once the state machine is back, or once another member leads.
+    /// Handles the postponed requests once the running job has ended, or once another member leads.
     pub(super) fn continue_postponed_requests(&mut self, now: Time) {
         let must_wait = self.is_machine_busy() && self.raft.is_leader();
         if self.postponed.is_empty() || must_wait {
@@ -228,18 +230,15 @@ impl Replica {
         }
     }
 
-    /// Returns `true` if the client may write in this session, and the write is new. Otherwise answers
-    /// it: a repeated write that is already applied gets the first answer, without another entry.
-    fn is_new_write(&mut self, origin: Origin, session: u64, sequence: u64) -> bool {
+    /// Returns the answer to a write that needs no log entry: a refusal if the client may not use the
+    /// session, or the stored answer if the write is already applied.
+    fn answer_without_entry(&self, origin: Origin, position: SessionPosition) -> Option<Answer> {
+        let SessionPosition { session, sequence, .. } = position;
         if let Err(reason) = self.check_session_owner(origin, session) {
-            self.ready.refuse(origin, Outcome::NotApplied, reason);
-            return false;
+            return Some(Refusal::not_applied(reason).into());
         }
-        if let Some((at, response)) = self.machine.sessions().stored_answer(session, sequence) {
-            self.ready.reply(origin, Answer::Written { at, response });
-            return false;
-        }
-        true
+        let (at, response) = self.machine.sessions().stored_answer(session, sequence)?;
+        Some(Answer::Written { at, response })
     }
 
     /// Answers a client's question about the outcome of a write: its own, or one whose secret it knows.
@@ -260,66 +259,43 @@ impl Replica {
             let applied = WriteResult::Applied { at, response };
             return self.ready.reply(origin, Answer::WriteResult(applied));
         }
-        // Anything else is true only from an entry on.
+        // The write is not applied, but a copy of it may still be in a socket or in a log.
+        // A withdrawal entry makes the outcome final: later copies are ignored.
         self.queue_session_change(origin, SessionChange::Withdraw, &[name.session, name.sequence]);
     }
 
-    /// Queues a client's command for the log. `numbers` are its session, its sequence number, and the
-    /// lowest one that is not acknowledged.
-    fn queue_command(&mut self, origin: Origin, numbers: [u64; 3], command: Bytes) {
-        let numbers = self.with_time(numbers);
+    /// Queues a client's command for the log.
+    fn queue_command(&mut self, origin: Origin, position: SessionPosition, command: Bytes) {
+        let header = self.command_header(position);
         let (kind, header) = match origin.user.is_root() {
-            true => (Kind::COMMAND, EntryHeader::new(None, &numbers)),
-            false => (Kind::USER_COMMAND, EntryHeader::with_user(numbers, origin.user)),
+            true => (Kind::COMMAND, header),
+            false => (Kind::USER_COMMAND, header.with_user(origin.user)),
         };
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
     /// Queues a command of an administrator for the log, like [`Self::queue_command`].
-    pub(super) fn queue_admin(&mut self, origin: Origin, numbers: [u64; 3], admin: &AdminCommand) {
-        let header = EntryHeader::with_user(self.with_time(numbers), origin.user);
+    pub(super) fn queue_admin(
+        &mut self,
+        origin: Origin,
+        position: SessionPosition,
+        admin: &AdminCommand,
+    ) {
+        let header = self.command_header(position).with_user(origin.user);
         let command = encode_admin_command(admin);
         self.queue_request(QueuedRequest { origin, kind: Kind::ADMIN, header, command });
     }
 
-    /// Adds the cluster time and the date to the numbers of a command. Any command may end leases, so
-    /// none gets a later time than a request that still waits.
-    fn with_time(&self, [session, sequence, lowest]: [u64; 3]) -> [u64; 5] {
+    /// Encodes the header of a command, with the cluster time and the date. The time is no later than the
+    /// arrival of the oldest postponed request, so that the command cannot expire a lease whose renewal waits.
+    fn command_header(&self, position: SessionPosition) -> EntryHeader {
+        let SessionPosition { session, sequence, lowest_unacknowledged } = position;
         let time = self.postponed.first_arrival().unwrap_or(self.clock.time());
-        [session, sequence, lowest, time, self.clock.date]
+        EntryHeader::new(None, &[session, sequence, lowest_unacknowledged, time, self.clock.date])
     }
 
-    /// Appends an entry that wakes the state machine, if it is time.
-    pub(super) fn wake_state_machine(&mut self) {
-        if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
-            self.queue_time_entry();
-        }
-    }
-
-    /// For tests: a leader lets the cluster time jump forward to `time`, and appends an entry with it. Returns the
-    /// cluster time of the last applied entry.
-    pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
-        self.begin_call(now);
-        if self.machine.time < time && self.accepts_entries() {
-            self.clock.observe(time);
-            self.queue_time_entry();
-        }
-        self.machine.time
-    }
-
-    fn queue_time_entry(&mut self) {
-        let header = self.clock.wake();
-        let command = Bytes::new();
-        self.queue_request(QueuedRequest {
-            origin: Origin::NOBODY,
-            kind: Kind::TIME,
-            header,
-            command,
-        });
-    }
-
-    /// Proposes the command that the state machine wants, if any. It decides from a state that has all entries of
-    /// earlier leaders, and its own last command.
+    /// Proposes the command that the state machine asks for, if any. The state machine is consulted only after
+    /// it has applied all entries of earlier leaders, and its own previous command.
     pub(super) fn propose_own_command(&mut self, now: Time) {
         let is_ready = self.machine.applied() >= self.own_command_at;
         let Some(machine) = self.idle_machine() else { return };
@@ -328,7 +304,7 @@ impl Replica {
         }
         let Some(command) = machine.leader_proposal(self.clock.time()) else { return };
 
-        self.queue_command(Origin::NOBODY, NO_SESSION, command);
+        self.queue_command(Origin::NOBODY, SessionPosition::NONE, command);
         self.propose_queued_requests(now);
         self.own_command_at = self.raft.last_log_id().index;
     }
@@ -336,33 +312,35 @@ impl Replica {
     /// Queues a client's request for the log, or refuses it. A refusal here is definite, because
     /// nothing has been appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
-        match self.reason_to_refuse(&queued) {
-            Some(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
-            None => self.proposals.queue(queued),
+        match self.admit_request(&queued) {
+            Err(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
+            Ok(()) => self.proposals.queue(queued),
         }
     }
 
-    /// Returns the reason why a client's request cannot enter the log now, or `None` if it can.
-    fn reason_to_refuse(&mut self, queued: &QueuedRequest) -> Option<Reason> {
+    /// Admits a client's request to the log, or returns the reason to refuse it. If this member lacks
+    /// disk space that a quorum has, also schedules a transfer of leadership.
+    fn admit_request(&mut self, queued: &QueuedRequest) -> Result<(), Reason> {
         let size = queued.command.len() as u64;
         let limit = self.limits.command_bytes_max;
         if size > limit {
-            return Some(Reason::TooLarge { limit, size });
+            return Err(Reason::TooLarge { limit, size });
         }
         if matches!(queued.kind, Kind::COMMAND | Kind::USER_COMMAND) {
-            match self.machine.admits(&queued.command, self.proposals.bytes()) {
+            match self.machine.admit(&queued.command, self.proposals.bytes()) {
                 Ok(()) => {}
-                // The cluster time would run on while the client waits for its next attempt.
+                // An urgent request is admitted anyway: a lease could expire before it is sent again.
                 Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
-                Err(reason) => return Some(reason),
+                Err(reason) => return Err(reason),
             }
         }
 
-        let wanted = self.required_log_bytes(queued);
-        if !self.space.has_room(wanted, &self.raft) {
-            return Some(self.reason_for_lack_of_space(wanted));
+        let required_bytes = self.required_log_bytes(queued);
+        if !self.space.has_room(required_bytes, &self.raft) {
+            let successor = self.schedule_transfer_for_space(required_bytes);
+            return Err(successor.map_or(Reason::DiskFull, |to| self.handing_over(to)));
         }
-        self.overload().map(|what| Reason::Busy { what: what.into() })
+        self.overload().map_or(Ok(()), |what| Err(Reason::Busy { what: what.into() }))
     }
 
     /// Returns `true` if this member leads, and does not refuse all entries.
@@ -379,9 +357,9 @@ impl Replica {
     /// Returns the cause if so much work is in progress that the leader accepts no more.
     fn overload(&self) -> Option<&'static str> {
         let uncommitted = self.proposals.bytes();
-        let held = self.log.buffer.bytes();
+        let buffered_bytes = self.log.buffer.bytes();
         let max = self.limits.uncommitted_bytes_max;
-        if uncommitted > max || held > 3 * max {
+        if uncommitted > max || buffered_bytes > 3 * max {
             return Some("the log has too much that is not committed");
         }
         let unapplied = self.raft.commit_index().0.saturating_sub(self.machine.applied().0);
@@ -410,29 +388,6 @@ impl Replica {
         let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
         if !sizes.is_empty() {
             self.step_core(now, Input::Propose { sizes });
-        }
-    }
-
-    /// Returns the reason to refuse a client's request for lack of disk space. If a quorum has
-    /// space without this member, the voter with the most space is chosen as the next leader, and
-    /// the client is sent there. Otherwise the disks are full.
-    fn reason_for_lack_of_space(&mut self, bytes: u64) -> Reason {
-        let successor = self.space.voter_with_most_room(bytes, &self.raft, &self.peers);
-        let Some(to) = successor else { return Reason::DiskFull };
-        self.space.successor = successor;
-        self.handing_over(to)
-    }
-
-    /// Transfers leadership to the chosen voter with more disk space. If the state machine waits for a
-    /// time, the leader does not wait for a write to choose one: its cluster time stands still.
-    pub(super) fn transfer_for_space(&mut self, now: Time) {
-        let chosen = self.space.successor.take().or_else(|| {
-            self.machine.next_wake?;
-            self.space.voter_with_most_room(self.log_bytes_to_admit(0), &self.raft, &self.peers)
-        });
-        let Some(to) = chosen else { return };
-        if self.raft.is_leader() && self.raft.handing_over().is_none() {
-            self.step_core(now, Input::TransferLeadership { to: Some(to) });
         }
     }
 

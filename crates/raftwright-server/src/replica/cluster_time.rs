@@ -21,10 +21,12 @@
 //! A state machine may ask to be woken at a time. The leader then appends an entry that has only a
 //! time, so that all members wake their state machines at the same place in the log.
 
+use bytes::Bytes;
 use raftwright_core::{Index, Raft, Term, Time};
+use raftwright_log::Kind;
 
-use super::Machine;
-use super::proposals::EntryHeader;
+use super::proposals::{EntryHeader, QueuedRequest};
+use super::{Machine, Origin, Replica};
 
 /// Shortest cluster time between two entries that only wake the state machine, in milliseconds.
 const WAKE_INTERVAL: u64 = 10;
@@ -185,6 +187,37 @@ impl ClusterClock {
     pub(super) fn wake(&mut self) -> EntryHeader {
         self.woken = self.time;
         EntryHeader::new(None, &[self.time, self.date])
+    }
+}
+
+impl Replica {
+    /// Appends an entry that wakes the state machine, if it is time.
+    pub(super) fn wake_state_machine(&mut self) {
+        if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
+            self.queue_time_entry();
+        }
+    }
+
+    /// For tests: a leader lets the cluster time jump forward to `time`, and appends an entry with it. Returns the
+    /// cluster time of the last applied entry.
+    pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
+        self.begin_call(now);
+        if self.machine.time < time && self.accepts_entries() {
+            self.clock.observe(time);
+            self.queue_time_entry();
+        }
+        self.machine.time
+    }
+
+    fn queue_time_entry(&mut self) {
+        let header = self.clock.wake();
+        let command = Bytes::new();
+        self.queue_request(QueuedRequest {
+            origin: Origin::NOBODY,
+            kind: Kind::TIME,
+            header,
+            command,
+        });
     }
 }
 

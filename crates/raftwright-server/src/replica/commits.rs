@@ -132,7 +132,7 @@ impl Replica {
         let first = self.raft.log_start().index.max(Index(1));
         let is_ready = self.commits.is_none() || self.snapshot_to_send().index >= first;
         if !is_ready {
-            self.snapshots.want_file();
+            self.snapshots.request_file();
         }
         is_ready
     }

@@ -79,7 +79,7 @@ impl Replica {
         self.forwards.handle_leader_change(None, &mut self.ready);
         self.queries.refuse_all(&Reason::Diverged { at }, &mut self.ready);
         self.refuse_snapshot_requests(&Reason::Diverged { at });
-        if let Some((_, origin)) = self.verifier.wanted.take() {
+        if let Some((_, origin)) = self.verifier.hash_request.take() {
             self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
         }
         self.ready.divergence = Some(divergence);

@@ -5,8 +5,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raftwright_core::{NodeId, Raft, WriteId};
+use raftwright_core::{Input, NodeId, Raft, Time, WriteId};
 
+use super::Replica;
 use super::peers::Peers;
 
 /// Bytes of log reserved for votes. They suffice for a few dozen, so that the members can elect a
@@ -82,6 +83,30 @@ impl DiskSpace {
         }
         let voters = raft.membership().voters.iter().copied().filter(|id| peers.is_linked(*id));
         voters.filter_map(|id| Some((free(id)?, Reverse(id)))).max().map(|(_, Reverse(id))| id)
+    }
+}
+
+impl Replica {
+    /// Schedules a transfer of leadership to the voter with the most disk space, if a quorum can store
+    /// `bytes` and this member cannot. Returns that voter.
+    pub(super) fn schedule_transfer_for_space(&mut self, bytes: u64) -> Option<NodeId> {
+        let to = self.space.voter_with_most_room(bytes, &self.raft, &self.peers)?;
+        self.space.successor = Some(to);
+        Some(to)
+    }
+
+    /// Transfers leadership to the chosen voter with more disk space. Usually a refused write has
+    /// chosen it. If the state machine has a timer, the voter is chosen here, because the cluster time
+    /// stands still under a leader without space.
+    pub(super) fn transfer_for_space(&mut self, now: Time) {
+        let chosen = self.space.successor.take().or_else(|| {
+            self.machine.next_wake?;
+            self.space.voter_with_most_room(self.log_bytes_to_admit(0), &self.raft, &self.peers)
+        });
+        let Some(to) = chosen else { return };
+        if self.raft.is_leader() && self.raft.handing_over().is_none() {
+            self.step_core(now, Input::TransferLeadership { to: Some(to) });
+        }
     }
 }
 

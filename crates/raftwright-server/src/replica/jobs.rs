@@ -18,7 +18,7 @@ use raftwright_protocol::diagnosis::Asked;
 
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::queries::{PendingRead, ReadResult};
+use super::queries::{PendingRead, ReadNumber, ReadResult};
 use super::{Ready, Replica};
 use crate::state_machine::Show;
 
@@ -29,7 +29,7 @@ pub struct MachineJob {
     number: u64,
     machine: Box<Machine>,
     entries: Vec<Entry>,
-    reads: Vec<(u64, PendingRead)>,
+    reads: Vec<(ReadNumber, PendingRead)>,
     snapshot: Option<Snapshot>,
     /// That snapshot is to be written or hashed. Otherwise a database only commits there.
     wants_file: bool,
@@ -47,7 +47,7 @@ pub struct MachineResult {
     applied: Vec<AppliedEntry>,
     /// Lines that were not shown before, with the index of the entry that produced them.
     lines: Vec<(Index, Vec<Show>)>,
-    reads: Vec<(u64, PendingRead, ReadResult)>,
+    reads: Vec<(ReadNumber, PendingRead, ReadResult)>,
     frozen: Option<FrozenState>,
     halt: Option<Halt>,
 }
@@ -58,12 +58,12 @@ pub(super) struct Jobs {
     /// The next job, until the driver takes it.
     next: Option<Box<MachineJob>>,
     last_number: u64,
-    /// The state machine is away with the last job.
+    /// The last job has not finished, and owns the state machine.
     is_working: bool,
     /// A snapshot has replaced the state machine that works.
     is_replaced: bool,
-    /// The machine that stands in for the one at work, while it is not needed.
-    stand_in: Option<Box<Machine>>,
+    /// The empty machine that the replica has during a job, kept here for reuse between jobs.
+    placeholder: Option<Box<Machine>>,
     /// A committed entry cannot be applied, so none after it may be.
     halted: bool,
 }
@@ -198,8 +198,8 @@ impl Jobs {
     /// has to wait: only one works at a time, so that a thread is left for consensus.
     pub(super) fn note_replacement(&mut self) {
         self.is_replaced = self.is_working;
-        // The stand-in would keep the old state in memory.
-        self.stand_in = None;
+        // The placeholder machine would keep the old state in memory.
+        self.placeholder = None;
     }
 }
 
@@ -235,7 +235,7 @@ impl Replica {
         self.jobs.halted || self.diverged_at.is_some()
     }
 
-    /// Returns the state machine, unless it works.
+    /// Returns the state machine, unless it is busy.
     pub(super) fn idle_machine(&self) -> Option<&Machine> {
         (!self.is_machine_busy()).then_some(&self.machine)
     }
@@ -245,7 +245,7 @@ impl Replica {
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         let waits = self.log.is_reading_ahead()
-            || self.snapshots.holds
+            || self.snapshots.awaits_durable_log
             || self.is_last_commit_begun()
             || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
@@ -275,7 +275,7 @@ impl Replica {
         }
 
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
-        let snapshot = self.state_to_hash(now).or_else(|| self.snapshot_to_take(now));
+        let snapshot = self.prepare_hash(now).or_else(|| self.prepare_snapshot(now));
         // The position of a snapshot is fixed by now, so its job must not apply anything.
         let entries = match snapshot {
             Some(_) => Vec::new(),
@@ -295,10 +295,10 @@ impl Replica {
         &mut self,
         now: Time,
         entries: Vec<Entry>,
-        reads: Vec<(u64, PendingRead)>,
+        reads: Vec<(ReadNumber, PendingRead)>,
         snapshot: Option<Snapshot>,
     ) {
-        // A second job would get the stand-in, which has no sessions.
+        // A second job would get the placeholder machine, which has no sessions.
         assert!(!self.jobs.is_working, "the state machine is lent to two jobs");
         if let Some(Snapshot { at, .. }) = &snapshot {
             assert_eq!(at.index, self.machine.applied(), "a snapshot must name the applied index");
@@ -311,11 +311,11 @@ impl Replica {
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
 
-        // While the state machine is away, a stand-in knows what is applied.
-        let mut stand_in =
-            self.jobs.stand_in.take().unwrap_or_else(|| Box::new(self.machine.stand_in()));
-        stand_in.copy_position(&self.machine);
-        let machine = std::mem::replace(&mut self.machine, stand_in);
+        // While the job owns the state machine, an empty placeholder provides the applied position.
+        let mut placeholder =
+            self.jobs.placeholder.take().unwrap_or_else(|| Box::new(self.machine.placeholder()));
+        placeholder.copy_position(&self.machine);
+        let machine = std::mem::replace(&mut self.machine, placeholder);
 
         let is_file_due = self.snapshots.file_due_at().is_some_and(|due| due <= now);
         self.jobs.next = Some(Box::new(MachineJob {
@@ -335,7 +335,7 @@ impl Replica {
         let applied = self.machine.applied();
         let bound = self.apply_bound(now);
         // All members must hash their states at the same index.
-        let bound = self.verifier.wanted.map_or(bound, |(wanted, _)| wanted.min(bound));
+        let bound = self.verifier.hash_request.map_or(bound, |(index, _)| index.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
     }
@@ -357,13 +357,13 @@ impl Replica {
         if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine meanwhile. The new one answers.
             self.queries.put_back(reads);
-            // A database is the same one, and may be left with half of a change.
+            // The new state machine uses the same database, in which a failed job may have left a partial change.
             self.halt_if(halt.filter(|_| self.commits.is_some()));
             return self.take_ready(now, ready);
         }
 
         let before = self.machine.applied();
-        self.jobs.stand_in = Some(std::mem::replace(&mut self.machine, machine));
+        self.jobs.placeholder = Some(std::mem::replace(&mut self.machine, machine));
         self.finish_entries(now, applied);
         self.note_refusals(now, Asked::Write);
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);

@@ -177,7 +177,8 @@ impl Machine {
         self.version > since && self.apply.has_changes(query, since)
     }
 
-    pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
+    /// Asks the state machine to admit a command. Updates `was_full` if it is refused for lack of space.
+    pub(super) fn admit(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
         let version = commands_version(self.format);
         let Err(why) = self.apply.admits(command, version, ahead) else { return Ok(()) };
         Err(match why {
@@ -229,7 +230,7 @@ impl Machine {
     }
 
     /// Returns a machine without sessions that takes the place of this one while it works.
-    pub(super) fn stand_in(&self) -> Self {
+    pub(super) fn placeholder(&self) -> Self {
         self.empty_around(self.apply.share())
     }
 

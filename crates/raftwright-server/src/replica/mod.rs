@@ -77,22 +77,33 @@ pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 
 /// The replica of one member, which connects the Raft core with the log, the client sessions and
 /// the state machine.
+///
+/// The caller passes in any number of events, calls [`Self::finish_step`], and carries out the [`Ready`].
+/// It then runs the job from [`Self::take_job`], if any, and passes the result to [`Self::finish_job`].
 #[derive(Debug)]
 pub struct Replica {
     raft: Raft,
+    /// Entries in memory, and pending writes and reads of the log.
     log: ReplicaLog,
-    /// The state machine. While it works, an empty one with the same position takes its place.
+    /// The state machine. While a job owns it, this is an empty placeholder with the same position.
     machine: Box<Machine>,
+    /// Lends the state machine to one job at a time.
     jobs: Jobs,
     clock: ClusterClock,
+    /// Admitted writes, until their entries are applied.
     proposals: Proposals,
+    /// Requests that wait for the end of the running job.
     postponed: PostponedRequests,
+    /// Requests that wait for the leader's reply.
     forwards: Forwards,
+    /// Reads in progress.
     queries: Queries,
+    /// Membership changes and transfers of leadership that clients wait for.
     members: MemberRequests,
     peers: Peers,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
+    /// Compares the hashes of the members' states.
     verifier: Verifier,
     /// `None` if the state is in memory.
     commits: Option<Commits>,
@@ -107,6 +118,7 @@ pub struct Replica {
     last_number: u64,
     /// Refused client requests, and messages refused before they reached the core.
     refusals: Refusals<report::ReplicaRefusal>,
+    /// Buffer for the outputs of the core, empty between calls.
     outputs: Vec<Output>,
     /// Results since the last step.
     ready: Ready,
@@ -219,7 +231,7 @@ impl Replica {
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
         if self.diverged_at.is_some() {
-            // The core runs on, but nobody may hear it: see `stop_serving`.
+            // A diverged member must send nothing, although its core still runs: see `stop_serving`.
             self.ready.messages.clear();
             self.ready.snapshot_receivers.clear();
         }
@@ -257,7 +269,7 @@ impl Replica {
         if self.has_stopped_applying() {
             return self.core_due;
         }
-        // A read that waits for changes is answered by the state machine, once it is back.
+        // A read that waits for changes is answered by the state machine, so not during a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
         let own = [self.next_commit_deadline(), self.verification_deadline()];
@@ -365,7 +377,7 @@ impl Replica {
     ) {
         self.begin_call(now);
         self.space.free.insert(from, free_log_bytes);
-        if self.diverged_at.is_some() || !self.check_space(now, from, &chunk) {
+        if self.diverged_at.is_some() || !self.admit_entries(now, from, &chunk) {
             return;
         }
         if matches!(message, Message::TimeoutNow { .. }) {
@@ -377,7 +389,7 @@ impl Replica {
 
     /// Handles log entries that were read back from disk, for replication or for the state machine.
     /// `request` is the number in [`LogRead`]; `chunk` is `None` if they could not be read.
-    pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
+    pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
         self.begin_call(now);
         let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
             return;
@@ -389,11 +401,11 @@ impl Replica {
     }
 
     /// Handles the end of log writes: all up to this write id are durable.
-    pub fn persisted(&mut self, now: Time, write_id: WriteId) {
+    pub fn handle_persisted(&mut self, now: Time, write_id: WriteId) {
         self.begin_call(now);
         self.space.remove_durable_writes(write_id);
         self.step_core(now, Input::Persisted(write_id));
-        self.reset_persisted(write_id);
+        self.handle_reset_persisted(write_id);
     }
 
     /// Records the newest format version that both a peer and this program understand, known from a
@@ -423,14 +435,14 @@ impl Replica {
     }
 
     /// Prepares this member's stop: transfers leadership, and refuses new requests.
-    pub fn hand_over(&mut self, now: Time) {
+    pub fn begin_stop(&mut self, now: Time) {
         self.begin_call(now);
         self.stopping = true;
         self.queries.stop(&mut self.ready);
         self.give_up_leadership(now);
     }
 
-    /// Returns `true` after [`Self::hand_over`].
+    /// Returns `true` after [`Self::begin_stop`].
     pub(crate) const fn is_stopping(&self) -> bool {
         self.stopping
     }
@@ -497,14 +509,14 @@ impl Replica {
                     ReadRefused::NotLeader { leader } => self.not_leader(leader),
                     ReadRefused::HandingOver { to } => self.handing_over(to),
                 };
-                self.queries.refused(request, reason, &mut self.ready);
+                self.queries.handle_refusal(request, reason, &mut self.ready);
             }
             Output::SendSnapshot { peer, at_least: _, term } => {
                 self.snapshots.note_transfer_start(peer, self.snapshot_to_send());
                 self.ready.snapshot_receivers.push((peer, term));
             }
             Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),
-            Output::SnapshotRefused { at: _, why } => self.snapshot_refused(why),
+            Output::SnapshotRefused { at: _, why } => self.handle_snapshot_refusal(why),
             Output::Appended { at, entry } => self.append_core_entry(at, &entry),
             Output::Received { first, last } => {
                 self.log.buffer_received_entries(first, last, &context.received)
@@ -515,7 +527,7 @@ impl Replica {
                 self.ready.log_reads.push(LogRead { request, first, last, bytes_max });
             }
             Output::RoleChanged { role, term, leader } => {
-                self.role_changed(RoleChange { role, term, leader })
+                self.handle_role_change(RoleChange { role, term, leader })
             }
             Output::MembershipChanged { membership, .. } => self.ready.memberships.push(membership),
             Output::ChangeEnded { request, result } => self.answer_change(request, result),
@@ -534,14 +546,14 @@ impl Replica {
     }
 
     /// Handles a change of this member's role, term or leader.
-    fn role_changed(&mut self, change: RoleChange) {
+    fn handle_role_change(&mut self, change: RoleChange) {
         self.clock.set_leading(change.role == RoleKind::Leader);
         if change.role != RoleKind::Leader {
             self.fail_pending_requests();
         }
-        let named =
+        let leader =
             change.leader.map(|id| (id, self.address_of(id).unwrap_or_default().to_owned()));
-        self.forwards.handle_leader_change(named, &mut self.ready);
+        self.forwards.handle_leader_change(leader, &mut self.ready);
         self.ready.role_changes.push(change);
     }
 

@@ -9,7 +9,7 @@ use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
 use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
 
-use super::clients::NO_SESSION;
+use super::proposals::SessionPosition;
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
 
@@ -40,7 +40,7 @@ impl Replica {
     /// Writes an administrative change into the log.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
-        self.queue_admin(origin, NO_SESSION, &AdminCommand::Note(what));
+        self.queue_admin(origin, SessionPosition::NONE, &AdminCommand::Note(what));
     }
 
     /// Lists the users and roles, and the last audit records.

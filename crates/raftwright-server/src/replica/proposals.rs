@@ -32,6 +32,20 @@ pub(super) struct QueuedRequest {
     pub(super) command: Bytes,
 }
 
+/// Position of a write in its client's session, by which repeated writes are detected.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SessionPosition {
+    pub(super) session: u64,
+    pub(super) sequence: u64,
+    /// Lowest sequence number whose answer the client has not received.
+    pub(super) lowest_unacknowledged: u64,
+}
+
+impl SessionPosition {
+    /// Position of the leader's own commands, which nobody waits for or repeats.
+    pub(super) const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
+}
+
 /// First byte of a session entry. The values are part of the log's format.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SessionChange {
@@ -171,11 +185,10 @@ impl EntryHeader {
         header
     }
 
-    /// Encodes the header of a command with its user.
-    pub(super) fn with_user(numbers: [u64; 5], UserId(user): UserId) -> Self {
-        let [session, sequence, lowest, time, date] = numbers;
-        let halves = [user as u64, (user >> 64) as u64];
-        Self::new(None, &[session, sequence, lowest, time, date, halves[0], halves[1]])
+    /// Appends the user to the header of a command.
+    pub(super) fn with_user(mut self, UserId(user): UserId) -> Self {
+        self.put(&user.to_le_bytes());
+        self
     }
 
     fn put(&mut self, part: &[u8]) {

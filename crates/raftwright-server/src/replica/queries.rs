@@ -5,7 +5,7 @@
 //! **Invariant:** a read leaves no trace in the state, so every refusal here is definite.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
@@ -28,35 +28,59 @@ const WAITING_SHARE: u64 = 8;
 /// and its permission is checked again.
 const WAIT_MS_MAX: u32 = 60_000;
 
-/// Index for a ready read that needs no further entry to be applied.
+/// Index for a confirmed read that needs no further entry to be applied.
 const AT_ONCE: Index = Index(0);
 
-/// Client reads in progress at this member, by a number of its own.
+/// Identifies a read at this member. Numbers increase in order of arrival.
+pub(super) type ReadNumber = u64;
+
+/// Client reads in progress at this member.
+///
+/// A linearizable read begins in `unconfirmed`, a local one in `confirmed`. [`Self::take_ready`] moves
+/// confirmed reads into a job of the state machine, and [`Self::finish_reads`] answers them. A read
+/// that finds no changes goes to `waiting`, and later back to `confirmed`.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
-    last: u64,
+    last_number: ReadNumber,
     /// Reads of the current step; one round of the core confirms them all.
-    batch: Vec<u64>,
+    batch: Vec<ReadNumber>,
     /// Reads that the core has to confirm.
-    asked: BTreeMap<u64, PendingRead>,
+    unconfirmed: BTreeMap<ReadNumber, PendingRead>,
     /// Confirmed reads, by the index that must be applied before the answer, and their number.
-    ready: BTreeMap<(Index, u64), PendingRead>,
+    confirmed: BTreeMap<(Index, ReadNumber), PendingRead>,
     /// Reads that wait for changes, by the time at which they are answered in any case.
-    waiting: BTreeMap<(Time, u64), PendingRead>,
+    waiting: BTreeMap<(Time, ReadNumber), PendingRead>,
     /// Version of the state machine up to which all waiting reads were checked for changes.
     version: u64,
     /// Unfinished check of the waiting reads.
     check: Option<ChangeCheck>,
     /// Connections whose clients do not read the answers already sent to them.
-    unread: BTreeSet<u64>,
-    /// Reads held back for these connections, by connection and number.
-    held: BTreeMap<(u64, u64), PendingRead>,
+    slow_connections: BTreeSet<u64>,
+    /// Reads held back for these connections.
+    held_back: BTreeMap<HeldBackKey, PendingRead>,
     /// Connections that were closed while the state machine worked, which may have some of their reads.
-    closed: BTreeSet<u64>,
+    closed_connections: BTreeSet<u64>,
+    /// Bytes of all reads, including those in a job.
     bytes: u64,
     /// Bytes of reads for changes, by connection and all together.
     waiting_bytes: BTreeMap<u64, u64>,
     all_waiting_bytes: u64,
+    /// Set by [`Self::stop`]: reads are refused instead of waiting for changes.
+    is_stopping: bool,
+}
+
+/// Orders the reads that are held back by connection, and then by arrival.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HeldBackKey {
+    connection: u64,
+    number: ReadNumber,
+}
+
+impl HeldBackKey {
+    /// Returns the range of all keys of a connection.
+    const fn all_of(connection: u64) -> RangeInclusive<Self> {
+        Self { connection, number: 0 }..=Self { connection, number: ReadNumber::MAX }
+    }
 }
 
 /// A check of all waiting reads for changes, which may take several steps.
@@ -65,7 +89,7 @@ struct ChangeCheck {
     /// Version of the state machine when the check began.
     version: u64,
     /// Key of the last read that was checked.
-    last: Option<(Time, u64)>,
+    last: Option<(Time, ReadNumber)>,
 }
 
 /// Result of a client's read at the state machine.
@@ -91,15 +115,17 @@ pub(super) struct QueryRequest {
 #[derive(Debug)]
 pub(super) struct PendingRead {
     origin: Origin,
-    question: QueryRequest,
+    request: QueryRequest,
     /// Latest time of the answer, with or without changes.
     until: Time,
+    /// The connection was closed while the read was unconfirmed.
+    is_abandoned: bool,
 }
 
 impl PendingRead {
     /// Returns the bytes that a pending read counts towards the limit for reads.
     const fn bytes(&self) -> u64 {
-        self.question.query.len() as u64 + READ_BYTES
+        self.request.query.len() as u64 + READ_BYTES
     }
 
     /// Answers the read from the current state. `bytes_left` is the budget for further answers.
@@ -110,10 +136,11 @@ impl PendingRead {
         if machine.awaits_bump {
             return ReadResult::Refused(Reason::NoLeader);
         }
-        // The program itself reads the state, and only asks when.
-        let is_barrier = self.origin.connection == LOCAL && self.question.query.is_empty();
+        // An empty query of this process is a read barrier: the caller reads the state directly
+        // after the answer. The answer has no data, so it needs no permission.
+        let is_barrier = self.origin.connection == LOCAL && self.request.query.is_empty();
         if !is_barrier
-            && let Err(reason) = machine.permits_query(self.origin.user, &self.question.query)
+            && let Err(reason) = machine.permits_query(self.origin.user, &self.request.query)
         {
             return ReadResult::Refused(reason);
         }
@@ -122,7 +149,7 @@ impl PendingRead {
             if self.must_wait(now, machine, 0) {
                 return None;
             }
-            Some(if is_barrier { Bytes::new() } else { machine.query(&self.question.query) })
+            Some(if is_barrier { Bytes::new() } else { machine.query(&self.request.query) })
         };
         let Ok(response) = catch_unwind(AssertUnwindSafe(query)) else {
             let what = "the state machine panicked; the server's error output says why";
@@ -138,15 +165,15 @@ impl PendingRead {
         }
         let applied = machine.applied();
         let version = machine.version;
-        let stale = self.question.consistency == Consistency::Local;
+        let stale = self.request.consistency == Consistency::Local;
         ReadResult::Answer(fill!(ReadAnswer { response, applied, version, stale }))
     }
 
     /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there
     /// are no changes since the version `since` or the one that the client knows, whichever is later.
     fn must_wait(&self, now: Time, machine: &Machine, since: u64) -> bool {
-        self.question.wait.is_some_and(|wait| {
-            now < self.until && !machine.has_changes(&self.question.query, since.max(wait.after))
+        self.request.wait.is_some_and(|wait| {
+            now < self.until && !machine.has_changes(&self.request.query, since.max(wait.after))
         })
     }
 }
@@ -157,30 +184,31 @@ impl Queries {
         &mut self,
         now: Time,
         origin: Origin,
-        question: QueryRequest,
+        request: QueryRequest,
         limits: &Limits,
         ready: &mut Ready,
     ) {
-        let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
-        let read = PendingRead { origin, question, until: now + u64::from(within) };
+        let within = request.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
+        let until = now + u64::from(within);
+        let read = PendingRead { origin, request, until, is_abandoned: false };
         if let Err(reason) = self.check_limits(&read, limits) {
             return ready.refuse(origin, Outcome::NotApplied, reason);
         }
 
         self.add_read_bytes(&read);
-        self.last += 1;
-        let number = self.last;
-        if read.question.consistency == Consistency::Local {
-            self.ready.insert((AT_ONCE, number), read);
+        self.last_number += 1;
+        let number = self.last_number;
+        if read.request.consistency == Consistency::Local {
+            self.confirmed.insert((AT_ONCE, number), read);
         } else {
-            self.asked.insert(number, read);
+            self.unconfirmed.insert(number, read);
             self.batch.push(number);
         }
     }
 
     /// Checks that there is memory for one more read.
     fn check_limits(&self, read: &PendingRead, limits: &Limits) -> Result<(), Reason> {
-        let size = read.question.query.len() as u64;
+        let size = read.request.query.len() as u64;
         if size > limits.query_bytes_max {
             return Err(Reason::TooLarge { limit: limits.query_bytes_max, size });
         }
@@ -194,27 +222,27 @@ impl Queries {
             return busy("too many reads of this client wait for changes");
         }
         // Other reads must always be possible.
-        if read.question.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
+        if read.request.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
             return busy("too many reads wait for changes");
         }
         Ok(())
     }
 
     /// Returns the reads of this step, which the Raft core confirms together.
-    pub(super) fn take_batch(&mut self) -> Vec<u64> {
+    pub(super) fn take_batch(&mut self) -> Vec<ReadNumber> {
         std::mem::take(&mut self.batch)
     }
 
     /// Answers the client reads of a job that the state machine has finished.
     pub(super) fn finish_reads(
         &mut self,
-        reads: Vec<(u64, PendingRead, ReadResult)>,
+        reads: Vec<(ReadNumber, PendingRead, ReadResult)>,
         diverged_at: Option<Index>,
         ready: &mut Ready,
     ) {
-        let closed = std::mem::take(&mut self.closed);
+        let closed_connections = std::mem::take(&mut self.closed_connections);
         for (number, read, result) in reads {
-            if closed.contains(&read.origin.connection) {
+            if closed_connections.contains(&read.origin.connection) {
                 self.subtract_read_bytes(&read);
                 continue;
             }
@@ -224,12 +252,15 @@ impl Queries {
                     Answer::Refused(Refusal::not_applied(reason))
                 }
                 (None, ReadResult::Answer(answer)) => Answer::Read(answer),
+                (None, ReadResult::NoChanges) if self.is_stopping => {
+                    Answer::Refused(Refusal::not_applied(Reason::ShuttingDown))
+                }
                 (None, ReadResult::NoChanges) => {
                     self.waiting.insert((read.until, number), read);
                     continue;
                 }
                 (None, ReadResult::Postponed) => {
-                    self.ready.insert((AT_ONCE, number), read);
+                    self.confirmed.insert((AT_ONCE, number), read);
                     continue;
                 }
             };
@@ -241,23 +272,23 @@ impl Queries {
     /// Stops or resumes answering the reads of a client.
     pub(super) fn hold_answers(&mut self, connection: u64, hold: bool) {
         if hold {
-            self.unread.insert(connection);
-        } else if self.unread.remove(&connection) {
-            let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
-            self.ready.extend(held.map(|((_, number), read)| ((AT_ONCE, number), read)));
+            self.slow_connections.insert(connection);
+        } else if self.slow_connections.remove(&connection) {
+            let held_back = self.held_back.extract_if(HeldBackKey::all_of(connection), |_, _| true);
+            self.confirmed.extend(held_back.map(|(key, read)| ((AT_ONCE, key.number), read)));
         }
     }
 
     /// Returns the bytes of a client's reads for changes, including this read if it is one.
     fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
         let before = || self.waiting_bytes.get(&read.origin.connection).copied();
-        read.question.wait.map_or(0, |_| before().unwrap_or_default() + read.bytes())
+        read.request.wait.map_or(0, |_| before().unwrap_or_default() + read.bytes())
     }
 
     /// Counts a read towards the memory limits of its client and of this member.
     fn add_read_bytes(&mut self, read: &PendingRead) {
         self.bytes += read.bytes();
-        if read.question.wait.is_some() {
+        if read.request.wait.is_some() {
             *self.waiting_bytes.entry(read.origin.connection).or_default() += read.bytes();
             self.all_waiting_bytes += read.bytes();
         }
@@ -266,7 +297,7 @@ impl Queries {
     /// Stops counting a read towards the memory limits of its client and of this member.
     fn subtract_read_bytes(&mut self, read: &PendingRead) {
         self.bytes -= read.bytes();
-        if read.question.wait.is_some()
+        if read.request.wait.is_some()
             && let Some(bytes) = self.waiting_bytes.get_mut(&read.origin.connection)
         {
             *bytes -= read.bytes();
@@ -279,26 +310,29 @@ impl Queries {
 
     /// Records that the Raft core confirmed a client's read: it may be answered once `index` is
     /// applied.
-    pub(super) fn mark_confirmed(&mut self, number: u64, index: Index) {
-        if let Some(read) = self.asked.remove(&number) {
-            self.ready.insert((index, number), read);
+    pub(super) fn mark_confirmed(&mut self, number: ReadNumber, index: Index) {
+        let Some(read) = self.unconfirmed.remove(&number) else { return };
+        if read.is_abandoned {
+            self.subtract_read_bytes(&read);
+        } else {
+            self.confirmed.insert((index, number), read);
         }
     }
 
     /// Refuses a client's read that the Raft core did not confirm.
-    pub(super) fn refused(&mut self, number: u64, reason: Reason, ready: &mut Ready) {
-        if let Some(read) = self.asked.remove(&number) {
+    pub(super) fn handle_refusal(&mut self, number: ReadNumber, reason: Reason, ready: &mut Ready) {
+        if let Some(read) = self.unconfirmed.remove(&number) {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, reason);
         }
     }
 
-    /// Moves client reads that have changes, or whose time is over, to the reads that are ready. Each
+    /// Moves client reads that have changes, or whose time is over, to the confirmed reads. Each
     /// call checks at most `checks_max` waiting reads for changes.
     pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, checks_max: usize) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, number), read) = first.remove_entry();
-            self.ready.insert((AT_ONCE, number), read);
+            self.confirmed.insert((AT_ONCE, number), read);
         }
         self.wake_changed_reads(now, machine, checks_max);
     }
@@ -318,13 +352,16 @@ impl Queries {
         for (key, read) in self.waiting.range((from, Bound::Unbounded)).take(checks_max) {
             count += 1;
             check.last = Some(*key);
-            if !read.must_wait(now, machine, self.version) {
+            // A panic counts as a change. The next job repeats the check, and refuses the read if
+            // it panics again.
+            let must_wait = AssertUnwindSafe(|| read.must_wait(now, machine, self.version));
+            if !catch_unwind(must_wait).unwrap_or(false) {
                 woken.push(*key);
             }
         }
         for (until, number) in woken {
             if let Some(read) = self.waiting.remove(&(until, number)) {
-                self.ready.insert((AT_ONCE, number), read);
+                self.confirmed.insert((AT_ONCE, number), read);
             }
         }
 
@@ -345,15 +382,16 @@ impl Queries {
         &mut self,
         applied: Index,
         answer_bytes_max: u64,
-    ) -> Vec<(u64, PendingRead)> {
+    ) -> Vec<(ReadNumber, PendingRead)> {
         let mut taken = Vec::new();
         while taken.len() as u64 * READ_BYTES < answer_bytes_max
-            && let Some(first) = self.ready.first_entry().filter(|first| first.key().0 <= applied)
+            && let Some(first) =
+                self.confirmed.first_entry().filter(|first| first.key().0 <= applied)
         {
             let ((_, number), read) = first.remove_entry();
             let connection = read.origin.connection;
-            if self.unread.contains(&connection) {
-                self.held.insert((connection, number), read);
+            if self.slow_connections.contains(&connection) {
+                self.held_back.insert(HeldBackKey { connection, number }, read);
             } else {
                 taken.push((number, read));
             }
@@ -362,13 +400,13 @@ impl Queries {
     }
 
     /// Puts client reads back that a state machine could not answer before it was replaced.
-    pub(super) fn put_back(&mut self, reads: Vec<(u64, PendingRead, ReadResult)>) {
-        let closed = std::mem::take(&mut self.closed);
+    pub(super) fn put_back(&mut self, reads: Vec<(ReadNumber, PendingRead, ReadResult)>) {
+        let closed_connections = std::mem::take(&mut self.closed_connections);
         for (number, read, _) in reads {
-            if closed.contains(&read.origin.connection) {
+            if closed_connections.contains(&read.origin.connection) {
                 self.subtract_read_bytes(&read);
             } else {
-                self.ready.insert((AT_ONCE, number), read);
+                self.confirmed.insert((AT_ONCE, number), read);
             }
         }
     }
@@ -381,29 +419,33 @@ impl Queries {
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version != self.version
-            || self.ready.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
+            || self.confirmed.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
 
     /// Returns `true` if clients are owed answers. Reads that wait for changes do not count.
     pub(super) fn has_unanswered_requests(&self) -> bool {
-        !self.asked.is_empty() || !self.ready.is_empty()
+        !self.unconfirmed.is_empty() || !self.confirmed.is_empty()
     }
 
     /// Drops the client reads of a closed connection. Reads that the core has to confirm remain,
     /// and count towards the limits, until they are confirmed.
     pub(super) fn drop_reads_of_connection(&mut self, connection: u64, is_machine_busy: bool) {
-        self.unread.remove(&connection);
+        self.slow_connections.remove(&connection);
         if is_machine_busy {
-            self.closed.insert(connection);
+            self.closed_connections.insert(connection);
         }
 
-        let left = |read: &mut PendingRead| read.origin.connection == connection;
-        let ready = self.ready.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
-        let waiting = self.waiting.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
-        let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
-        let gone: Vec<PendingRead> =
-            ready.chain(waiting).chain(held.map(|(_, read)| read)).collect();
-        for read in &gone {
+        let is_closed = |read: &mut PendingRead| read.origin.connection == connection;
+        for read in self.unconfirmed.values_mut() {
+            read.is_abandoned |= is_closed(read);
+        }
+        let confirmed =
+            self.confirmed.extract_if(.., |_, read| is_closed(read)).map(|(_, read)| read);
+        let waiting = self.waiting.extract_if(.., |_, read| is_closed(read)).map(|(_, read)| read);
+        let held_back = self.held_back.extract_if(HeldBackKey::all_of(connection), |_, _| true);
+        let dropped: Vec<PendingRead> =
+            confirmed.chain(waiting).chain(held_back.map(|(_, read)| read)).collect();
+        for read in &dropped {
             self.subtract_read_bytes(read);
         }
     }
@@ -411,17 +453,18 @@ impl Queries {
     /// Refuses all client reads, because this member no longer serves any.
     pub(super) fn refuse_all(&mut self, reason: &Reason, ready: &mut Ready) {
         let waiting = std::mem::take(&mut self.waiting).into_values();
-        let confirmed = std::mem::take(&mut self.ready).into_values();
-        let held = std::mem::take(&mut self.held).into_values();
-        let asked = std::mem::take(&mut self.asked).into_values();
-        for read in waiting.chain(confirmed).chain(held).chain(asked) {
+        let confirmed = std::mem::take(&mut self.confirmed).into_values();
+        let held_back = std::mem::take(&mut self.held_back).into_values();
+        let unconfirmed = std::mem::take(&mut self.unconfirmed).into_values();
+        for read in waiting.chain(confirmed).chain(held_back).chain(unconfirmed) {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, reason.clone());
         }
     }
 
-    /// Refuses all client reads that wait for changes, because this member will have none.
+    /// Refuses all client reads that wait for changes, now or later, because this member stops.
     pub(super) fn stop(&mut self, ready: &mut Ready) {
+        self.is_stopping = true;
         for read in std::mem::take(&mut self.waiting).into_values() {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, Reason::ShuttingDown);

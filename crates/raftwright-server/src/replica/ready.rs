@@ -68,7 +68,7 @@ impl Origin {
 ///
 /// The driver must carry out the fields in the order in which they stand here, and each list in its
 /// order. Nothing here has to wait until `write` is durable, so messages may be sent while the log is
-/// written: the Raft core returns what must wait only after [`super::Replica::persisted`].
+/// written: the Raft core returns what must wait only after [`super::Replica::handle_persisted`].
 #[derive(Debug, Default)]
 pub struct Ready {
     /// Changes of this member's role, term or leader.
@@ -82,16 +82,16 @@ pub struct Ready {
     /// one.
     pub messages: Vec<OutgoingMessage>,
     /// Removal of the part of the log that is no longer needed. Stands before `write`, which can use
-    /// the space. Answered by [`super::Replica::compacted`].
+    /// the space. Answered by [`super::Replica::handle_compacted`].
     pub compaction: Option<Compaction>,
     /// Write to the log. There is at most one, built from the final state of the step. Answered by
-    /// [`super::Replica::persisted`] with the write id.
+    /// [`super::Replica::handle_persisted`] with the write id.
     pub write: Option<(WriteId, Write)>,
-    /// Reads of old entries from the log. Answered by [`super::Replica::log_read`].
+    /// Reads of old entries from the log. Answered by [`super::Replica::handle_log_read`].
     pub log_reads: Vec<LogRead>,
-    /// State to write as a snapshot. Answered by [`super::Replica::snapshot_written`].
+    /// State to write as a snapshot. Answered by [`super::Replica::handle_snapshot_written`].
     pub frozen: Option<Box<FrozenState>>,
-    /// State to hash. Answered by [`super::Replica::state_hashed`].
+    /// State to hash. Answered by [`super::Replica::handle_state_hashed`].
     pub to_hash: Option<Box<FrozenState>>,
     /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
     pub pruned: Option<LogId>,
@@ -103,7 +103,7 @@ pub struct Ready {
     pub snapshot_answer: Option<SnapshotAnswer>,
     /// Peers that need compacted entries, so that the newest snapshot must be sent to them, and the
     /// term in which this member sends it as leader. Answered by
-    /// [`super::Replica::snapshot_answered`] or [`super::Replica::snapshot_failed`].
+    /// [`super::Replica::handle_snapshot_answer`] or [`super::Replica::handle_snapshot_failed`].
     pub snapshot_receivers: Vec<(NodeId, Term)>,
     /// Replies to requests.
     pub replies: Vec<(Origin, Reply)>,

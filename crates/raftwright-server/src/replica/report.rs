@@ -45,10 +45,10 @@ impl Replica {
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
-        // The stand-in of a state machine that works is empty.
+        // During a job, `self.machine` is an empty placeholder, so the usage is unknown.
         let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.apply.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
-        // The core of a member that has stopped serving still campaigns, or leads for a moment, but nobody hears it.
+        // The core of a member that has stopped serving still campaigns, or leads for a moment, but sends nothing.
         let (role, leader) = match self.diverged_at {
             Some(_) => (RoleKind::Follower, None),
             None => (status.role, status.leader),
@@ -101,7 +101,7 @@ impl Replica {
 
     /// Returns `true` if there is disk space for a leader's entries. If not, the refusal is
     /// recorded; the caller drops the message without a response.
-    pub(super) fn check_space(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
+    pub(super) fn admit_entries(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
         let bytes = byte_count(&received.bytes);
         let free = self.space.own_free;
         let takes = self.space.has_space_for_entries(bytes);

@@ -112,16 +112,16 @@ pub(super) struct ReplicaSnapshots {
     log_bytes_then: u64,
     /// A new snapshot is needed although the last one is recent: a peer could not use the newest
     /// one, or writing one failed.
-    wanted: bool,
+    is_file_needed: bool,
     /// Last snapshot written for that reason. If a peer cannot use it either, it is not replaced.
     anew: LogId,
     /// Client requests for a snapshot that has not been started.
-    asked: Vec<Origin>,
+    requesters: Vec<Origin>,
     /// Client requests for the snapshot that is being written.
     waiting: Vec<Origin>,
     not_before: Time,
     /// A snapshot is due, but applied entries are not durable here yet.
-    pub(super) holds: bool,
+    pub(super) awaits_durable_log: bool,
     /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
     /// log after that index.
     sent: BTreeMap<NodeId, Index>,
@@ -174,14 +174,14 @@ impl ReplicaSnapshots {
     }
 
     /// Orders a snapshot file for a peer, unless one is being written.
-    pub(super) const fn want_file(&mut self) {
-        self.wanted |= self.writing.is_none();
+    pub(super) const fn request_file(&mut self) {
+        self.is_file_needed |= self.writing.is_none();
     }
 
     /// Returns the time from which a snapshot file of a database must be written, if anybody needs one.
     pub(super) fn file_due_at(&self) -> Option<Time> {
-        let for_peer = self.wanted.then_some(self.not_before);
-        let due = if self.asked.is_empty() { for_peer } else { Some(Time(0)) };
+        let for_peer = self.is_file_needed.then_some(self.not_before);
+        let due = if self.requesters.is_empty() { for_peer } else { Some(Time(0)) };
         due.filter(|_| self.writing.is_none())
     }
 
@@ -208,12 +208,12 @@ impl Replica {
 
     /// Queues a client's request for a snapshot of the applied state.
     pub(super) fn queue_snapshot_request(&mut self, origin: Origin) {
-        self.snapshots.asked.push(origin);
+        self.snapshots.requesters.push(origin);
     }
 
     /// Refuses the requests for a snapshot that has not begun.
     pub(super) fn refuse_snapshot_requests(&mut self, reason: &Reason) {
-        for origin in self.snapshots.asked.drain(..) {
+        for origin in self.snapshots.requesters.drain(..) {
             self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
     }
@@ -223,10 +223,11 @@ impl Replica {
         if self.commits.is_some() {
             return self.commit_due_at().is_some_and(|due| due <= now);
         }
-        let ReplicaSnapshots { writing, wanted, asked, not_before, .. } = &self.snapshots;
-        let is_needed = self.has_log_outgrown_snapshot() || *wanted;
+        let ReplicaSnapshots { writing, is_file_needed, requesters, not_before, .. } =
+            &self.snapshots;
+        let is_needed = self.has_log_outgrown_snapshot() || *is_file_needed;
         // A client's request does not wait for the pause after a failure.
-        writing.is_none() && (!asked.is_empty() || is_needed && now >= *not_before)
+        writing.is_none() && (!requesters.is_empty() || is_needed && now >= *not_before)
     }
 
     /// Returns `true` if the log has enough new bytes or entries for the next snapshot.
@@ -257,19 +258,20 @@ impl Replica {
     }
 
     /// Returns the position of the snapshot that the state machine must take now, if one is due.
-    pub(super) fn snapshot_to_take(&mut self, now: Time) -> Option<Snapshot> {
+    /// If the newest snapshot is up to date, answers the clients that requested one instead.
+    pub(super) fn prepare_snapshot(&mut self, now: Time) -> Option<Snapshot> {
         let applied = self.machine.applied();
         let is_due = self.snapshot_is_due(now);
-        self.snapshots.holds = is_due && self.raft.durable_index() < applied;
-        if !is_due || self.snapshots.holds {
+        self.snapshots.awaits_durable_log = is_due && self.raft.durable_index() < applied;
+        if !is_due || self.snapshots.awaits_durable_log {
             return None;
         }
-        // The last commit of a database is no file.
+        // With a database, `newest` is its last commit, for which there may be no snapshot file.
         let is_file = self.commits.is_none() || applied == Index(0);
-        if is_file && applied == self.snapshots.newest.index && !self.snapshots.wanted {
-            let asked = std::mem::take(&mut self.snapshots.asked);
+        if is_file && applied == self.snapshots.newest.index && !self.snapshots.is_file_needed {
+            let requesters = std::mem::take(&mut self.snapshots.requesters);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
-            self.ready.reply_all(asked, &answer);
+            self.ready.reply_all(requesters, &answer);
             return None;
         }
         self.applied_position()
@@ -292,9 +294,9 @@ impl Replica {
 
         let at = frozen.at();
         self.snapshots.writing = Some(at);
-        self.snapshots.waiting.append(&mut self.snapshots.asked);
+        self.snapshots.waiting.append(&mut self.snapshots.requesters);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
-        if std::mem::take(&mut self.snapshots.wanted) {
+        if std::mem::take(&mut self.snapshots.is_file_needed) {
             self.snapshots.anew = at;
         }
         self.ready.frozen = Some(Box::new(frozen));
@@ -302,7 +304,7 @@ impl Replica {
 
     /// Handles the result of writing a snapshot: the snapshot on disk, or the reason why there was
     /// no room for it.
-    pub fn snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
+    pub fn handle_snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
         self.begin_call(now);
         let Some(at) = self.snapshots.writing.take() else { return };
         let waiting = std::mem::take(&mut self.snapshots.waiting);
@@ -331,7 +333,7 @@ impl Replica {
                     RETRY
                 };
                 self.snapshots.not_before = now + pause;
-                self.snapshots.wanted = !has_database;
+                self.snapshots.is_file_needed = !has_database;
                 self.refuse_refills();
                 self.ready.reply_all(waiting, &Refusal::not_applied(Reason::DiskFull).into());
             }
@@ -376,7 +378,7 @@ impl Replica {
     }
 
     /// Handles a finished compaction: the log on disk now begins after `start`.
-    pub fn compacted(&mut self, now: Time, start: LogId) {
+    pub fn handle_compacted(&mut self, now: Time, start: LogId) {
         self.begin_call(now);
         if start.index > self.raft.log_start().index {
             self.step_core(now, Input::Compacted { through: start });
@@ -386,7 +388,7 @@ impl Replica {
     // ---- snapshots sent to peers ----------------------------------------------------------------
 
     /// Handles a snapshot that could not be sent to a peer.
-    pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
+    pub fn handle_snapshot_failed(&mut self, now: Time, peer: NodeId) {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
         self.end_refill(peer, None);
@@ -399,7 +401,7 @@ impl Replica {
 
     /// Handles a peer's final answer to the snapshot that this member sent. `through` is the last
     /// entry that the snapshot covers.
-    pub fn snapshot_answered(
+    pub fn handle_snapshot_answer(
         &mut self,
         now: Time,
         peer: NodeId,
@@ -423,7 +425,7 @@ impl Replica {
                 // this process was started from. So the next attempt uses a newly written one.
                 match &mut self.commits {
                     Some(commits) => commits.file = None,
-                    None => self.snapshots.wanted |= through != self.snapshots.anew,
+                    None => self.snapshots.is_file_needed |= through != self.snapshots.anew,
                 }
                 Input::SnapshotFailed { peer }
             }
@@ -486,7 +488,7 @@ impl Replica {
 
     /// Answers the leader once the log's new beginning after an installed snapshot is durable, and
     /// prunes older snapshots (rule R9).
-    pub(super) fn reset_persisted(&mut self, through: WriteId) {
+    pub(super) fn handle_reset_persisted(&mut self, through: WriteId) {
         if let Some((at, _)) = self.snapshots.installing.take_if(|(_, write)| *write <= through) {
             self.report_installed(at);
         }
@@ -500,7 +502,7 @@ impl Replica {
     }
 
     /// Answers the leader whose snapshot the Raft core of this member refused to install.
-    pub(super) fn snapshot_refused(&mut self, why: SnapshotRefused) {
+    pub(super) fn handle_snapshot_refusal(&mut self, why: SnapshotRefused) {
         self.ready.snapshot_answer = Some(match why {
             SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
             SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },

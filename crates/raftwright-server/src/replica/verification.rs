@@ -30,11 +30,11 @@ pub(super) struct Verifier {
     /// Time of the last comparison that this member knows of, or of its start.
     last: Time,
     /// Clients that wait for the next comparison.
-    asked: Vec<Origin>,
+    requesters: Vec<Origin>,
     round: Option<Round>,
     refills: BTreeMap<NodeId, Refill>,
     /// Question for this member's hash at an index. Nothing after it is applied before the state is captured.
-    pub(super) wanted: Option<(Index, Origin)>,
+    pub(super) hash_request: Option<(Index, Origin)>,
     /// Question whose state the state machine captures in its present job.
     pub(super) capturing: Option<Origin>,
     /// Questions whose states are with the snapshot thread, in order.
@@ -84,15 +84,15 @@ impl Replica {
     // ---- the hash of this member ----------------------------------------------------------------
 
     /// Handles a question for the hash of the state at an index. It takes the place of an earlier one.
-    pub(super) fn want_hash(&mut self, now: Time, origin: Origin, index: Index) {
-        if let Some((_, earlier)) = self.verifier.wanted.replace((index, origin)) {
+    pub(super) fn handle_hash_request(&mut self, now: Time, origin: Origin, index: Index) {
+        if let Some((_, earlier)) = self.verifier.hash_request.replace((index, origin)) {
             self.refuse_hash(now, earlier, "another comparison has begun");
         }
     }
 
     /// Returns `true` if the state machine has reached the index of a wanted hash.
     pub(super) fn is_at_wanted_hash(&self) -> bool {
-        self.verifier.wanted.is_some_and(|(index, _)| index <= self.machine.applied())
+        self.verifier.hash_request.is_some_and(|(index, _)| index <= self.machine.applied())
     }
 
     /// Returns `true` if that state can be captured. A database commits first, which must not take it past the log.
@@ -102,7 +102,8 @@ impl Replica {
     }
 
     /// Returns the position at which the next job of the state machine must capture the state for a hash.
-    pub(super) fn state_to_hash(&mut self, now: Time) -> Option<Snapshot> {
+    /// Refuses a request for a hash that cannot be served.
+    pub(super) fn prepare_hash(&mut self, now: Time) -> Option<Snapshot> {
         if let Some(origin) = self.verifier.capturing.take() {
             self.refuse_hash(now, origin, "a snapshot has replaced its state");
         }
@@ -110,7 +111,7 @@ impl Replica {
             return None;
         }
 
-        let (index, origin) = self.verifier.wanted.take()?;
+        let (index, origin) = self.verifier.hash_request.take()?;
         if self.verifier.hashing.len() >= HASHING_MAX {
             self.refuse_hash(now, origin, "it still hashes earlier states");
             return None;
@@ -133,7 +134,7 @@ impl Replica {
     }
 
     /// Handles the hash of the oldest captured state, or the error of the state machine.
-    pub fn state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
+    pub fn handle_state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
         self.begin_call(now);
         if self.verifier.hashing.is_empty() {
             return;
@@ -163,7 +164,7 @@ impl Replica {
     /// Queues a client's request for the next comparison. One that is under way may be older than the request.
     pub(super) fn queue_verification(&mut self, origin: Origin) {
         match self.accepts_entries() {
-            true => self.verifier.asked.push(origin),
+            true => self.verifier.requesters.push(origin),
             false => self.ready.refuse(origin, Outcome::NotApplied, takes_no_entries()),
         }
     }
@@ -183,7 +184,9 @@ impl Replica {
         let is_due = self.verification_deadline().is_some_and(|deadline| deadline <= now);
         if self.verifier.round.is_some() {
             self.end_round(is_due);
-        } else if !self.verifier.asked.is_empty() || is_due && self.membership().members.len() > 1 {
+        } else if !self.verifier.requesters.is_empty()
+            || is_due && self.membership().members.len() > 1
+        {
             self.begin_round(now);
         } else if is_due {
             // A single member would hash its whole state, and compare it with nothing.
@@ -194,8 +197,8 @@ impl Replica {
 
     /// Returns `true` if the next step has work for a hash, a comparison or a refill.
     pub(super) fn has_verification_work(&self) -> bool {
-        let Verifier { asked, round, capturing, .. } = &self.verifier;
-        self.can_capture() || capturing.is_some() || round.is_none() && !asked.is_empty()
+        let Verifier { requesters, round, capturing, .. } = &self.verifier;
+        self.can_capture() || capturing.is_some() || round.is_none() && !requesters.is_empty()
     }
 
     /// Asks all members for their hashes.
@@ -226,9 +229,9 @@ impl Replica {
             deadline: None,
             is_proposed: false,
             answers,
-            clients: std::mem::take(&mut self.verifier.asked),
+            clients: std::mem::take(&mut self.verifier.requesters),
         });
-        self.want_hash(now, Origin { request: number, ..Origin::NOBODY }, index);
+        self.handle_hash_request(now, Origin { request: number, ..Origin::NOBODY }, index);
     }
 
     /// Handles a member's answer to the request with this number, if that belongs to the present comparison.
@@ -303,8 +306,8 @@ impl Replica {
 
     /// Ends the comparisons and refills of a member that no longer leads.
     pub(super) fn fail_verification(&mut self) {
-        let Verifier { asked, round, refills, .. } = &mut self.verifier;
-        let mut clients = std::mem::take(asked);
+        let Verifier { requesters, round, refills, .. } = &mut self.verifier;
+        let mut clients = std::mem::take(requesters);
         clients.extend(round.take().into_iter().flat_map(|round| round.clients));
         clients.extend(std::mem::take(refills).into_values().flat_map(|refill| refill.clients));
         self.ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
@@ -344,7 +347,7 @@ impl Replica {
                 self.snapshots.note_transfer_start(*peer, newest);
                 self.ready.snapshot_receivers.push((*peer, self.raft.term()));
             } else if refill.after <= applied {
-                self.snapshots.want_file();
+                self.snapshots.request_file();
             }
         }
     }

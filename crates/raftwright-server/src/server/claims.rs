@@ -44,7 +44,7 @@ pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
 impl Claims {
     /// Creates an empty list for the server `own`. The election timeout is in milliseconds.
     pub(super) const fn new(own: PeerIdentity, election_timeout: u64) -> Self {
-        // One lost dial does not end a claim.
+        // A claim lasts for two redial intervals, so that it survives one lost dial.
         Self { ends: BTreeMap::new(), lifetime: 2 * redial_time_max(election_timeout), own }
     }
 

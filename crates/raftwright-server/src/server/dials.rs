@@ -28,7 +28,7 @@ const DIAL_MAX: u64 = 30_000;
 /// Milliseconds of failed dials after which the operator is told why. Shorter gaps are part of each restart.
 const LOG_AFTER: u64 = 3000;
 /// Number of reasons that are told, at most. The other end can invent them.
-const TOLD_MAX: usize = 8;
+const LOGGED_FAILURES_MAX: usize = 8;
 
 /// Returns the milliseconds within which a running member dials a peer again: one attempt that
 /// times out, the longest pause, and time for the handshake.
@@ -48,7 +48,7 @@ pub(super) struct Dials {
     random: Random,
     last: u64,
     /// Peers to stay connected to, by the number that the caller gives them.
-    kept: BTreeMap<u64, PersistentPeer>,
+    persistent_peers: BTreeMap<u64, PersistentPeer>,
     under_way: BTreeMap<DialId, Attempt>,
     talks: BTreeMap<ConnectionId, DialHandshake>,
     /// Connections that peers have opened for this server. Each replaces the next dial, unless the peer closes it before.
@@ -99,7 +99,7 @@ struct PersistentPeer {
     state: DialState,
     /// Time since which there is no connection, and the reasons that the operator was told since then.
     missed_since: Time,
-    told: BTreeSet<String>,
+    logged_failures: BTreeSet<String>,
 }
 
 /// State of the connection to a server to which this one stays connected.
@@ -176,7 +176,7 @@ impl Dials {
             election_timeout,
             random: Random::new(seed),
             last: 0,
-            kept: BTreeMap::new(),
+            persistent_peers: BTreeMap::new(),
             under_way: BTreeMap::new(),
             talks: BTreeMap::new(),
             spares: BTreeMap::new(),
@@ -197,7 +197,8 @@ impl Dials {
         to: ExpectedIdentity,
         out: &mut Vec<Action>,
     ) {
-        let known = self.kept.get(&number).map(|kept| (&kept.to.address, kept.to.incarnation));
+        let known =
+            self.persistent_peers.get(&number).map(|peer| (&peer.to.address, peer.to.incarnation));
         if known == Some((&to.address, to.incarnation)) {
             return;
         }
@@ -208,15 +209,15 @@ impl Dials {
             pause: PAUSE_MIN,
             state: DialState::Dialling,
             missed_since: now,
-            told: BTreeSet::new(),
+            logged_failures: BTreeSet::new(),
         };
-        self.kept.insert(number, peer);
+        self.persistent_peers.insert(number, peer);
         self.dial(now, DialPurpose::Keep(number), out);
     }
 
     /// Stays connected only to those servers that are wanted. Open connections are not closed.
-    pub(super) fn retain_peers(&mut self, wanted: impl Fn(u64) -> bool, out: &mut Vec<Action>) {
-        let others = self.kept.keys().copied().filter(|number| !wanted(*number));
+    pub(super) fn retain_peers(&mut self, is_needed: impl Fn(u64) -> bool, out: &mut Vec<Action>) {
+        let others = self.persistent_peers.keys().copied().filter(|number| !is_needed(*number));
         for number in others.collect::<Vec<_>>() {
             self.stop_dialling(number, out);
         }
@@ -224,14 +225,14 @@ impl Dials {
 
     /// Records that a peer has another start. Later hellos to this peer ask for that start.
     pub(super) fn note_peer_start(&mut self, number: u64, start: raftwright_log::Boot) {
-        if let Some(kept) = self.kept.get_mut(&number) {
-            kept.to.start = Some(start);
+        if let Some(peer) = self.persistent_peers.get_mut(&number) {
+            peer.to.start = Some(start);
         }
     }
 
     /// Stops connecting to the server with this number.
     fn stop_dialling(&mut self, number: u64, out: &mut Vec<Action>) {
-        self.kept.remove(&number);
+        self.persistent_peers.remove(&number);
         self.cancel_dials(|purpose| matches!(purpose, DialPurpose::Keep(of) if *of == number), out);
     }
 
@@ -251,8 +252,8 @@ impl Dials {
     /// Starts an attempt to connect to another server.
     pub(super) fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
         if let DialPurpose::Keep(number) = &purpose {
-            let Some(kept) = self.kept.get_mut(number) else { return };
-            kept.state = DialState::Dialling;
+            let Some(peer) = self.persistent_peers.get_mut(number) else { return };
+            peer.state = DialState::Dialling;
         }
         if let Some((connection, credential)) =
             purpose.peer().and_then(|peer| self.spares.remove(&peer))
@@ -273,7 +274,7 @@ impl Dials {
     /// Opens a connection for a peer, unless that is under way.
     pub(super) fn dial_back(&mut self, now: Time, peer: NodeId, out: &mut Vec<Action>) {
         let is_same = |it: &Attempt| matches!(it.purpose, DialPurpose::DialBack(to) if to == peer);
-        if self.kept.contains_key(&peer.0) && !self.under_way.values().any(is_same) {
+        if self.persistent_peers.contains_key(&peer.0) && !self.under_way.values().any(is_same) {
             self.dial(now, DialPurpose::DialBack(peer), out);
         }
     }
@@ -350,8 +351,8 @@ impl Dials {
         };
         let (role, to) = match purpose {
             DialPurpose::Keep(number) | DialPurpose::DialBack(NodeId(number)) => {
-                match self.kept.get(number) {
-                    Some(kept) => (kept.role, kept.to.clone()),
+                match self.persistent_peers.get(number) {
+                    Some(peer) => (peer.role, peer.to.clone()),
                     None => (Role::Peer, ExpectedIdentity::default()),
                 }
             }
@@ -404,8 +405,8 @@ impl Dials {
         match (purpose, frame) {
             (DialPurpose::Keep(number), Frame::Welcome(welcome)) => {
                 out.push(Action::AllowLargeFrames(connection));
-                if let Some(kept) = self.kept.get_mut(&number) {
-                    kept.state = DialState::Connected { since: now };
+                if let Some(peer) = self.persistent_peers.get_mut(&number) {
+                    peer.state = DialState::Connected { since: now };
                 }
                 Some(DialOutcome::Welcomed { number, connection, hello, welcome })
             }
@@ -469,14 +470,14 @@ impl Dials {
 
     /// Tells the operator why a peer cannot be dialled, once for each reason until it can.
     fn log_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
-        let Some(kept) = self.kept.get_mut(&number) else { return };
-        if now - kept.missed_since >= LOG_AFTER
-            && kept.told.len() < TOLD_MAX
-            && kept.told.insert(why.to_string())
+        let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
+        if now - peer.missed_since >= LOG_AFTER
+            && peer.logged_failures.len() < LOGGED_FAILURES_MAX
+            && peer.logged_failures.insert(why.to_string())
         {
             out.push(Action::Log(Notice::Warning(format!(
                 "cannot reach {}: {why}",
-                kept.to.address
+                peer.to.address
             ))));
         }
     }
@@ -512,13 +513,13 @@ impl Dials {
         was_of_use: bool,
         out: &mut Vec<Action>,
     ) {
-        let Some(kept) = self.kept.get_mut(&number) else { return };
-        let DialState::Connected { since } = kept.state else { return };
-        kept.missed_since = now;
-        kept.told.clear();
+        let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
+        let DialState::Connected { since } = peer.state else { return };
+        peer.missed_since = now;
+        peer.logged_failures.clear();
         // A server that says welcome and then hangs up must not be dialled without a pause.
         if now - since >= PAUSE_MAX {
-            kept.pause = PAUSE_MIN;
+            peer.pause = PAUSE_MIN;
             if was_of_use {
                 return self.dial(now, DialPurpose::Keep(number), out);
             }
@@ -529,10 +530,10 @@ impl Dials {
     /// Ends the pause before the next attempt to connect to a server, if there is one. An open
     /// connection stays as it is.
     pub(super) fn dial_without_pause(&mut self, now: Time, number: u64, out: &mut Vec<Action>) {
-        if let Some(kept) = self.kept.get_mut(&number)
-            && let DialState::Pausing { .. } = kept.state
+        if let Some(peer) = self.persistent_peers.get_mut(&number)
+            && let DialState::Pausing { .. } = peer.state
         {
-            kept.pause = PAUSE_MIN;
+            peer.pause = PAUSE_MIN;
             self.dial(now, DialPurpose::Keep(number), out);
         }
     }
@@ -540,16 +541,16 @@ impl Dials {
     /// Starts the pause before the next attempt to connect to a server. It grows with every
     /// failure.
     fn pause_before_dial(&mut self, now: Time, number: u64) {
-        let Some(kept) = self.kept.get_mut(&number) else { return };
+        let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
         // A random factor from 3/4 to 5/4, so that members that fail together do not dial in step.
-        let pause = kept.pause * 3 / 4 + self.random.below(kept.pause / 2);
-        kept.state = DialState::Pausing { until: now + pause };
-        kept.pause = (kept.pause * 2).min(PAUSE_MAX);
+        let pause = peer.pause * 3 / 4 + self.random.below(peer.pause / 2);
+        peer.state = DialState::Pausing { until: now + pause };
+        peer.pause = (peer.pause * 2).min(PAUSE_MAX);
     }
 
     /// Returns the time at which [`Self::handle_timeouts`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let pauses = self.kept.values().filter_map(|kept| match kept.state {
+        let pauses = self.persistent_peers.values().filter_map(|peer| match peer.state {
             DialState::Pausing { until } => Some(until),
             DialState::Dialling | DialState::Connected { .. } => None,
         });
@@ -580,8 +581,11 @@ impl Dials {
             outcomes.extend(attempt.purpose.peer().map(|peer| DialOutcome::Slow { peer }));
         }
         let is_due = |state| matches!(state, DialState::Pausing { until } if until <= now);
-        let due =
-            self.kept.iter().filter(|(_, kept)| is_due(kept.state)).map(|(number, _)| *number);
+        let due = self
+            .persistent_peers
+            .iter()
+            .filter(|(_, peer)| is_due(peer.state))
+            .map(|(number, _)| *number);
         for number in due.collect::<Vec<_>>() {
             self.dial(now, DialPurpose::Keep(number), out);
         }

@@ -144,7 +144,7 @@ impl Joining {
             leave_at: None,
         };
         joining.dial_others(now);
-        joining.bootstrap_outputs(now, outputs);
+        joining.execute_bootstrap_outputs(now, outputs);
         joining
     }
 
@@ -225,7 +225,7 @@ impl Joining {
     fn handle_frame(&mut self, now: Time, id: ConnectionId, party: RemoteRole, frame: Frame) {
         match (party, frame) {
             (RemoteRole::UnknownPeer(credential), Frame::Hello(hello)) => {
-                self.hello_from(now, id, credential, &hello);
+                self.handle_hello(now, id, credential, &hello);
             }
             (RemoteRole::Client(user), Frame::Request { id: request, request: body }) => {
                 let origin = Origin { connection: id.0, request, user, ..Origin::default() };
@@ -248,7 +248,7 @@ impl Joining {
     }
 
     /// Handles the hello on an inbound connection: accepts or refuses the other end.
-    fn hello_from(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
+    fn handle_hello(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
         let known = HandshakeState {
             own: &self.own,
             membership_state: self.membership_state,
@@ -434,11 +434,11 @@ impl Joining {
         if let Some(bootstrap) = &mut self.bootstrap {
             act(bootstrap, &mut outputs);
         }
-        self.bootstrap_outputs(now, outputs);
+        self.execute_bootstrap_outputs(now, outputs);
     }
 
     /// Carries out the outputs of the bootstrap.
-    fn bootstrap_outputs(&mut self, now: Time, outputs: Vec<Output>) {
+    fn execute_bootstrap_outputs(&mut self, now: Time, outputs: Vec<Output>) {
         for output in outputs {
             match output {
                 Output::Formed(formed) => self.join_formed_cluster(formed),

@@ -29,7 +29,7 @@ pub use crate::replica::LOCAL;
 pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
-pub use member::{LEADER_PRIORITY, LogSpace, Member, ReplicaHooks, Start, UNIT_BYTES};
+pub use member::{LEADER_PRIORITY, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
 
 /// Bytes of unread replies at which nothing more is read from a connection.
 const REPLY_BYTES_MAX: usize = 256 * 1024;
@@ -329,10 +329,10 @@ impl Server {
 
     /// Runs one cycle of the server: processes everything that arrived, and produces the resulting
     /// actions.
-    pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
+    pub fn step(&mut self, now: Time, hooks: &mut impl ReplicaHooks) {
         match self {
             Self::Joining(joining) => joining.step(now),
-            Self::Member(member) => member.step(now, watch),
+            Self::Member(member) => member.step(now, hooks),
         }
     }
 

@@ -42,12 +42,12 @@ pub struct GroupCommit {
 /// Next task of the thread that writes the log: write a batch, compact, wait, or end.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Free space in the log, then call [`GroupCommit::compacted`].
+    /// Free space in the log, then call [`GroupCommit::handle_compacted`].
     Compact(Compaction),
-    /// Write the batch and sync it, then call [`GroupCommit::written`] and clear the batch, or call
-    /// [`GroupCommit::failed`] and keep it.
+    /// Write the batch and sync it, then call [`GroupCommit::handle_written`] and clear the batch, or call
+    /// [`GroupCommit::handle_failure`] and keep it.
     Write,
-    /// Attest the last commit; call [`GroupCommit::failed`] if that fails.
+    /// Attest the last commit; call [`GroupCommit::handle_failure`] if that fails.
     Attest,
     /// Wait until something is queued, or until this time.
     Wait(Option<Time>),
@@ -127,7 +127,7 @@ impl GroupCommit {
     ///
     /// # Panics
     /// The log has failed before. A later sync may succeed without having written the data.
-    pub fn written(&mut self, now: Time) {
+    pub fn handle_written(&mut self, now: Time) {
         assert!(!self.has_failed, "no write is durable after the log has failed");
         self.report.durable = Some(self.writing);
         self.retry_at = None;
@@ -135,7 +135,7 @@ impl GroupCommit {
     }
 
     /// Records that a compaction has ended: the log now begins after the entry `start`.
-    pub fn compacted(&mut self, start: LogId) {
+    pub fn handle_compacted(&mut self, start: LogId) {
         self.report.start = Some(start);
         // The log may have to record its new beginning, even if no write follows.
         self.attest_at.get_or_insert(Time(0));
@@ -144,7 +144,7 @@ impl GroupCommit {
     /// Records that the last log write or attestation failed. A write that failed for lack of disk
     /// space is retried without limit, because its operations were admitted. Any other error is
     /// final, and so is every error while the queue stops.
-    pub fn failed(&mut self, now: Time, error: &WriteError) {
+    pub fn handle_failure(&mut self, now: Time, error: &WriteError) {
         if matches!(error, WriteError::NoSpace { .. }) && !self.is_stopping {
             if self.retry_at.is_none() {
                 self.report.no_space = Some(error.to_string());

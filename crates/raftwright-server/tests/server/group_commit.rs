@@ -24,7 +24,7 @@ impl Thread {
     }
 
     fn written(&mut self, now: u64) -> Option<WriteId> {
-        self.commits.written(Time(now));
+        self.commits.handle_written(Time(now));
         self.batch.clear();
         self.commits.take_report().durable
     }
@@ -78,16 +78,16 @@ fn a_commit_without_room_waits_and_is_reported_once() {
     let mut thread = Thread::default();
     thread.submit(1);
     assert_eq!(thread.next(0), Task::Write);
-    thread.commits.failed(Time(1), &no_space());
+    thread.commits.handle_failure(Time(1), &no_space());
     let report = thread.commits.take_report();
     assert!(report.no_space.is_some() && report.failed.is_none() && report.durable.is_none());
     assert_eq!(thread.next(2), Task::Wait(Some(Time(501))));
     thread.submit(2);
     assert_eq!(thread.next(3), Task::Write, "each new write tries the disk again");
-    thread.commits.failed(Time(4), &no_space());
+    thread.commits.handle_failure(Time(4), &no_space());
     assert_eq!(thread.next(5), Task::Wait(Some(Time(504))));
     assert_eq!(thread.next(504), Task::Write);
-    thread.commits.failed(Time(505), &no_space());
+    thread.commits.handle_failure(Time(505), &no_space());
     assert_eq!(thread.commits.take_report(), CommitReport::default());
     thread.commits.compact(COMPACTION);
     assert_eq!(thread.next(600), Task::Compact(COMPACTION));
@@ -97,7 +97,7 @@ fn a_commit_without_room_waits_and_is_reported_once() {
     assert_eq!(thread.next(601), Task::Write);
     // A stopping log does not wait for room.
     thread.commits.stop();
-    thread.commits.failed(Time(602), &no_space());
+    thread.commits.handle_failure(Time(602), &no_space());
     assert!(thread.commits.take_report().failed.is_some());
     assert_eq!(thread.next(602), Task::End);
 }
@@ -107,7 +107,7 @@ fn an_idle_log_is_attested_after_a_compaction() {
     let mut thread = Thread::default();
     thread.commits.compact(COMPACTION);
     assert_eq!(thread.next(7), Task::Compact(COMPACTION));
-    thread.commits.compacted(COMPACTION.through);
+    thread.commits.handle_compacted(COMPACTION.through);
     assert_eq!(thread.next(7), Task::Attest);
     assert_eq!(thread.next(7), Task::Wait(None));
 }
@@ -118,7 +118,7 @@ fn after_a_failed_write_no_other_write_is_tried() {
     thread.submit(1);
     assert_eq!(thread.next(0), Task::Write);
     thread.submit(2);
-    thread.commits.failed(Time(1), &WriteError::Failed(io::Error::other("broken")));
+    thread.commits.handle_failure(Time(1), &WriteError::Failed(io::Error::other("broken")));
     let report = thread.commits.take_report();
     assert!(report.failed.is_some() && report.durable.is_none());
     thread.commits.compact(COMPACTION);

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_store::{
-    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, Refusal,
-    Retention, Test, Txn,
+    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, RecordMeta,
+    Refusal, Retention, Test, Txn,
 };
 
 use super::CheckResult;
@@ -191,7 +191,7 @@ impl MapModel {
         let mut gone = self.records_at(&Keys::prefix(""), next);
         gone.retain(|record| record.lease() == lease);
         for old in &gone {
-            self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
+            self.add_record(encode_record(old.key(), b"", RecordMeta::deleted_at(next)));
         }
         if self.end_revision(at) {
             self.lease_revisions.insert(next);
@@ -224,7 +224,11 @@ impl MapModel {
                 Op::Delete(keys) => {
                     let gone = self.records_at(keys, next);
                     for old in &gone {
-                        self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
+                        self.add_record(encode_record(
+                            old.key(),
+                            b"",
+                            RecordMeta::deleted_at(next),
+                        ));
                     }
                     Done::Deleted(gone.len() as u64)
                 }
@@ -244,7 +248,13 @@ impl MapModel {
         let old = self.records_at(&Keys::One(key.clone()), revision).pop();
         let (created, version) =
             old.map_or((revision, 0), |old| (old.create_revision(), old.version()));
-        self.add_record(encode_record(key, value, [created, revision, version + 1, lease]));
+        let meta = RecordMeta {
+            create_revision: created,
+            mod_revision: revision,
+            version: version + 1,
+            lease,
+        };
+        self.add_record(encode_record(key, value, meta));
     }
 
     /// Adds a record to the history of its key.
@@ -353,15 +363,15 @@ fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
     let more = range.only != Only::Count && records.len() < count;
     if range.only == Only::Keys {
         for one in &mut records {
-            let numbers = [one.create_revision(), one.mod_revision(), one.version(), one.lease()];
-            *one = encode_record(one.key(), b"", numbers);
+            *one = encode_record(one.key(), b"", one.meta());
         }
     }
     Found { records, count: count as u64, more }
 }
 
 /// Encodes a record of the key-value map as `docs/reference/store-format.md` describes it.
-fn encode_record(key: &[u8], value: &[u8], numbers: [u64; 4]) -> Record {
+fn encode_record(key: &[u8], value: &[u8], meta: RecordMeta) -> Record {
+    let numbers = [meta.create_revision, meta.mod_revision, meta.version, meta.lease];
     let numbers = numbers.map(u64::to_le_bytes).concat();
     let length = (key.len() as u32).to_le_bytes();
     let bytes = [&numbers[..], &length, key, value].concat();

@@ -183,7 +183,7 @@ impl VirtualClient {
         let Ok(success) = result else { return };
         let Answer::Read(ReadAnswer { response, version, .. }) = &success.answer else { return };
         let Ok(answer) = raftwright_store::Answer::decode(response) else { return };
-        let Ok(events) = watch.take(answer, *version) else {
+        let Ok(events) = watch.handle_answer(answer, *version) else {
             // The history does not go back that far, so the user has to begin again.
             self.watching = None;
             return;

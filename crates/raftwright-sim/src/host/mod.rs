@@ -470,17 +470,19 @@ impl Process {
             return;
         };
         match incoming {
-            Incoming::LogRead(request, chunk) => member.log_read(now, request, chunk),
+            Incoming::LogRead(request, chunk) => member.handle_log_read(now, request, chunk),
             Incoming::Persisted(write_id) => {
                 world.trace(format_args!("{}: durable up to {write_id}", self.address));
-                member.persisted(now, write_id, workers.free_space());
+                member.handle_persisted(now, write_id, workers.free_space());
             }
-            Incoming::SegmentMade(result) => member.segment_made(now, result, workers.free_space()),
-            Incoming::LogDamaged(what) => member.log_damaged(what),
-            Incoming::DiskSeen(free) => member.disk_seen(now, free),
-            Incoming::NoSpace(what) => member.no_space(what),
-            Incoming::Compacted(start) => member.compacted(now, start),
-            Incoming::Snapshot(done) => member.snapshot_done(now, done),
+            Incoming::SegmentMade(result) => {
+                member.handle_segment_made(now, result, workers.free_space())
+            }
+            Incoming::LogDamaged(what) => member.handle_log_damaged(what),
+            Incoming::DiskSeen(free) => member.handle_free_space(now, free),
+            Incoming::NoSpace(what) => member.handle_no_space(what),
+            Incoming::Compacted(start) => member.handle_compacted(now, start),
+            Incoming::Snapshot(done) => member.handle_snapshot_done(now, done),
             _ => {}
         }
     }

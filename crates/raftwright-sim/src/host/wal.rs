@@ -106,7 +106,7 @@ impl Process {
         wal.is_writing = false;
         match wal.writer.write(&wal.batch) {
             Ok(_) => {
-                wal.commits.written(world.now());
+                wal.commits.handle_written(world.now());
                 world.checkers.writes_persisted(self.index, &std::mem::take(&mut wal.batch));
                 if record_misdirected_write(world, self.index, &self.sim_disk) {
                     // The write was misdirected, and no other server may have its entries yet. A
@@ -125,7 +125,7 @@ impl Process {
                         world.checkers.writes_interrupted(self.index, &wal.batch)
                     }
                 }
-                wal.commits.failed(world.now(), &error);
+                wal.commits.handle_failure(world.now(), &error);
             }
         }
     }
@@ -135,7 +135,7 @@ impl Process {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         match wal.writer.attest() {
             Ok(_) => world.checkers.log_attested(self.index),
-            Err(error) => wal.commits.failed(world.now(), &error),
+            Err(error) => wal.commits.handle_failure(world.now(), &error),
         }
     }
 
@@ -144,7 +144,7 @@ impl Process {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         world.checkers.check_compaction(self.index, compaction.through);
         let start = compaction.carry_out(&mut wal.writer);
-        wal.commits.compacted(start);
+        wal.commits.handle_compacted(start);
         let member = self.server.member();
         let before = member.map(|member| member.replica().raft().log_start());
         if before.is_some_and(|before| before.index < start.index) {

@@ -11,7 +11,7 @@ use std::{cell::Cell, cell::RefCell, pin::Pin, task::Context, task::Waker};
 
 use crate::{Plan, RunFailure, RunReport, run::panic_text};
 use raftwright_migrate::{self as migrate, Cluster, Error};
-use raftwright_store::standby::{Phase, WAYS_ON};
+use raftwright_store::standby::{DIVERGENCE_ADVICE, Phase};
 use {operator::Invocation, process::Process, world::Aim, world::SOURCE, world::World};
 
 /// The command that promotes the standby: with its source, and without.
@@ -163,6 +163,6 @@ fn must_reimport(world: &World) -> bool {
     let has_reason = state.has_diverged
         || state.source != world.source.id
         || state.revision < world.source.compacted;
-    let advises = state.diagnose(world.now).is_some_and(|text| text.contains(WAYS_ON));
+    let advises = state.diagnose(world.now).is_some_and(|text| text.contains(DIVERGENCE_ADVICE));
     has_reason && advises && !world.is_lost && state.phase != Phase::Promoted
 }

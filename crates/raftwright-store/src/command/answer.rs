@@ -90,8 +90,17 @@ pub enum Answer {
     SomeEvents(Vec<Record>),
     /// Answer to [`Query::Standby`], and to a step of a standby. `None` if the store never was one.
     Standby(Option<Box<Standby>>),
-    /// Answer to [`Query::Leases`]: the id and the granted milliseconds of each.
-    Leases(Vec<[u64; 2]>),
+    /// Answer to [`Query::Leases`].
+    Leases(Vec<LeaseTtl>),
+}
+
+/// A lease and its granted time to live.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTtl {
+    /// Id of the lease.
+    pub id: u64,
+    /// Granted time in milliseconds.
+    pub ttl_ms: u64,
 }
 
 /// Result of one operation in a transaction.
@@ -219,7 +228,7 @@ impl Answer {
             }
             Self::Leases(leases) => {
                 to.put_u8(9);
-                put_list(to, leases, |[id, ttl_ms], to| {
+                put_list(to, leases, |LeaseTtl { id, ttl_ms }, to| {
                     to.put_u64_le(*id);
                     to.put_u64_le(*ttl_ms);
                 });
@@ -257,9 +266,9 @@ impl Answer {
             },
             7 => Self::SomeEvents(from.reserved_list(usize::MAX, take_record)?),
             8 => Self::Standby(from.optional(Standby::decode)?.map(Box::new)),
-            9 => {
-                Self::Leases(from.reserved_list(usize::MAX, |from| Ok([from.u64()?, from.u64()?]))?)
-            }
+            9 => Self::Leases(from.reserved_list(usize::MAX, |from| {
+                Ok(LeaseTtl { id: from.u64()?, ttl_ms: from.u64()? })
+            })?),
             _ => return Err(Refusal::Malformed),
         };
         reader.end()?;

@@ -20,7 +20,7 @@ impl VersionedMap {
         self.revision = bumped(self.revision, date_ms);
         // The new revision has no changes. Clients may watch from it, as from every revision in a header.
         self.oldest = self.revision - 1;
-        self.released = self.oldest;
+        self.released_through = self.oldest;
     }
 }
 

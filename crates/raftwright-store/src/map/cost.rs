@@ -1,6 +1,6 @@
 //! The keys that a transaction scans. Its time grows with them, not with its bytes, and all members spend that time.
 //!
-//! Deletes do not count: each key is deleted only once, so the puts have paid for that.
+//! Deletes do not count: each key is deleted only once, so their total work is bounded by that of the puts.
 
 use std::ops::Add;
 
@@ -89,7 +89,7 @@ const fn is_scan(range: &Range) -> bool {
 
 impl VersionedMap {
     /// Returns the units of work for the scans of a transaction, and for the records in its answer.
-    pub(crate) fn units(&self, txn: &Txn) -> u32 {
+    pub(crate) fn work_units(&self, txn: &Txn) -> u32 {
         let mut bytes = 0;
         self.add_read_bytes(txn, &mut bytes);
         u32::try_from(self.scans(txn).keys / KEYS_PER_UNIT + bytes / UNIT_BYTES as u64)

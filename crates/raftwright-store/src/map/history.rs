@@ -32,7 +32,7 @@ pub struct KeyChange {
     pub before: Option<Record>,
 }
 
-/// Summary of a change. It saves a look at the records, which are seldom in the processor's cache.
+/// The fields of a change that searches need. Reading them from the record would usually miss the CPU cache.
 #[derive(Clone, Copy, Debug)]
 struct ChangeSummary {
     revision: u64,
@@ -43,8 +43,8 @@ struct ChangeSummary {
     is_deletion: bool,
 }
 
-/// Identifies a change in the history. They are counted from 1. No change has the default, which
-/// stands for one before the history.
+/// Identifies a change in the history. Ids start at 1. The default, 0, stands for any change that is older than
+/// the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChangeId(pub(super) u64);
 
@@ -105,13 +105,13 @@ impl ChangeHistory {
             Some(replaced) => replaced.change,
             None => {
                 let deletion = self.deleted.remove(record.key());
-                deletion.map_or_else(ChangeId::default, |held| held.change)
+                deletion.map_or_else(ChangeId::default, |entry| entry.change)
             }
         };
         if record.is_deleted() {
             self.deleted.put(record.key(), |_| LeafRecord::new(record.clone(), id));
         }
-        self.append(KeyChange { record, before: replaced.map(|held| held.record) }, previous);
+        self.append(KeyChange { record, before: replaced.map(|entry| entry.record) }, previous);
     }
 
     /// Creates a history from its changes, each with the previous one of its key, and from its deleted keys.
@@ -154,8 +154,9 @@ impl ChangeHistory {
         });
     }
 
-    /// Returns the first revision after which the changes keep at most `bytes_max` bytes, which is less than now.
-    pub(crate) fn oldest_within(&self, bytes_max: u64) -> Option<u64> {
+    /// Returns the lowest revision up to which a compaction leaves at most `bytes_max` bytes of history. The
+    /// history must currently be larger than `bytes_max`.
+    pub(crate) fn compaction_to_fit(&self, bytes_max: u64) -> Option<u64> {
         let excess = self.bytes.saturating_sub(bytes_max);
         let chunk = self.chunks.partition_point(|chunk| chunk.bytes_before + chunk.bytes < excess);
         let last = self.chunks.get(chunk)?.running_bytes().find(|(_, bytes)| *bytes >= excess);
@@ -164,7 +165,7 @@ impl ChangeHistory {
 
     /// Frees some of the chunks that have no change after a revision.
     pub(crate) fn free_slice(&mut self, revision: u64) {
-        // The slice grows with the writes, so that they cannot outrun it.
+        // Free more chunks than were added since the last call, so that freeing keeps up with any write rate.
         let slice = FREED_AT_ONCE + self.new_chunks;
         self.new_chunks = 0;
 
@@ -181,7 +182,7 @@ impl ChangeHistory {
 
     /// Removes a key from the deleted ones, unless it was deleted again later: reads still need that change.
     fn forget_deletion(&mut self, key: &[u8], id: ChangeId) {
-        if self.deleted.get_held(key).is_some_and(|held| held.change == id) {
+        if self.deleted.get_leaf_record(key).is_some_and(|entry| entry.change == id) {
             self.deleted.remove(key);
         }
     }
@@ -194,19 +195,19 @@ impl ChangeHistory {
     /// Returns the changes of some keys after a revision, which must be within the history, up to another one. Takes
     /// time for all changes between them. For a single key, their hashes are compared first;
     /// otherwise every key is checked.
-    pub(crate) fn of<'a>(
+    pub(crate) fn changes_between<'a>(
         &'a self,
         keys: &'a Keys,
         after: u64,
         until: u64,
     ) -> impl Iterator<Item = &'a KeyChange> + 'a {
-        let only = if let Keys::One(key) = keys { Some(hash_key(key)) } else { None };
+        let key_hash = if let Keys::One(key) = keys { Some(hash_key(key)) } else { None };
         self.chunks
             .range(self.chunk_after(after)..)
             .flat_map(|chunk| chunk.iter())
             .take_while(move |(summary, _)| summary.revision <= until)
             .filter(move |(summary, _)| summary.revision > after)
-            .filter(move |(summary, _)| only.is_none_or(|hash| hash == summary.hash))
+            .filter(move |(summary, _)| key_hash.is_none_or(|hash| hash == summary.hash))
             .map(|(_, change)| change)
             .filter(|change| keys.contains(change.record.key()))
     }
@@ -268,7 +269,7 @@ impl HistoryChunk {
         let revision = record.mod_revision();
         let hash = hash_key(record.key());
         let summary = ChangeSummary { revision, previous, hash, is_deletion: record.is_deleted() };
-        let bytes = change.kept(summary);
+        let bytes = change.retained_bytes(summary);
         self.summaries.push(summary);
         self.changes.push(change);
         self.bytes += bytes;
@@ -282,7 +283,7 @@ impl HistoryChunk {
     /// Returns the revision of each change, with the bytes that it and all earlier ones have kept.
     fn running_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.iter().scan(self.bytes_before, |bytes, (summary, change)| {
-            *bytes += change.kept(*summary);
+            *bytes += change.retained_bytes(*summary);
             Some((summary.revision, *bytes))
         })
     }
@@ -290,7 +291,7 @@ impl HistoryChunk {
 
 impl KeyChange {
     /// Returns the bytes of records that exist only for this change.
-    fn kept(&self, summary: ChangeSummary) -> u64 {
+    fn retained_bytes(&self, summary: ChangeSummary) -> u64 {
         let deletion = if summary.is_deletion { self.record.size() } else { 0 };
         deletion + self.before.as_ref().map_or(0, Record::size)
     }

@@ -1,6 +1,6 @@
 //! Sorted items of a tree node, and the search for a key among them.
 //!
-//! Reading an item's key usually waits for memory. So the list itself stores what distinguishes the
+//! Reading an item's key usually misses the CPU cache. So the list itself stores what distinguishes the
 //! keys: their common prefix, and the next seven bytes of each. Mostly that covers the whole key,
 //! and the search reads no item.
 
@@ -93,16 +93,16 @@ impl<T: Keyed> SortedList<T> {
             Ordering::Equal => {}
         }
 
-        let wanted = key_head(key, self.shared.len());
-        // Compares all heads instead of a binary search, so that the waits for memory overlap.
-        let less = self.heads.iter().filter(|head| **head < wanted).count();
+        let target_head = key_head(key, self.shared.len());
+        // Compares all heads instead of a binary search, so that the cache misses overlap.
+        let less = self.heads.iter().filter(|head| **head < target_head).count();
         let from = less.max(T::SKIP);
         let heads = self.heads.get(from..).unwrap_or_default();
-        let tied = heads.iter().take_while(|head| **head == wanted).count();
+        let tied = heads.iter().take_while(|head| **head == target_head).count();
         if tied == 0 {
             return Err(from);
         }
-        if contains_rest(wanted) {
+        if contains_rest(target_head) {
             return Ok(from);
         }
 
@@ -175,8 +175,8 @@ impl<T: Keyed> SortedList<T> {
 
 /// Returns the bytes with which both keys begin.
 fn common_prefix<'a>(left: &'a [u8], right: &[u8]) -> &'a [u8] {
-    let many = left.iter().zip(right).take_while(|(left, right)| left == right).count();
-    left.get(..many).unwrap_or_default()
+    let length = left.iter().zip(right).take_while(|(left, right)| left == right).count();
+    left.get(..length).unwrap_or_default()
 }
 
 /// Bytes of a key that its head contains.

@@ -33,7 +33,7 @@ use history::ChangeHistory;
 pub use history::KeyChange;
 pub use leases::Lease;
 use leases::Leases;
-pub use record::{RECORD_BYTES, Record};
+pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use transfer::MapImport;
 use tree::Tree;
 pub use view::ReadView;
@@ -41,15 +41,17 @@ pub use view::ReadView;
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.
 #[derive(Debug)]
 pub(crate) struct VersionedMap {
+    /// Newest revision.
     pub(crate) revision: u64,
     /// Revision after which the history has all changes.
     pub(crate) oldest: u64,
     /// Highest revision of a compaction that removed nothing, because the first change has revision 2.
-    pub(crate) marked: u64,
-    /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held`.
-    released: u64,
+    pub(crate) marked_compacted: u64,
+    /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held_after`.
+    released_through: u64,
     /// Revision after which the watchers of this member still need the changes.
-    pub(crate) held: AtomicU64,
+    pub(crate) held_after: AtomicU64,
+    /// Records of the keys that exist at the newest revision.
     current: Tree,
     /// Bytes of the records in `current`.
     pub(crate) bytes: u64,
@@ -64,11 +66,18 @@ pub(crate) struct VersionedMap {
 pub struct MapView {
     pub(crate) revision: u64,
     pub(crate) oldest: u64,
-    pub(crate) marked: u64,
+    pub(crate) marked_compacted: u64,
     current: Tree,
     history: ChangeHistory,
-    /// Id, duration and end of each lease.
-    leases: Vec<[u64; 3]>,
+    leases: Vec<LeaseTimes>,
+}
+
+/// A [`Lease`] without its keys, as a snapshot stores it.
+#[derive(Clone, Copy, Debug)]
+struct LeaseTimes {
+    id: u64,
+    ttl_ms: u64,
+    ends_at: u64,
 }
 
 impl MapView {
@@ -80,12 +89,12 @@ impl MapView {
 
     /// Returns the records of all keys, in order.
     pub fn records(&self) -> impl Iterator<Item = &Record> {
-        self.current.from(b"").map(|held| &held.record)
+        self.current.from(b"").map(|entry| &entry.record)
     }
 
     /// Returns the id and the duration in milliseconds of each lease, in the order of the ids.
     pub fn leases(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.leases.iter().map(|[id, ttl_ms, _]| (*id, *ttl_ms))
+        self.leases.iter().map(|lease| (lease.id, lease.ttl_ms))
     }
 }
 
@@ -94,9 +103,9 @@ impl Default for VersionedMap {
         Self {
             revision: 1,
             oldest: 1,
-            marked: 0,
-            released: 1,
-            held: AtomicU64::new(u64::MAX),
+            marked_compacted: 0,
+            released_through: 1,
+            held_after: AtomicU64::new(u64::MAX),
             current: Tree::default(),
             bytes: 0,
             history: ChangeHistory::default(),
@@ -109,7 +118,7 @@ impl Default for VersionedMap {
 impl VersionedMap {
     /// Returns the first revision whose changes were not compacted; 0 before the first compaction.
     pub(crate) const fn compacted(&self) -> u64 {
-        if self.oldest == 1 { self.marked } else { self.oldest + 1 }
+        if self.oldest == 1 { self.marked_compacted } else { self.oldest + 1 }
     }
 
     /// Returns the oldest revision that can be read. As in etcd, a compacted one cannot, unless it is the newest.
@@ -118,11 +127,15 @@ impl VersionedMap {
     }
 
     pub(crate) fn view(&self) -> MapView {
-        let leases = self.leases.iter().map(|(id, lease)| [id, lease.ttl_ms, lease.ends_at]);
+        let leases = self.leases.iter().map(|(id, lease)| LeaseTimes {
+            id,
+            ttl_ms: lease.ttl_ms,
+            ends_at: lease.ends_at,
+        });
         MapView {
             revision: self.revision,
             oldest: self.oldest,
-            marked: self.marked,
+            marked_compacted: self.marked_compacted,
             current: self.current.clone(),
             history: self.history.copy_after(self.oldest),
             leases: leases.collect(),
@@ -194,16 +207,16 @@ impl VersionedMap {
 
     /// Frees a slice of the compacted changes. Returns `true` if some are left.
     pub(crate) fn free_slice(&mut self) -> bool {
-        let unneeded = self.oldest.min(*self.held.get_mut());
-        // A hold that comes late cannot bring back what may be freed already.
-        self.released = self.released.max(unneeded);
-        self.history.free_slice(self.released);
+        let unneeded = self.oldest.min(*self.held_after.get_mut());
+        // A watcher may ask to hold changes that are freed already, so this revision never decreases.
+        self.released_through = self.released_through.max(unneeded);
+        self.history.free_slice(self.released_through);
         self.history.chunk_after(self.oldest) > 0
     }
 
     /// Returns the current records of some keys.
     fn current_records<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = &'a Record> {
-        let records = self.current.from(keys.first()).map(|held| &held.record);
+        let records = self.current.from(keys.first()).map(|entry| &entry.record);
         records.take_while(|record| !keys.is_before(record.key()))
     }
 }

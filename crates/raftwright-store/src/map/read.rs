@@ -19,21 +19,21 @@ const SEARCHED_MAX: u64 = 4096;
 /// Number of bytes that may still be added to an answer.
 pub(crate) struct Budget {
     bytes: u64,
-    fresh: bool,
+    is_unused: bool,
 }
 
 impl Budget {
     pub(crate) const fn new(bytes: u64) -> Self {
-        Self { bytes, fresh: true }
+        Self { bytes, is_unused: true }
     }
 
     /// Takes the bytes of a record and of its length from the budget if they fit. The first record always fits, so
     /// that every query makes progress.
-    fn take(&mut self, record: &Record) -> bool {
+    fn try_spend(&mut self, record: &Record) -> bool {
         let bytes = record.size() + 4;
-        let fits = bytes <= self.bytes || self.fresh;
+        let fits = bytes <= self.bytes || self.is_unused;
         if fits {
-            self.fresh = false;
+            self.is_unused = false;
             self.bytes = self.bytes.saturating_sub(bytes);
         }
         fits
@@ -42,13 +42,13 @@ impl Budget {
 
 impl Found {
     /// Adds a record within the limits of a query. Returns `false` if no more records are wanted or fit.
-    fn take(&mut self, record: &Record, range: &Range, budget: &mut Budget) -> bool {
+    fn try_push(&mut self, record: &Record, range: &Range, budget: &mut Budget) -> bool {
         if self.more || range.only == Only::Count {
             return false;
         }
         let full = range.limit != 0 && self.records.len() as u64 >= range.limit;
         let record = if range.only == Only::Keys { record.without_value() } else { record.clone() };
-        if full || !budget.take(&record) {
+        if full || !budget.try_spend(&record) {
             self.more = true;
             return false;
         }
@@ -111,17 +111,17 @@ impl VersionedMap {
             for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten()
             {
                 found.count += 1;
-                found.take(record, range, budget);
+                found.try_push(record, range, budget);
             }
         } else if let Keys::One(key) = &range.keys {
             if let Some(record) = self.current.get(key) {
                 found.count = 1;
-                found.take(record, range, budget);
+                found.try_push(record, range, budget);
             }
         } else {
             found.count = self.current.count(&range.keys) as u64;
             for record in self.current_records(&range.keys) {
-                if !found.take(record, range, budget) {
+                if !found.try_push(record, range, budget) {
                     break;
                 }
             }
@@ -135,7 +135,7 @@ impl VersionedMap {
         let since = after.max(oldest);
         after < self.oldest
             || self.revision.saturating_sub(since) > SEARCHED_MAX
-            || self.history.of(keys, since, u64::MAX).next().is_some()
+            || self.history.changes_between(keys, since, u64::MAX).next().is_some()
     }
 
     /// Returns the changes of some keys after a revision: only whole revisions, as many as fit into
@@ -146,7 +146,7 @@ impl VersionedMap {
         after: u64,
         bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        if after < self.released {
+        if after < self.released_through {
             return Err(Refusal::Compacted { oldest: self.oldest });
         }
 
@@ -156,18 +156,18 @@ impl VersionedMap {
         // Number of changes that belong to complete revisions.
         let mut whole = 0;
         let revision_of = |change: &KeyChange| change.record.mod_revision();
-        for change in self.history.of(keys, after, until) {
+        for change in self.history.changes_between(keys, after, until) {
             if changes.last().is_some_and(|last| revision_of(last) < revision_of(change)) {
                 whole = changes.len();
             }
-            if !budget.take(&change.record) {
+            if !budget.try_spend(&change.record) {
                 if whole > 0 {
                     changes.truncate(whole);
                     let through = changes.last().map_or(after, revision_of);
                     return Ok((changes, through));
                 }
                 // The first revision is returned whole, however large it is.
-                budget = Budget { bytes: 0, fresh: false };
+                budget = Budget { bytes: 0, is_unused: false };
             }
             changes.push(change.clone());
         }
@@ -184,7 +184,7 @@ impl VersionedMap {
         let mut events: Vec<Record> =
             changes.into_iter().skip(skip).map(|change| change.record).collect();
         let mut budget = Budget::new(EVENT_BYTES_MAX);
-        match events.iter().position(|event| !budget.take(event)) {
+        match events.iter().position(|event| !budget.try_spend(event)) {
             None => Answer::Events { revision: self.revision, through, events },
             Some(fitting) => {
                 events.truncate(fitting);

@@ -8,6 +8,9 @@ use triomphe::ThinArc;
 /// lease u64 | length of the key u32`, little-endian.
 pub const RECORD_BYTES: usize = 36;
 
+/// Lease id of a key that has no lease.
+pub(crate) const NO_LEASE: u64 = 0;
+
 /// Capacity in bytes that the scratch buffer keeps. For a larger record, additional memory is
 /// requested from the system and returned afterwards, page by page.
 const SCRATCH_BYTES: usize = 256 * 1024;
@@ -17,16 +20,42 @@ const SCRATCH_BYTES: usize = 256 * 1024;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(ThinArc<(), u8>);
 
+/// The revisions, version and lease of a [`Record`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordMeta {
+    /// Revision that created the key; 0 for a deletion.
+    pub create_revision: u64,
+    /// Revision that last changed the key.
+    pub mod_revision: u64,
+    /// Number of puts since the key was created; 0 for a deletion.
+    pub version: u64,
+    /// Id of the key's lease; 0 for none.
+    pub lease: u64,
+}
+
+impl RecordMeta {
+    /// Returns the metadata of a key that this revision creates, without a lease.
+    #[must_use]
+    pub const fn created_at(revision: u64) -> Self {
+        Self { create_revision: revision, mod_revision: revision, version: 1, lease: NO_LEASE }
+    }
+
+    /// Returns the metadata of a key that this revision deletes.
+    #[must_use]
+    pub const fn deleted_at(revision: u64) -> Self {
+        Self { create_revision: 0, mod_revision: revision, version: 0, lease: NO_LEASE }
+    }
+}
+
 impl Record {
     fn copy_of(bytes: &[u8]) -> Self {
         Self(ThinArc::from_header_and_slice((), bytes))
     }
 
-    /// Builds a record in `scratch`, which must be empty, so that memory is allocated only once. The
-    /// numbers are the revisions that created and changed it, its version, and its lease.
-    pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], numbers: [u64; 4]) -> Self {
+    /// Builds a record in `scratch`, which must be empty, so that memory is allocated only once.
+    pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], meta: RecordMeta) -> Self {
         assert!(scratch.is_empty(), "the buffer has bytes of another record");
-        for number in numbers {
+        for number in [meta.create_revision, meta.mod_revision, meta.version, meta.lease] {
             scratch.extend_from_slice(&number.to_le_bytes());
         }
         scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -39,17 +68,21 @@ impl Record {
         record
     }
 
-    /// Creates a record from the revisions that created and changed it, its version, and its lease. Returns `None` if
-    /// they are impossible, or the key is empty.
+    /// Creates a record. Returns `None` if the key is empty, or if no puts and deletions can lead to `meta`.
     #[must_use]
-    pub fn checked(key: &[u8], value: &[u8], numbers: [u64; 4]) -> Option<Self> {
+    pub fn checked(key: &[u8], value: &[u8], meta: RecordMeta) -> Option<Self> {
         let scratch = &mut Vec::with_capacity(RECORD_BYTES + key.len() + value.len());
-        Some(Self::new(scratch, key, value, numbers)).filter(Self::is_plausible)
+        Some(Self::new(scratch, key, value, meta)).filter(Self::is_plausible)
     }
 
     /// Creates the record of a deletion.
     pub(crate) fn deleted(key: &[u8], modified: u64) -> Self {
-        Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", [0, modified, 0, 0])
+        Self::new(
+            &mut Vec::with_capacity(RECORD_BYTES + key.len()),
+            key,
+            b"",
+            RecordMeta::deleted_at(modified),
+        )
     }
 
     /// Creates the record that stands for a key that did not exist: all numbers are zero.
@@ -73,7 +106,7 @@ impl Record {
         let modified = self.mod_revision();
         match self.version() {
             _ if self.key().is_empty() => false,
-            0 => created == 0 && self.lease() == 0 && self.value().is_empty(),
+            0 => created == 0 && self.lease() == NO_LEASE && self.value().is_empty(),
             // Each put after the first takes a revision.
             version => (1..=modified).contains(&created) && version - 1 <= modified - created,
         }
@@ -95,37 +128,48 @@ impl Record {
     /// Returns the key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        &self.as_bytes()[RECORD_BYTES..self.value_at()]
+        &self.as_bytes()[RECORD_BYTES..self.value_offset()]
     }
 
     /// Returns the value.
     #[must_use]
     pub fn value(&self) -> &[u8] {
-        &self.as_bytes()[self.value_at()..]
+        &self.as_bytes()[self.value_offset()..]
+    }
+
+    /// Returns the revisions, version and lease.
+    #[must_use]
+    pub fn meta(&self) -> RecordMeta {
+        RecordMeta {
+            create_revision: self.create_revision(),
+            mod_revision: self.mod_revision(),
+            version: self.version(),
+            lease: self.lease(),
+        }
     }
 
     /// Returns the revision that created the key; 0 for a deletion.
     #[must_use]
     pub fn create_revision(&self) -> u64 {
-        self.number(0)
+        self.u64_at(0)
     }
 
     /// Returns the revision that last changed the key.
     #[must_use]
     pub fn mod_revision(&self) -> u64 {
-        self.number(8)
+        self.u64_at(8)
     }
 
     /// Returns the number of puts since the key was created; 0 for a deletion.
     #[must_use]
     pub fn version(&self) -> u64 {
-        self.number(16)
+        self.u64_at(16)
     }
 
     /// Returns the lease of a key; 0 for none.
     #[must_use]
     pub fn lease(&self) -> u64 {
-        self.number(24)
+        self.u64_at(24)
     }
 
     /// Returns `true` if the record is a deletion.
@@ -136,7 +180,7 @@ impl Record {
 
     /// Returns a copy without the value.
     pub(crate) fn without_value(&self) -> Self {
-        Self::copy_of(&self.as_bytes()[..self.value_at()])
+        Self::copy_of(&self.as_bytes()[..self.value_offset()])
     }
 
     /// Returns the size in bytes that counts towards limits.
@@ -144,13 +188,13 @@ impl Record {
         self.as_bytes().len() as u64
     }
 
-    fn value_at(&self) -> usize {
+    fn value_offset(&self) -> usize {
         let bytes = self.as_bytes();
         let length = [bytes[32], bytes[33], bytes[34], bytes[35]];
         RECORD_BYTES + u32::from_le_bytes(length) as usize
     }
 
-    fn number(&self, at: usize) -> u64 {
+    fn u64_at(&self, at: usize) -> u64 {
         let mut bytes = [0; 8];
         bytes.copy_from_slice(&self.as_bytes()[at..at + 8]);
         u64::from_le_bytes(bytes)

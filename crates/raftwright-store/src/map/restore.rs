@@ -16,6 +16,7 @@ use crate::snapshot::{SnapshotReader, damage_error, write_piece};
 
 use super::bump::BUMP_MIN;
 use super::history::{ChangeHistory, ChangeId, KeyChange};
+use super::record::NO_LEASE;
 use super::tree::{LeafRecord, Tree};
 use super::{MapView, Record, VersionedMap};
 
@@ -42,7 +43,7 @@ impl MapView {
         }
 
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
-        for number in self.leases.iter().flatten() {
+        for number in self.leases.iter().flat_map(|lease| [lease.id, lease.ttl_ms, lease.ends_at]) {
             to.write_all(&number.to_le_bytes())?;
         }
         Ok(())
@@ -61,7 +62,7 @@ impl VersionedMap {
         let mut map = Self::default();
         map.revision = from.u64()?;
         map.oldest = from.u64()?;
-        map.released = map.oldest;
+        map.released_through = map.oldest;
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             return Err(damage_error("the map's revisions cannot be"));
         }
@@ -97,12 +98,12 @@ impl VersionedMap {
             let added = self.leases.grant(id, ttl_ms, ends_at);
             added.map_err(|_| damage_error("a lease is there twice"))?;
         }
-        let records = self.current.from(b"").map(|held| &held.record);
-        for record in records.filter(|record| record.lease() != 0) {
+        let records = self.current.from(b"").map(|entry| &entry.record);
+        for record in records.filter(|record| record.lease() != NO_LEASE) {
             if self.leases.get(record.lease()).is_none() {
                 return Err(damage_error("a lease is missing"));
             }
-            self.leases.move_key(record.key(), 0, record.lease());
+            self.leases.move_key(record.key(), NO_LEASE, record.lease());
         }
         Ok(())
     }
@@ -143,14 +144,14 @@ impl VersionedMap {
             return Err(damage_error("a revision of the map is missing"));
         }
 
-        // One pass checks and adds a change, because each visit of its records waits for memory.
+        // Each change is checked and added in one pass, because a second pass would miss the CPU cache again.
         let checked = changes.into_iter().map(|change| self.check_change(change));
         self.history = ChangeHistory::of_changes(checked, deleted)?;
 
         // A key without a change in the history must be older than the history.
         let mut unchanged =
-            self.current.from(b"").filter(|held| held.change == ChangeId::default());
-        if unchanged.any(|held| held.record.mod_revision() > self.oldest) {
+            self.current.from(b"").filter(|entry| entry.change == ChangeId::default());
+        if unchanged.any(|entry| entry.record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
         }
         Ok(())
@@ -167,11 +168,11 @@ impl VersionedMap {
         let key = before.key();
         let id = ChangeId(changes.len() as u64 + 1);
         let (record, previous) = match self.current.get_mut(key) {
-            Some(held) => (held.record.clone(), std::mem::replace(&mut held.change, id)),
+            Some(entry) => (entry.record.clone(), std::mem::replace(&mut entry.change, id)),
             None => {
                 let record = Record::deleted(key, revision);
-                let held = deleted.put(key, |_| LeafRecord::new(record.clone(), id));
-                (record, held.map_or_else(ChangeId::default, |held| held.change))
+                let entry = deleted.put(key, |_| LeafRecord::new(record.clone(), id));
+                (record, entry.map_or_else(ChangeId::default, |entry| entry.change))
             }
         };
         let before = (!before.is_deleted()).then_some(before);

@@ -38,7 +38,7 @@ impl Store {
         let mut map = VersionedMap {
             revision: old.revision,
             oldest: old.revision,
-            released: old.revision,
+            released_through: old.revision,
             ..VersionedMap::default()
         };
         for (id, lease) in old.leases.iter() {

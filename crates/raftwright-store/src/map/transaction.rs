@@ -8,8 +8,9 @@ use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
 use super::read::Budget;
+use super::record::NO_LEASE;
 use super::tree::LeafRecord;
-use super::{RECORD_BYTES, Record, VersionedMap};
+use super::{RECORD_BYTES, Record, RecordMeta, VersionedMap};
 
 /// A transaction whose conditions were evaluated.
 struct TxnPlan<'a> {
@@ -87,7 +88,7 @@ impl VersionedMap {
         } else {
             0
         };
-        if lease.is_some_and(|lease| lease != 0 && self.leases.get(lease).is_none()) {
+        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
             return Err(Refusal::LeaseNotFound);
         }
         Ok(RECORD_BYTES + key.len() + value.map_or(old_length, Bytes::len))
@@ -99,7 +100,7 @@ impl VersionedMap {
         for op in plan.ops {
             done.push(match op {
                 Op::Put(key, value) => {
-                    self.put(key, Some(value), Some(0));
+                    self.put(key, Some(value), Some(NO_LEASE));
                     Done::Put
                 }
                 Op::Update { key, value, lease } => {
@@ -119,7 +120,7 @@ impl VersionedMap {
 
     /// Applies a transaction that is a single put within the limits. Returns the new revision.
     pub(crate) fn apply_put(&mut self, key: &[u8], value: &[u8]) -> u64 {
-        self.put(key, Some(value), Some(0));
+        self.put(key, Some(value), Some(NO_LEASE));
         self.commit_changes();
         self.revision
     }
@@ -128,24 +129,25 @@ impl VersionedMap {
     fn put(&mut self, key: &[u8], value: Option<&[u8]>, lease: Option<u64>) {
         let revision = self.revision + 1;
         let change = self.history.next_id();
-        let mut made = None;
+        let mut new_record = None;
         let before = self.current.put(key, |old| {
             let (created, version) =
                 old.map_or((revision, 1), |old| (old.created, old.version + 1));
             // The old record is probably not in the processor's cache, so it is read only if necessary.
             let old = old.map(|old| &old.record);
-            let lease = lease.unwrap_or_else(|| old.map_or(0, Record::lease));
+            let lease = lease.unwrap_or_else(|| old.map_or(NO_LEASE, Record::lease));
             let value = value.unwrap_or_else(|| old.map(Record::value).unwrap_or_default());
-            let numbers = [created, revision, version, lease];
-            let record = Record::new(&mut self.scratch, key, value, numbers);
-            made = Some(record.clone());
+            let meta =
+                RecordMeta { create_revision: created, mod_revision: revision, version, lease };
+            let record = Record::new(&mut self.scratch, key, value, meta);
+            new_record = Some(record.clone());
             LeafRecord { record, created, version, change }
         });
-        let record = made.expect("the tree stores each put");
+        let record = new_record.expect("the tree stores each put");
 
         let replaced = before.as_ref().map(|old| &old.record);
         if !self.leases.is_empty() {
-            self.leases.move_key(key, replaced.map_or(0, Record::lease), record.lease());
+            self.leases.move_key(key, replaced.map_or(NO_LEASE, Record::lease), record.lease());
         }
         self.bytes += record.size();
         self.subtract_bytes(replaced.map_or(0, Record::size));
@@ -154,15 +156,15 @@ impl VersionedMap {
 
     /// Deletes keys. Returns their number.
     pub(super) fn delete(&mut self, keys: &Keys) -> u64 {
-        let gone: Vec<Record> = self.current_records(keys).cloned().collect();
-        for old in &gone {
+        let deleted: Vec<Record> = self.current_records(keys).cloned().collect();
+        for old in &deleted {
             let record = Record::deleted(old.key(), self.revision + 1);
             let before = self.current.remove(old.key());
-            self.leases.move_key(old.key(), old.lease(), 0);
+            self.leases.move_key(old.key(), old.lease(), NO_LEASE);
             self.subtract_bytes(old.size());
             self.history.push(record, before);
         }
-        gone.len() as u64
+        deleted.len() as u64
     }
 }
 

@@ -9,8 +9,9 @@ use crate::Store;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys};
 
 use super::history::ChangeId;
+use super::record::NO_LEASE;
 use super::tree::LeafRecord;
-use super::{KeyChange, MapView, Record, VersionedMap};
+use super::{KeyChange, MapView, Record, RecordMeta, VersionedMap};
 
 /// Highest revision from which a map continues. It leaves room for changes and restores.
 const REVISION_MAX: u64 = 1 << 60;
@@ -23,7 +24,7 @@ static ALL: Keys = Keys::From(Bytes::new());
 impl MapView {
     /// Returns all changes in the history.
     pub(super) fn changes(&self) -> impl Iterator<Item = &KeyChange> {
-        self.history.of(&ALL, self.oldest, u64::MAX)
+        self.history.changes_between(&ALL, self.oldest, u64::MAX)
     }
 
     /// Returns the records that only the history keeps: replaced ones, and deletions.
@@ -91,19 +92,18 @@ impl MapImport {
         Ok(())
     }
 
-    /// Adds a change. The numbers are the revisions that created and changed the key, its version, and its lease.
-    /// A deletion has only the second.
+    /// Adds a put, or a [deletion](RecordMeta::deleted_at).
     ///
     /// # Errors
     /// The change cannot follow those before it, or is above a limit.
-    pub fn add_change(&mut self, key: &[u8], value: &[u8], numbers: [u64; 4]) -> io::Result<()> {
-        let record = Record::new(&mut self.store.map.scratch, key, value, numbers);
+    pub fn add_change(&mut self, key: &[u8], value: &[u8], meta: RecordMeta) -> io::Result<()> {
+        let record = Record::new(&mut self.store.map.scratch, key, value, meta);
         self.add_record(record)
     }
 
     /// Adds a change for a standby, which learns the time of its lease later.
     pub(crate) fn add_copy(&mut self, record: Record) -> io::Result<()> {
-        self.store.map.expect_lease(record.lease());
+        self.store.map.ensure_lease(record.lease());
         self.add_record(record)
     }
 
@@ -115,7 +115,7 @@ impl MapImport {
 
         let deletion = map.history.deleted.get(record.key());
         if before.or(deletion).is_some_and(|last| last.mod_revision() == revision) {
-            // Nested transactions of etcd can change a key twice. The history has no form for that.
+            // Nested transactions of etcd can change a key twice. The history cannot represent that.
             self.oldest = self.oldest.max(revision);
         }
         map.copy_change(record, revision > self.oldest);
@@ -133,15 +133,15 @@ impl MapImport {
     /// The lease of a key is missing.
     pub fn finish(mut self) -> io::Result<Store> {
         let map = &mut self.store.map;
-        let mut records = map.current.from(b"").map(|held| &held.record);
+        let mut records = map.current.from(b"").map(|entry| &entry.record);
         if let Some(record) =
-            records.find(|one| one.lease() != 0 && map.leases.get(one.lease()).is_none())
+            records.find(|one| one.lease() != NO_LEASE && map.leases.get(one.lease()).is_none())
         {
             return Err(key_error(ErrorKind::InvalidData, record, "has a lease that is missing"));
         }
         // This is refused if there is nothing to compact.
         map.compact(self.oldest.min(map.revision));
-        map.released = map.oldest;
+        map.released_through = map.oldest;
         Ok(self.store)
     }
 }
@@ -184,11 +184,11 @@ impl VersionedMap {
         }
 
         for record in records {
-            self.expect_lease(record.lease());
+            self.ensure_lease(record.lease());
             self.copy_change(record.clone(), true);
         }
         if changed.len() < records.len() {
-            // As in an import, the history has no form for a key that changes twice.
+            // As in an import, the history cannot represent a key that changes twice.
             self.compact(self.revision);
         }
         Ok(())
@@ -205,7 +205,11 @@ impl VersionedMap {
         };
 
         let replaced = before.as_ref().map(|old| &old.record);
-        self.leases.move_key(record.key(), replaced.map_or(0, Record::lease), record.lease());
+        self.leases.move_key(
+            record.key(),
+            replaced.map_or(NO_LEASE, Record::lease),
+            record.lease(),
+        );
         self.subtract_bytes(replaced.map_or(0, Record::size));
 
         // An import and a rewind also add records that are older than the map.
@@ -216,7 +220,7 @@ impl VersionedMap {
     }
 
     /// Creates a lease of unknown time, unless it exists.
-    fn expect_lease(&mut self, id: u64) {
+    fn ensure_lease(&mut self, id: u64) {
         if id != 0 {
             let _exists = self.leases.grant(id, 0, 0);
         }

@@ -84,11 +84,11 @@ impl Tree {
 
     /// Returns the record of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
-        self.get_held(key).map(|held| &held.record)
+        self.get_leaf_record(key).map(|entry| &entry.record)
     }
 
     /// Returns the record of a key, with its numbers.
-    pub(crate) fn get_held(&self, key: &[u8]) -> Option<&LeafRecord> {
+    pub(crate) fn get_leaf_record(&self, key: &[u8]) -> Option<&LeafRecord> {
         let mut node = &*self.root;
         loop {
             match node {
@@ -123,7 +123,7 @@ impl Tree {
     /// Returns the number of records with these keys.
     pub(crate) fn count(&self, keys: &Keys) -> usize {
         match keys {
-            Keys::One(key) => usize::from(self.get_held(key).is_some()),
+            Keys::One(key) => usize::from(self.get_leaf_record(key).is_some()),
             Keys::From(from) => self.len - self.rank(from),
             Keys::Between(from, end) => self.rank(end).saturating_sub(self.rank(from)),
         }
@@ -173,7 +173,7 @@ impl Tree {
     /// Removes the record of a key. Returns it, if there was one.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<LeafRecord> {
         // Without this check, removing a missing key would copy nodes.
-        self.get_held(key)?;
+        self.get_leaf_record(key)?;
         let removed = Arc::make_mut(&mut self.root).remove(key)?;
         self.len -= 1;
         while let TreeNode::Inner(branches) = &*self.root
@@ -320,8 +320,8 @@ impl<'a> Iterator for Iter<'a> {
 
     fn next(&mut self) -> Option<&'a LeafRecord> {
         loop {
-            if let Some(held) = self.leaf.next() {
-                return Some(held);
+            if let Some(entry) = self.leaf.next() {
+                return Some(entry);
             }
             let branches = self.above.last_mut()?;
             match branches.next() {

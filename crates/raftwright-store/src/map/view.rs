@@ -72,7 +72,7 @@ impl ReadView {
     ) -> Result<Box<dyn Iterator<Item = Option<&'a Record>> + Send + 'a>, Refusal> {
         match &self.history {
             _ if revision == 0 || revision == self.revision => {
-                Ok(Box::new(self.current.select(keys).map(|held| Some(&held.record))))
+                Ok(Box::new(self.current.select(keys).map(|entry| Some(&entry.record))))
             }
             _ if revision > self.revision => Err(Refusal::Future { revision: self.revision }),
             Some(history) if revision >= self.oldest => {

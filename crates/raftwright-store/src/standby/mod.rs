@@ -8,6 +8,7 @@ mod step;
 
 pub(crate) use state::Staged;
 pub use state::{
-    OldAddress, Phase, REQUEST_MS, Reimport, Standby, UNKNOWN_TTL_MS, WAYS_ON, stage_record,
+    DIVERGENCE_ADVICE, OldAddress, Phase, REQUEST_MS, Reimport, Standby, UNKNOWN_TTL_MS,
+    stage_record,
 };
 pub use step::{LEASES_MAX, STANDBY_FORMAT, Step};

@@ -8,10 +8,10 @@ use super::Step;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::split_byte_string;
 use crate::retention::RevisionTimes;
-use crate::{Answer, MapImport, Record, Refusal, Store};
+use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
 
 /// What an operator can do about a standby that does not follow a source, because that may have another past.
-pub const WAYS_ON: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
+pub const DIVERGENCE_ADVICE: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
     run: raft take-over --source-lost. Only if the source has the right data, see: raft reimport";
 
 /// Time of a lease that was still unknown when the source was lost, in milliseconds.
@@ -23,7 +23,7 @@ const EPOCHS_PER_MS: u64 = 1 << 16;
 /// Time within which the leader must begin an import that an operator has asked for, in milliseconds.
 pub const REQUEST_MS: u64 = 30_000;
 
-/// Time without a look at the source, and lag, that are a problem, in milliseconds.
+/// Silence of the source, and lag, above which the standby reports a problem, in milliseconds.
 const SILENCE_MS: u64 = 15_000;
 const LAG_MS: u64 = 20_000;
 
@@ -88,13 +88,14 @@ pub struct Standby {
     pub source_revision: u64,
     /// Revision at which the source is fenced, from [`Phase::Stopping`] on.
     pub final_revision: u64,
-    /// Date of the last look at the source.
+    /// Date at which the source last answered.
     pub seen_ms: u64,
     /// The standby has all changes that the source had acknowledged at this date. Before the first import, it is the
     /// date of the beginning.
     pub complete_ms: u64,
-    /// The look whose date will be the next `complete_ms`. Its revision is 0 if there is none.
-    awaited: Observation,
+    /// When the standby reaches this revision, its date becomes `complete_ms`. The revision is 0 if there is no
+    /// target.
+    catch_up_target: Observation,
     /// Cluster time of the last step.
     time_ms: u64,
     /// Number of the last step that has staged bytes.
@@ -155,7 +156,7 @@ impl Standby {
             final_revision: 0,
             seen_ms: 0,
             complete_ms: date_ms,
-            awaited: Observation::default(),
+            catch_up_target: Observation::default(),
             time_ms: 0,
             piece: 0,
             users: Err(String::new()),
@@ -189,7 +190,7 @@ impl Standby {
             _ if self.reimport == Reimport::Running => {
                 "the standby imports its source again, and keeps its old copy until that is complete".into()
             }
-            Some(why) if self.has_diverged => format!("the standby has stopped following: {why}. {WAYS_ON}"),
+            Some(why) if self.has_diverged => format!("the standby has stopped following: {why}. {DIVERGENCE_ADVICE}"),
             Some(why) => why.into(),
             None if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
             None if is_behind => {
@@ -278,7 +279,7 @@ impl Standby {
     }
 
     /// Records that a member has bound an address of the source.
-    fn hold(&mut self, address: &str) {
+    fn mark_address_held(&mut self, address: &str) {
         for old in &mut self.addresses {
             if old.address == address {
                 old.is_held = true;
@@ -317,7 +318,7 @@ impl Standby {
         self.replaced_revisions = self.replaced_revisions.wrapping_add(self.revision);
         self.has_diverged = false;
         self.source_revision = 0;
-        self.awaited = Observation::default();
+        self.catch_up_target = Observation::default();
         self.users = Err(String::new());
     }
 
@@ -325,25 +326,25 @@ impl Standby {
         self.reimport != Reimport::No || self.replaced_revisions != 0
     }
 
-    /// Records a look at the source. Only one is awaited at a time, so that a standby which is always behind still
-    /// reaches one.
-    fn see(&mut self, revision: u64, date_ms: u64) {
+    /// Records that the source had this revision at this date. A pending `catch_up_target` is not moved forward:
+    /// a standby that always lags a little would never reach it.
+    fn record_source_revision(&mut self, revision: u64, date_ms: u64) {
         self.source_revision = self.source_revision.max(revision);
         self.seen_ms = date_ms;
-        if self.awaited.revision == 0 || revision <= self.revision {
-            self.awaited = Observation { revision, date_ms };
+        if self.catch_up_target.revision == 0 || revision <= self.revision {
+            self.catch_up_target = Observation { revision, date_ms };
         }
-        self.reach(self.revision);
+        self.record_copied_revision(self.revision);
     }
 
     /// Records that the map has this revision.
-    fn reach(&mut self, revision: u64) {
+    fn record_copied_revision(&mut self, revision: u64) {
         if self.phase == Phase::Importing {
             return;
         }
-        if (1..=revision).contains(&self.awaited.revision) && !self.has_diverged {
-            self.complete_ms = self.awaited.date_ms;
-            self.awaited = Observation::default();
+        if (1..=revision).contains(&self.catch_up_target.revision) && !self.has_diverged {
+            self.complete_ms = self.catch_up_target.date_ms;
+            self.catch_up_target = Observation::default();
         }
         self.revision = revision;
         self.source_revision = self.source_revision.max(revision);
@@ -362,9 +363,13 @@ impl Standby {
         }
 
         let ids = [self.epoch, self.first_epoch, self.source, self.piece];
-        let revisions =
-            [self.revision, self.source_revision, self.final_revision, self.awaited.revision];
-        let dates = [self.awaited.date_ms, self.seen_ms, self.complete_ms, self.time_ms];
+        let revisions = [
+            self.revision,
+            self.source_revision,
+            self.final_revision,
+            self.catch_up_target.revision,
+        ];
+        let dates = [self.catch_up_target.date_ms, self.seen_ms, self.complete_ms, self.time_ms];
         for number in ids.into_iter().chain(revisions).chain(dates) {
             to.put_u64_le(number);
         }
@@ -405,7 +410,7 @@ impl Standby {
             revision: from.u64()?,
             source_revision: from.u64()?,
             final_revision: from.u64()?,
-            awaited: Observation { revision: from.u64()?, date_ms: from.u64()? },
+            catch_up_target: Observation { revision: from.u64()?, date_ms: from.u64()? },
             seen_ms: from.u64()?,
             complete_ms: from.u64()?,
             time_ms: from.u64()?,
@@ -508,7 +513,7 @@ impl Store {
         let was_replacing = standby.reimport == Reimport::Running;
         self.run_step(&mut standby, step, date_ms);
         if was_replacing && standby.reimport != Reimport::Running {
-            // The upload ends with its permission.
+            // The reimport has ended, so drop the records that were staged for it.
             self.take_staged(&mut standby, 0, Bytes::new());
         }
 
@@ -520,7 +525,7 @@ impl Store {
     fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) {
         match step {
             Step::Begin => {}
-            Step::Seen { revision, date_ms } => standby.see(revision, date_ms),
+            Step::Seen { revision, date_ms } => standby.record_source_revision(revision, date_ms),
             Step::Stage { after, bytes } => {
                 if after == 0 {
                     standby.begin_upload(date_ms);
@@ -537,7 +542,7 @@ impl Store {
             }
             Step::Compact(revision) => _ = self.compact(revision),
             Step::Leases { ttls_ms, .. } => {
-                for [id, ttl_ms] in ttls_ms {
+                for LeaseTtl { id, ttl_ms } in ttls_ms {
                     self.map.copy_lease(id, ttl_ms);
                 }
             }
@@ -549,7 +554,7 @@ impl Store {
             Step::Diverged(why) => standby.diverge(why),
             Step::Fence { epoch } => standby.begin_fencing(epoch),
             Step::Stop { revision, addresses, .. } => standby.begin_stopping(revision, addresses),
-            Step::Hold { address, .. } => standby.hold(&address),
+            Step::Hold { address, .. } => standby.mark_address_held(&address),
             Step::Promote { .. } => self.promote(standby),
             Step::PromoteAlone => {
                 // Clients may have seen revisions of the source that the copy lacks.
@@ -584,7 +589,7 @@ impl Store {
     /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
     fn publish(&mut self, standby: &mut Standby, staged: Staged) {
         let copied = self.copy_new_revisions(staged);
-        standby.reach(self.revision());
+        standby.record_copied_revision(self.revision());
         if let Err(error) = copied {
             standby.diverge(error.to_string());
         }
@@ -630,7 +635,7 @@ impl Store {
             standby.source = source;
             self.revision_times = RevisionTimes::default();
         } else if new.revision() < self.revision() {
-            // It is late: another leader has gone on meanwhile.
+            // The snapshot is stale: another leader has copied newer revisions meanwhile.
             return;
         } else if !self.is_continued_by(&new) {
             standby.diverge("the source has an older state of some key; it was restored".into());
@@ -640,7 +645,7 @@ impl Store {
             return;
         }
         self.map = new.map;
-        standby.reach(self.revision());
+        standby.record_copied_revision(self.revision());
     }
 
     /// Builds the map of a snapshot.
@@ -657,7 +662,7 @@ impl Store {
 
     /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
     fn is_continued_by(&self, newer: &Self) -> bool {
-        let own = self.read_view(u64::MAX);
+        let own = self.newest_view();
         let newer = newer.map_view();
         let mut unchanged =
             newer.records().filter(|record| record.mod_revision() <= own.revision());

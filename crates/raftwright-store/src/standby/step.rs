@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::{BufMut, Bytes};
 
+use crate::command::answer::LeaseTtl;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 
@@ -35,7 +36,7 @@ pub enum Step {
     /// Removes the history up to a revision.
     Compact(u64),
     /// Sets the time of leases in milliseconds, by id. 0 removes a lease that has no keys.
-    Leases { epoch: u64, ttls_ms: Vec<[u64; 2]> },
+    Leases { epoch: u64, ttls_ms: Vec<LeaseTtl> },
     /// Sets [`Standby::users`](super::Standby::users).
     Users(Result<u64, String>),
     /// Says why following is interrupted. It ends a [`Step::Reimport`].
@@ -84,7 +85,8 @@ impl Step {
             }
             Self::Compact(revision) => (5, &[*revision], b""),
             Self::Leases { epoch, ttls_ms } => {
-                (6, &[&[*epoch], ttls_ms.as_flattened()].concat(), b"")
+                let pairs = ttls_ms.iter().flat_map(|lease| [lease.id, lease.ttl_ms]);
+                (6, &Vec::from_iter([*epoch].into_iter().chain(pairs)), b"")
             }
             Self::Users(Ok(version)) => (7, &[*version], b""),
             Self::Users(Err(why)) => (7, &[], why.as_bytes()),
@@ -123,7 +125,9 @@ impl Step {
             (4, &[after, source, compacted], _) => Self::Import { after, source, compacted, bytes },
             (5, &[revision], true) => Self::Compact(revision),
             (6, [epoch, pairs @ ..], true) if pairs.len() % 2 == 0 => {
-                Self::Leases { epoch: *epoch, ttls_ms: pairs.as_chunks().0.into() }
+                let leases =
+                    pairs.as_chunks().0.iter().map(|&[id, ttl_ms]| LeaseTtl { id, ttl_ms });
+                Self::Leases { epoch: *epoch, ttls_ms: leases.collect() }
             }
             (7, &[version], true) => Self::Users(Ok(version)),
             (7, [], _) => Self::Users(Err(text()?)),

@@ -51,7 +51,7 @@ impl Watch {
     ///
     /// # Errors
     /// Returns the answer if it is not about changes. The watch is then unchanged.
-    pub fn take(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
+    pub fn handle_answer(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
         let (revision, through, events) = match answer {
             Answer::Events { revision, through, events } => (revision, through, events),
             Answer::SomeEvents(events) => {

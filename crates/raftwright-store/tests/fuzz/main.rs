@@ -11,7 +11,9 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use raftwright_server::{Index, Queries, StateMachine};
 use raftwright_store::standby::Step;
-use raftwright_store::{Answer, Command, Keys, Query, Range, Record, Refusal, Store, message};
+use raftwright_store::{
+    Answer, Command, Keys, LeaseTtl, Query, Range, Record, RecordMeta, Refusal, Store, message,
+};
 
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
@@ -46,7 +48,8 @@ fn old() -> Store {
 
 /// Each kind of step, in an order in which a standby accepts most of them.
 fn steps() -> Vec<Bytes> {
-    let record = Record::checked(b"k", b"v", [2, 2, 1, 5]).expect("a record");
+    let record = Record::checked(b"k", b"v", RecordMeta { lease: 5, ..RecordMeta::created_at(2) })
+        .expect("a record");
     let length = (record.as_bytes().len() as u32).to_le_bytes();
     let bytes = Bytes::from([&length, record.as_bytes()].concat());
     let steps = [
@@ -57,7 +60,10 @@ fn steps() -> Vec<Bytes> {
         Step::Seen { revision: 2, date_ms: 1000 },
         Step::Publish { after: 0, bytes },
         Step::Compact(2),
-        Step::Leases { epoch: 1, ttls_ms: vec![[5, 9000], [6, 0]] },
+        Step::Leases {
+            epoch: 1,
+            ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 9000 }, LeaseTtl { id: 6, ttl_ms: 0 }],
+        },
         Step::Users(Ok(3)),
         Step::Problem("why".into()),
         Step::Lifted { epoch: 1 },

@@ -5,7 +5,9 @@ use raftwright_server::{
     Admission, Entry, Index, LogId, Maintenance, NotAdmitted, Output, Queries, StateMachine,
 };
 use raftwright_store::standby::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
-use raftwright_store::{Answer, Command, Keys, Limits, Record, Refusal, Store, Txn, message};
+use raftwright_store::{
+    Answer, Command, Keys, LeaseTtl, Limits, Record, RecordMeta, Refusal, Store, Txn, message,
+};
 use raftwright_testkit::fuzz::hex;
 
 use crate::support::{apply, saved};
@@ -18,8 +20,9 @@ const EPOCH: u64 = 1;
 type Change = (&'static str, [u64; 4]);
 
 fn encode(changes: &[Change]) -> Bytes {
-    let piece = |(key, numbers): &Change| {
-        let record = Record::checked(key.as_bytes(), b"", *numbers).expect("a record");
+    let piece = |&(key, [create_revision, mod_revision, version, lease]): &Change| {
+        let meta = RecordMeta { create_revision, mod_revision, version, lease };
+        let record = Record::checked(key.as_bytes(), b"", meta).expect("a record");
         [&(record.as_bytes().len() as u32).to_le_bytes(), record.as_bytes()].concat()
     };
     changes.iter().flat_map(piece).collect()
@@ -170,7 +173,7 @@ const REPLACE: Step =
 
 #[test]
 fn a_new_import_replaces_everything_but_only_at_its_end() {
-    let lease = Step::Leases { epoch: EPOCH, ttls_ms: vec![[5, 10]] };
+    let lease = Step::Leases { epoch: EPOCH, ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 10 }] };
     let mut store = following(&[lease, Step::Diverged("wiped".into())]);
     let version = store.version(Index(0));
     for step in [REIMPORT, UPLOAD, REPLACE] {
@@ -226,7 +229,7 @@ fn a_standby_that_gets_answers_but_no_revisions_has_a_problem() {
 #[test]
 fn a_late_import_changes_nothing() {
     let history = [("a", [2, 2, 1, 0]), ("b", [3, 3, 1, 5]), ("b", [0, 4, 0, 0])];
-    let ended = Step::Leases { epoch: EPOCH, ttls_ms: vec![[5, 0]] };
+    let ended = Step::Leases { epoch: EPOCH, ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 0 }] };
     for late in [&history[..2], &history] {
         let store = following(&[publish(&history), ended.clone(), import(SOURCE, 1, late)]);
         assert_eq!((store.revision(), store.lease_count(), state(&store).trouble()), (4, 0, None));
@@ -280,7 +283,8 @@ fn a_standby_and_a_fenced_store_refuse_all_changes() {
         run(&mut fenced, command);
     }
     run(&mut fenced, fence(1, false));
-    let mut standby = following(&[Step::Leases { epoch: EPOCH, ttls_ms: vec![[5, 10]] }]);
+    let mut standby =
+        following(&[Step::Leases { epoch: EPOCH, ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 10 }] }]);
     for (store, why) in [(&mut fenced, Refusal::Fenced), (&mut standby, Refusal::Standby)] {
         let (put, delete) = (Txn::put("a", "").into(), Txn::delete(Keys::prefix("")).into());
         let grant = Command::GrantLease { id: 6, ttl_ms: 10 };
@@ -324,7 +328,7 @@ fn steps_and_snapshots_have_the_bytes_of_the_first_release() {
         Step::Users(Ok(5)),
         Step::Seen { revision: 3, date_ms: 900 },
         publish(&[("b", [3, 3, 1, 8])]),
-        Step::Leases { epoch: EPOCH, ttls_ms: vec![[8, 6000]] },
+        Step::Leases { epoch: EPOCH, ttls_ms: vec![LeaseTtl { id: 8, ttl_ms: 6000 }] },
         Step::Compact(2),
         FENCE,
     ];

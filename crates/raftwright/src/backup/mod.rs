@@ -57,7 +57,7 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    fn of(initial_members: &InitialMembers, at: LogId, dir: PathBuf) -> Self {
+    fn from_members(initial_members: &InitialMembers, at: LogId, dir: PathBuf) -> Self {
         let me = initial_members.me();
         Self {
             id: me.cluster,
@@ -82,7 +82,7 @@ impl Builder {
     }
 
     /// Returns the data directory with its own name and its parent, which a path such as `.` lacks.
-    fn whole_dir(&self) -> PathBuf {
+    fn canonical_dir(&self) -> PathBuf {
         self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone())
     }
 

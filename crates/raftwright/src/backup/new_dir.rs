@@ -24,7 +24,7 @@ pub(super) struct NewDataDir<'a> {
 impl<'a> NewDataDir<'a> {
     /// Creates the directory, with the state of `machine`. If root does this, it belongs to the owner of the final
     /// path, or else of its parent.
-    pub(super) fn make(
+    pub(super) fn create(
         new: &'a NewCluster,
         members: &InitialMembers,
         machine: &Machine,
@@ -32,21 +32,21 @@ impl<'a> NewDataDir<'a> {
         state: FirstState<'_>,
     ) -> Result<Self, Failure> {
         let temporary = path_beside(&new.dir, &format!("making-{}", rand::random::<u32>()));
-        let made = Self { temporary, path: &new.dir };
+        let new_dir = Self { temporary, path: &new.dir };
         let failed = |error| Failure::of_directory("create", &new.dir, &error);
-        let disk = RealDisk::open(&made.temporary).map_err(failed)?;
-        let _as_owner = AsOwner::of(made.path, Some(&made.temporary)).map_err(failed)?;
+        let disk = RealDisk::open(&new_dir.temporary).map_err(failed)?;
+        let _as_owner = AsOwner::of(new_dir.path, Some(&new_dir.temporary)).map_err(failed)?;
 
-        // The rename would fail, after a recovery has changed the database.
+        // A mount point cannot be renamed. Fail now, before a recovery changes the database.
         let device = |path: &Path| Some(path.metadata().ok()?.dev());
-        if device(made.path).is_some_and(|own| Some(own) != device(&made.temporary)) {
+        if device(new_dir.path).is_some_and(|own| Some(own) != device(&new_dir.temporary)) {
             let why = io::Error::other("it is a mount point; use a directory below it");
-            return Err(Failure::of_directory("replace", made.path, &why));
+            return Err(Failure::of_directory("replace", new_dir.path, &why));
         }
 
         let holder = LockHolder { pid: process::id(), address: new.address.clone() };
         create_member_directory(Arc::new(disk), holder, members, machine, new.at, term, state)?;
-        Ok(made)
+        Ok(new_dir)
     }
 
     /// Gives the directory its final path, where there must be nothing but an empty one.
@@ -63,10 +63,11 @@ impl<'a> NewDataDir<'a> {
         exchange(&self.temporary, path).map_err(failed)?;
         // From here on this is the only copy of the old data, and must never be removed.
         let old = mem::take(&mut self.temporary);
-        let kept = free_path_for_old_dir(path);
-        let kept = if fs::rename(&old, &kept).is_ok() { kept } else { old };
+        let old_data_path = free_path_for_old_dir(path);
+        let old_data_path =
+            if fs::rename(&old, &old_data_path).is_ok() { old_data_path } else { old };
         sync_parent(path).map_err(failed)?;
-        Ok(kept)
+        Ok(old_data_path)
     }
 }
 

@@ -18,22 +18,26 @@ pub struct AsOwner {
 
 impl AsOwner {
     /// Acts as the owner of `path`, or of the nearest directory above it that exists. That user first gets the
-    /// directory `gift`. Does nothing unless this process is root, and the owner is not.
+    /// directory `dir_to_chown`. Does nothing unless this process is root, and the owner is not.
     ///
     /// # Errors
     /// The system refuses the change.
-    pub fn of(path: &Path, gift: Option<&Path>) -> io::Result<Option<Self>> {
+    pub fn of(path: &Path, dir_to_chown: Option<&Path>) -> io::Result<Option<Self>> {
         let found = std::path::absolute(path)?.ancestors().find_map(|path| path.metadata().ok());
-        let Some(owned) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
+        let Some(metadata) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
             return Ok(None);
         };
-        if let Some(gift) = gift {
+        if let Some(dir_to_chown) = dir_to_chown {
             let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            fchown(open(gift, flags, Mode::empty())?, Some(owned.uid()), Some(owned.gid()))?;
+            fchown(
+                open(dir_to_chown, flags, Mode::empty())?,
+                Some(metadata.uid()),
+                Some(metadata.gid()),
+            )?;
         }
         let acting = Self { group: getegid() };
-        setegid(Gid::from_raw(owned.gid()))?;
-        seteuid(Uid::from_raw(owned.uid()))?;
+        setegid(Gid::from_raw(metadata.gid()))?;
+        seteuid(Uid::from_raw(metadata.uid()))?;
         Ok(Some(acting))
     }
 }

@@ -90,7 +90,7 @@ impl Builder {
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<Recovery, Failure> {
         stopping::wait_for(&self.dir);
-        let dir = self.whole_dir();
+        let dir = self.canonical_dir();
         let (locked, _as_owner) = lock_member_dir(&dir, state.name())?;
         let absent =
             || Failure::new(FailureClass::NotFound, format!("{}: no member", dir.display()));
@@ -110,7 +110,7 @@ impl Builder {
         let others = membership.members.iter();
         let others = others.filter(|(id, _)| **id != old.id && membership.voters.contains(id));
         Ok(Recovery {
-            new: NewCluster::of(&initial_members, at, dir),
+            new: NewCluster::from_members(&initial_members, at, dir),
             old_id: old.cluster,
             other_voters: others.map(|(_, member)| member.address.clone()).collect(),
             committed: inspection.log.commit_hint,
@@ -156,7 +156,8 @@ impl Recovery {
             );
             return Err(Failure::new(FailureClass::Refused, what));
         }
-        NewDataDir::make(new, initial_members, machine, *term, FirstState::Snapshot)?.replace_old()
+        NewDataDir::create(new, initial_members, machine, *term, FirstState::Snapshot)?
+            .replace_old()
     }
 }
 

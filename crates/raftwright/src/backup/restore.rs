@@ -141,7 +141,7 @@ impl Builder {
         let is_needed =
             |file: &PathBuf| all.len() == 1 && self.security.secret.is_empty() && !file.exists();
         let secret_file = self.security.secret_file.clone().filter(is_needed);
-        let dir = self.whole_dir();
+        let dir = self.canonical_dir();
         check_unused(&dir)?;
 
         let own = own.to_string();
@@ -149,7 +149,7 @@ impl Builder {
         Ok(move |machine, origin: Origin| {
             let initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
-            let new = NewCluster::of(&initial_members, origin.at, dir);
+            let new = NewCluster::from_members(&initial_members, origin.at, dir);
             Ok(Restore { new, initial_members, machine, source: None, secret_file })
         })
     }
@@ -177,13 +177,13 @@ impl Restore {
         // It is opened now, because the owner of the directory may have no access to it.
         let mut source = source.as_ref().map(SnapshotReader::contents).transpose()?;
         let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
-        let made = NewDataDir::make(&new, &initial_members, &machine, new.at.term, state)?;
+        let new_dir = NewDataDir::create(&new, &initial_members, &machine, new.at.term, state)?;
         if let Some(file) = secret_file {
             let failed = |error| file_failure("create", &file, error);
             let _as_owner = AsOwner::of(&new.dir, None).map_err(failed)?;
             Secret::create_file(&file).map_err(failed)?;
         }
-        made.put_in_place()?;
+        new_dir.put_in_place()?;
         Ok(new)
     }
 }

@@ -47,7 +47,7 @@ fn save(
 ) -> Result<Option<Saved>, Failure> {
     // Two calls for the same file would share its temporary name.
     static SAVING: Mutex<()> = Mutex::new(());
-    let _alone = lock(&SAVING);
+    let _guard = lock(&SAVING);
     let (disk, name) = open_target(file, overwrite)?;
     let saved = snapshots.save(&disk, name, progress)?;
     Ok(saved.map(|(at, faults)| Saved {
@@ -84,11 +84,11 @@ impl<M: StateMachine> Node<M> {
 /// Saves a snapshot that contains the entry `at`.
 fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId, Failure> {
     // The node does not remove an open snapshot.
-    let _kept = snapshots.open(at);
+    let _open_snapshot = snapshots.open(at);
     let why = match save(snapshots, file, false, &mut |_| {})? {
         Some(saved) if saved.at.index >= at.index => return Ok(saved.at),
         Some(older) => {
-            // Its name would promise writes that it lacks.
+            // Remove the file: it would pass for a backup, but lacks acknowledged writes.
             drop(fs::remove_file(file));
             older.skipped.join("; ")
         }

@@ -7,7 +7,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// Returns how many of `files` descriptors are kept free of connections. The log needs two for each segment, so that of
 /// a large store needs hundreds. Snapshots and dials need some.
-pub(super) fn kept_files(files: usize) -> usize {
+pub(super) fn reserved_files(files: usize) -> usize {
     (files / 16).max(128)
 }
 

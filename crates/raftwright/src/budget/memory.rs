@@ -37,8 +37,8 @@ pub struct Charge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OverBudget {
-    held: usize,
-    wanted: usize,
+    held_bytes: usize,
+    requested_bytes: usize,
     /// Bytes of the whole budget; `None` if the limit for unauthenticated connections applies.
     budget: Option<usize>,
 }
@@ -89,19 +89,23 @@ impl Account {
 
     /// Checks that the account may hold more. Threads that check at the same time may all pass, but each for at most
     /// half of what is free.
-    fn check(&self, wanted: usize) -> Result<(), OverBudget> {
-        let held = self.bytes.load(Ordering::Relaxed);
+    fn check(&self, requested_bytes: usize) -> Result<(), OverBudget> {
+        let held_bytes = self.bytes.load(Ordering::Relaxed);
         let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());
-        let total = held.saturating_add(wanted);
+        let total = held_bytes.saturating_add(requested_bytes);
         if !self.is_authenticated() && total > UNAUTHENTICATED_BYTES_MAX {
-            return Err(OverBudget { held, wanted, budget: None });
+            return Err(OverBudget { held_bytes, requested_bytes, budget: None });
         }
 
-        let has_reserve = wanted <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
+        let has_reserve = requested_bytes <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
         let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
-        let share = free.saturating_sub(wanted);
+        let share = free.saturating_sub(requested_bytes);
         if total > share + reserve {
-            return Err(OverBudget { held, wanted, budget: Some(self.budget.bytes_max) });
+            return Err(OverBudget {
+                held_bytes,
+                requested_bytes,
+                budget: Some(self.budget.bytes_max),
+            });
         }
         Ok(())
     }
@@ -136,7 +140,7 @@ impl Charge {
 
     /// Changes the number of bytes without a check, for memory that is taken already and has another bound.
     pub fn set(&mut self, bytes: usize) {
-        // The sums wrap around for a smaller charge.
+        // If the charge shrinks, the difference wraps around, and adding it lowers the sums.
         let more = bytes.wrapping_sub(self.bytes);
         self.bytes = bytes;
         if more != 0 {
@@ -162,9 +166,9 @@ impl OverBudget {
 
 impl fmt::Display for OverBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let held = self.held >> 10;
-        let wanted = self.wanted.div_ceil(1024);
-        write!(f, "this connection holds {held} KiB and needs {wanted} KiB more, ")?;
+        let held_kib = self.held_bytes >> 10;
+        let requested_kib = self.requested_bytes.div_ceil(1024);
+        write!(f, "this connection holds {held_kib} KiB and needs {requested_kib} KiB more, ")?;
         match self.budget {
             Some(bytes) => write!(f, "above its share of the {} MiB for clients", bytes >> 20),
             None => {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::limits::kept_files;
+use super::limits::reserved_files;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
@@ -81,7 +81,7 @@ impl Budget {
         bytes: usize,
     ) -> Option<ConnectionPermit> {
         // The system assigns the lowest free number, so all lower ones are in use.
-        if socket.as_raw_fd() as usize + kept_files(self.files) >= self.files {
+        if socket.as_raw_fd() as usize + reserved_files(self.files) >= self.files {
             return None;
         }
         let _permit = self.wait_for_permit().await;
@@ -122,12 +122,13 @@ impl Budget {
         if let Ok(permit) = Arc::clone(&self.unauthenticated_permits).try_acquire_owned() {
             return Some(permit);
         }
-        // It keeps its position in the queue. The semaphore is never closed.
+        // Reuse one future across timeouts, to keep its place in the queue. The semaphore is never
+        // closed.
         let mut permit = Box::pin(Arc::clone(&self.unauthenticated_permits).acquire_owned());
         let grace = GRACE_PER_PERMIT * self.unauthenticated_max as u32;
         loop {
-            let again = lock(&self.connections).displace_oldest(Instant::now(), grace);
-            if let Ok(permit) = timeout_at(again, &mut permit).await {
+            let retry_at = lock(&self.connections).displace_oldest(Instant::now(), grace);
+            if let Ok(permit) = timeout_at(retry_at, &mut permit).await {
                 return permit.ok();
             }
         }
@@ -170,8 +171,9 @@ impl Connections {
 
     /// Returns `true` if the connection may get the permit of a client. All connections may take half of the memory.
     fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
-        let kept = kept_files(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
-        let files = budget.files.saturating_sub(kept);
+        let unavailable_files =
+            reserved_files(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
+        let files = budget.files.saturating_sub(unavailable_files);
         let by_memory =
             (budget.bytes_max / 2).saturating_sub(self.client_bytes) / permit.bytes.max(1);
         let free = files.saturating_sub(self.client_count).min(by_memory);
@@ -212,7 +214,7 @@ impl ConnectionPermit {
     /// Completes when the connection must be closed at once, because a newer one waits for its permit.
     pub async fn displaced(&self) {
         if self.is_displaced.clone().wait_for(|is_displaced| *is_displaced).await.is_err() {
-            // It is authenticated now.
+            // The sender was dropped on authentication, so this connection is never displaced.
             std::future::pending().await
         }
     }

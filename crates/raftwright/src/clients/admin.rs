@@ -45,7 +45,9 @@ pub struct Admin {
     pub(crate) user: UserId,
     /// Number of the client at the node's own server.
     pub(crate) client: u64,
+    /// An error with an unknown outcome carries a token for [`Self::result`].
     pub(crate) wants_token: bool,
+    /// The remote client, if this handle relays requests from a tunnel.
     pub(crate) relayed_for: Option<ClientId>,
 }
 

@@ -1,7 +1,8 @@
 //! The way of an operation from its caller to the event loop, and of its result back.
 //!
-//! Each crossing may wake a thread. So a thread with many callers collects their operations, and gets their results
-//! together. The reads that one client has begun for a batch share one barrier.
+//! Each message between a caller and the event loop may wake a thread. So a thread with many
+//! callers sends their operations in batches, and gets their results in batches. Consecutive equal
+//! read barriers of one client are merged into one.
 
 use std::mem;
 use std::sync::{Arc, Mutex};
@@ -83,7 +84,7 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
 
 /// Passes the calls of this thread to `send` in batches, and the results to their callers. A runtime with one thread
 /// runs this after all tasks that were ready before. It ends with the last handle that can make a call.
-pub(crate) async fn carry(
+pub(crate) async fn forward_batches(
     mut calls: mpsc::UnboundedReceiver<Call>,
     send: impl Fn(Vec<Call>, Arc<Inbox>),
 ) {
@@ -120,7 +121,8 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
                 if sharers.len() < SHARERS_MAX && may_share(&first.operation, &next.operation) =>
             {
                 if sharers.is_empty() {
-                    // The first caller must not cancel the barrier of the others.
+                    // Use a new id, so that a cancellation by the first caller does not affect the
+                    // others.
                     first.operation.id = next_id();
                 }
                 first.operation.sharers += 1;
@@ -133,10 +135,10 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
 }
 
 fn may_share(first: &Operation, next: &Operation) -> bool {
-    let terms = |of: &Operation| (of.client, of.user, of.timeout);
+    let sharing_key = |of: &Operation| (of.client, of.user, of.timeout);
     matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
         && first.relayed_for.or(next.relayed_for).is_none()
-        && terms(first) == terms(next)
+        && sharing_key(first) == sharing_key(next)
         && first.op == next.op
 }
 

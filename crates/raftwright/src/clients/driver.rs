@@ -55,9 +55,13 @@ pub(crate) struct Driver {
     security: Arc<Security>,
     notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
     submissions: mpsc::UnboundedReceiver<Submission>,
-    waiting: BTreeMap<OpId, oneshot::Sender<Result<Success, ClientError>>>,
-    dials: (mpsc::UnboundedSender<DialResult>, mpsc::UnboundedReceiver<DialResult>),
-    arrivals: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
+    /// Where to send the result of each operation in progress.
+    result_senders: BTreeMap<OpId, oneshot::Sender<Result<Success, ClientError>>>,
+    dial_sender: mpsc::UnboundedSender<DialResult>,
+    dial_results: mpsc::UnboundedReceiver<DialResult>,
+    event_sender: mpsc::UnboundedSender<ReactorEvent>,
+    /// Events from the tasks of the connection.
+    events: mpsc::UnboundedReceiver<ReactorEvent>,
     /// Number of the last dial or connection. Events of earlier ones are ignored.
     attempt: u64,
     connection: Option<Arc<Connection>>,
@@ -65,7 +69,8 @@ pub(crate) struct Driver {
     /// Takes the place of `connection`. Each of its exchanges is a task, which ends with it.
     tunnelled: Option<Arc<dyn TunnelConnection>>,
     exchanges: JoinSet<Result<Frame, DialError>>,
-    origin: Instant,
+    started_at: Instant,
+    /// Outputs of `core` that this cycle has yet to carry out.
     outputs: Vec<Output>,
 }
 
@@ -89,6 +94,8 @@ impl Driver {
         if options.fail_fast {
             core.fail_fast();
         }
+        let (dial_sender, dial_results) = mpsc::unbounded_channel();
+        let (event_sender, events) = mpsc::unbounded_channel();
         let state_machine = options.state_machine.unwrap_or_default().into();
         Self {
             core,
@@ -104,15 +111,17 @@ impl Driver {
             }),
             notices: options.notices,
             submissions,
-            waiting: BTreeMap::new(),
-            dials: mpsc::unbounded_channel(),
-            arrivals: mpsc::unbounded_channel(),
+            result_senders: BTreeMap::new(),
+            dial_sender,
+            dial_results,
+            event_sender,
+            events,
             attempt: 0,
             connection: None,
             tunnel: options.tunnel,
             tunnelled: None,
             exchanges: JoinSet::new(),
-            origin: Instant::now(),
+            started_at: Instant::now(),
             outputs: Vec::new(),
         }
     }
@@ -120,18 +129,18 @@ impl Driver {
     /// Runs the client's operations until the client is dropped.
     pub(crate) async fn run(mut self) {
         // One timer serves all deadlines. It is reset only when it has expired or must fire
-        // earlier, because most deadlines are over before they are due.
-        let mut timer = pin!(sleep_until(self.origin));
+        // earlier, because most deadlines are cancelled before they are due.
+        let mut timer = pin!(sleep_until(self.started_at));
         loop {
             let deadline = self.core.next_deadline();
-            let at = self.origin + Duration::from_millis(deadline.map_or(0, |time| time.0));
+            let at = self.started_at + Duration::from_millis(deadline.map_or(0, |time| time.0));
             if deadline.is_some() && (timer.is_elapsed() || at < timer.deadline()) {
                 timer.as_mut().reset(at);
             }
             tokio::select! {
                 biased;
-                Some(incoming) = self.arrivals.1.recv() => self.handle_event(incoming),
-                Some(dialled) = self.dials.1.recv() => self.handle_dial_result(dialled),
+                Some(incoming) = self.events.recv() => self.handle_event(incoming),
+                Some(dialled) = self.dial_results.recv() => self.handle_dial_result(dialled),
                 Some(Ok(answer)) = self.exchanges.join_next() => self.handle_exchange(answer),
                 submission = self.submissions.recv() => match submission {
                     Some(submission) => self.handle_submission(submission),
@@ -146,7 +155,7 @@ impl Driver {
 
     /// Takes everything else that has arrived, so that all resulting requests share one write to the socket.
     fn run_cycle(&mut self) {
-        while let Ok(incoming) = self.arrivals.1.try_recv() {
+        while let Ok(incoming) = self.events.try_recv() {
             self.handle_event(incoming);
         }
         while let Ok(submission) = self.submissions.try_recv() {
@@ -168,13 +177,13 @@ impl Driver {
     }
 
     fn now(&self) -> Time {
-        Time(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX))
+        Time(u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Passes a new operation of the client to the client logic.
     fn handle_submission(&mut self, submission: Submission) {
         let Operation { id, op, .. } = submission.operation;
-        self.waiting.insert(id, submission.done);
+        self.result_senders.insert(id, submission.done);
         self.core.submit(self.now(), id, op, &mut self.outputs);
     }
 
@@ -250,7 +259,7 @@ impl Driver {
                 let connection = Connection::start(
                     ConnectionId(attempt),
                     socket,
-                    self.arrivals.0.clone(),
+                    self.event_sender.clone(),
                     Arc::default(),
                 );
                 connection.allow_large_frames();
@@ -274,7 +283,7 @@ impl Driver {
             }
             Output::Ping(nonce) => self.push(Frame::Ping { nonce }),
             Output::Done(id, result) => {
-                if let Some(done) = self.waiting.remove(&id) {
+                if let Some(done) = self.result_senders.remove(&id) {
                     // The requester may have stopped waiting.
                     let _sent = done.send(result.map(|success| *success));
                 }
@@ -313,7 +322,7 @@ impl Driver {
         let attempt = self.attempt;
         let Some(address) = self.endpoints.get(position).cloned() else { return };
         let time_limit = self.time_limit;
-        let answer = self.dials.0.clone();
+        let answer = self.dial_sender.clone();
         let security = Arc::clone(&self.security);
         let from = self.identity.clone();
         let tunnel = self.tunnel.clone();

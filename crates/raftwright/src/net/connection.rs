@@ -38,23 +38,29 @@ const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
 pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
     pub(crate) transport: Transport,
-    out: Mutex<Outbox>,
+    outbox: Mutex<Outbox>,
+    /// Wakes the reader task when its last frames have been processed.
     pub(crate) may_read: Notify,
+    /// Wakes the flusher task when the socket is full.
     must_flush: Notify,
+    /// The flusher task is writing the rest of the outbox.
     flushing: Flag,
     /// The reactor must write to this connection at the end of its cycle.
-    pub(crate) touched: Flag,
+    pub(crate) flush_pending: Flag,
+    /// The other end is accepted, and may send large frames.
     pub(crate) trusted: Flag,
     /// The other end is a client.
     pub(crate) is_client: Flag,
     /// Permit of an inbound connection, until it ends or turns out to be that of a member.
     permit: Weak<ConnectionPermit>,
+    /// Notified when the other end turns out to be a server, which releases the permit.
     pub(crate) found_member: Notify,
     pub(crate) counters: Arc<AtomicCounters>,
+    /// The tasks that [`Self::close`] aborts.
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// A flag of a connection. Only one thread at a time uses a connection, so its order does not matter.
+/// A flag of a connection. Only one thread at a time uses it, so relaxed ordering is enough.
 #[derive(Debug, Default)]
 pub(crate) struct Flag(AtomicBool);
 
@@ -155,11 +161,11 @@ impl Connection {
         let connection = Arc::new(Self {
             id,
             transport,
-            out: Mutex::default(),
+            outbox: Mutex::default(),
             may_read: Notify::new(),
             must_flush: Notify::new(),
             flushing: Flag::default(),
-            touched: Flag::default(),
+            flush_pending: Flag::default(),
             trusted: Flag::default(),
             is_client: Flag::default(),
             permit: permit.as_ref().map(Arc::downgrade).unwrap_or_default(),
@@ -172,7 +178,11 @@ impl Connection {
         let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming.clone()));
         let mut tasks = vec![reader.abort_handle(), flusher.abort_handle()];
         if let Some(permit) = permit {
-            let keeper = tokio::spawn(keep_permit(Arc::clone(&connection), permit, incoming));
+            let keeper = tokio::spawn(hold_permit_until_displaced(
+                Arc::clone(&connection),
+                permit,
+                incoming,
+            ));
             tasks.push(keeper.abort_handle());
         }
         *lock(&connection.tasks) = tasks;
@@ -184,7 +194,7 @@ impl Connection {
         self.is_client.set(true);
         let Some(permit) = self.permit.upgrade() else { return Ok(None) };
         permit.authenticate()?;
-        lock(&self.out).charge = Some(permit.account().empty_charge());
+        lock(&self.outbox).charge = Some(permit.account().empty_charge());
         Ok(Some(Arc::clone(permit.account())))
     }
 
@@ -203,42 +213,42 @@ impl Connection {
     /// Queues a frame to be written to the socket.
     /// If it ends with log entries, `entries` is the index before the first and that of the last.
     pub(crate) fn push(&self, frame: EncodedFrame, entries: Option<(Index, Index)>) {
-        let mut out = lock(&self.out);
-        let start = out.queued;
+        let mut outbox = lock(&self.outbox);
+        let start = outbox.queued;
         for slice in frame.into_slices() {
-            out.push(slice);
+            outbox.push(slice);
         }
         if let Some((prev, through)) = entries {
-            let end = out.queued;
-            out.marks.push_back(EntryRangeMark { start, end, prev, through });
+            let end = outbox.queued;
+            outbox.marks.push_back(EntryRangeMark { start, end, prev, through });
         }
     }
 
     /// Returns the number of bytes that wait to be written to the socket.
     pub(crate) fn waiting(&self) -> usize {
-        lock(&self.out).waiting
+        lock(&self.outbox).waiting
     }
 
     /// Writes as many of the waiting bytes as the socket takes.
     pub(crate) fn flush(&self) -> FlushResult {
-        let mut out = lock(&self.out);
-        let result = self.write_waiting(&mut out);
-        let waiting = out.waiting;
-        if let Some(charge) = &mut out.charge {
+        let mut outbox = lock(&self.outbox);
+        let result = self.write_waiting(&mut outbox);
+        let waiting = outbox.waiting;
+        if let Some(charge) = &mut outbox.charge {
             charge.set(waiting);
         }
         result
     }
 
-    fn write_waiting(&self, out: &mut Outbox) -> FlushResult {
-        out.finish_small_slices();
-        while out.waiting > 0 {
-            match self.transport.write_some(&mut out.slices) {
+    fn write_waiting(&self, outbox: &mut Outbox) -> FlushResult {
+        outbox.finish_small_slices();
+        while outbox.waiting > 0 {
+            match self.transport.write_some(&mut outbox.slices) {
                 Ok(written) => {
                     count(&self.counters.socket_writes);
                     self.count_peer_bytes(&self.counters.peer_bytes_sent, written);
-                    out.waiting -= written;
-                    out.written += written as u64;
+                    outbox.waiting -= written;
+                    outbox.written += written as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if !self.flushing.replace(true) {
@@ -255,20 +265,20 @@ impl Connection {
     /// Returns the progress of sent log entries, if it has changed: the index up to which the
     /// socket has taken all entries, and the bytes that it has taken of the following ones.
     pub(crate) fn take_sent(&self) -> Option<(Index, u64)> {
-        let mut out = lock(&self.out);
-        let written = out.written;
-        while let Some(mark) = out.marks.pop_front_if(|mark| mark.end <= written) {
-            out.sent = (mark.through, 0);
+        let mut outbox = lock(&self.outbox);
+        let written = outbox.written;
+        while let Some(mark) = outbox.marks.pop_front_if(|mark| mark.end <= written) {
+            outbox.sent = (mark.through, 0);
         }
-        if let Some(mark) = out.marks.front().copied().filter(|mark| mark.start < written) {
-            out.sent = (mark.prev, written - mark.start);
+        if let Some(mark) = outbox.marks.front().copied().filter(|mark| mark.start < written) {
+            outbox.sent = (mark.prev, written - mark.start);
         }
 
-        if out.sent == out.reported {
+        if outbox.sent == outbox.reported {
             return None;
         }
-        out.reported = out.sent;
-        Some(out.sent)
+        outbox.reported = outbox.sent;
+        Some(outbox.sent)
     }
 
     /// Limits the time for which the other end may take none of the sent data; then the connection
@@ -303,7 +313,7 @@ pub(crate) async fn let_readers_deliver() {
 
 /// Keeps the permit of an inbound connection, and ends the connection if it is displaced. A member needs no permit:
 /// file descriptors are reserved for it. Runs as a task.
-async fn keep_permit(
+async fn hold_permit_until_displaced(
     connection: Arc<Connection>,
     permit: Arc<ConnectionPermit>,
     incoming: mpsc::UnboundedSender<ReactorEvent>,

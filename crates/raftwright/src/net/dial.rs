@@ -102,7 +102,8 @@ async fn connect_to_any(addresses: Vec<SocketAddr>, time_limit: Duration) -> io:
         let Ok(ended) = timeout(HEAD_START, attempts.join_next()).await else { continue };
         match ended.transpose()? {
             Some(Ok(stream)) => return Ok(stream),
-            // A refusal says the most: the machine runs, and the process does not.
+            // Keep "connection refused" over other errors: it shows that the host is up and nothing
+            // listens.
             Some(Err(_)) if last_error.kind() == io::ErrorKind::ConnectionRefused => {}
             Some(Err(error)) => last_error = error,
             None => return Err(last_error),

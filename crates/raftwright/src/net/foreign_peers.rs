@@ -32,11 +32,13 @@ pub(crate) async fn refuse_http(
     }
     let head = String::from_utf8_lossy(socket.decoder.buffer()).to_lowercase();
     let path = head.split(' ').nth(1).unwrap_or_default();
-    let is_asked = |peers: &&ForeignPeers| peers.paths.iter().any(|start| path.starts_with(start));
-    let Some(ForeignPeers { name, cluster_header, advice, .. }) = foreign.filter(is_asked) else {
+    let matches_path =
+        |peers: &&ForeignPeers| peers.paths.iter().any(|start| path.starts_with(start));
+    let Some(ForeignPeers { name, cluster_header, advice, .. }) = foreign.filter(matches_path)
+    else {
         return Ok(denied(WRONG_PORT));
     };
-    // After a status such as 403 or 410, the other end might take itself for removed.
+    // Use 412: after 403 or 410, the other end might conclude that it was removed from its cluster.
     let length = advice.len();
     let answer = format!(
         "HTTP/1.1 412 Precondition Failed\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{advice}"

@@ -60,11 +60,11 @@ impl HandshakeSocket {
     /// Waits for the next frame during the handshake.
     pub(crate) async fn receive_frame(&mut self) -> io::Result<Frame> {
         loop {
-            // As the length of a frame, this would be too large.
+            // No valid frame starts with "HTTP": read as a length, these bytes exceed the limit.
             if self.decoder.buffer().starts_with(b"HTTP") {
                 return Err(http_address_error());
             }
-            if let Some(frame) = next(&mut self.decoder).map_err(invalid_data_error)? {
+            if let Some(frame) = decode_next_frame(&mut self.decoder).map_err(invalid_data_error)? {
                 return Ok(frame);
             }
             self.transport.readable().await?;
@@ -87,6 +87,6 @@ pub(crate) fn invalid_data_error(error: WireError) -> io::Error {
 }
 
 /// Returns the next complete frame that was received, if there is one.
-pub(crate) fn next(decoder: &mut FrameDecoder) -> Result<Option<Frame>, WireError> {
+pub(crate) fn decode_next_frame(decoder: &mut FrameDecoder) -> Result<Option<Frame>, WireError> {
     decoder.next_frame()?.map(RawFrame::decode).transpose()
 }

@@ -218,29 +218,29 @@ impl Acceptor {
         stream: TcpStream,
         peer: IpAddr,
     ) -> io::Result<Option<NewConnection>> {
-        // Without this, silent connections would take the handshakes of others.
+        // Wait for the first byte before taking a permit, so that idle connections hold none.
         let Ok(Ok(_)) = timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await else {
             return Ok(None);
         };
-        let turn = match peer.is_loopback() {
+        let handshake_permit = match peer.is_loopback() {
             true => None,
-            // It is never closed.
-            false => self.limit_of(peer).acquire_owned().await.ok(),
+            // The semaphore is never closed.
+            false => self.handshake_semaphore(peer).acquire_owned().await.ok(),
         };
-        if has_gone(&stream) {
+        if is_closed_by_peer(&stream) {
             return Ok(None);
         }
 
         let mut handshake = pin!(self.security.secure_accepted(stream, &self.address));
         let result = timeout(HANDSHAKE_MAX, &mut handshake).await;
-        drop(turn);
+        drop(handshake_permit);
         match (result, &self.security.peers) {
             (Err(_), PeerTrust::Certificates(_)) => timeout(LOOKUPS_MAX, handshake).await?,
             (result, _) => result?,
         }
     }
 
-    fn limit_of(&self, peer: IpAddr) -> Arc<Semaphore> {
+    fn handshake_semaphore(&self, peer: IpAddr) -> Arc<Semaphore> {
         let mut limits = lock(&self.limits);
         if limits.len() >= MACHINES_MAX {
             limits.retain(|_, limit| Arc::strong_count(limit) > 1);
@@ -251,7 +251,7 @@ impl Acceptor {
 
 /// Returns `true` if the other end has closed the connection, perhaps after it has sent something. Then a
 /// handshake would be in vain.
-fn has_gone(stream: &TcpStream) -> bool {
+fn is_closed_by_peer(stream: &TcpStream) -> bool {
     let mut end = [PollFd::new(stream, PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut end, Some(&now)).is_ok_and(|ended| ended > 0)

@@ -27,7 +27,7 @@ pub(crate) struct ListenAddress {
     /// Address to listen at.
     address: Address,
     /// Other members and clients dial another address.
-    is_bound: bool,
+    has_bind_address: bool,
     /// Listening sockets; `None` until the host name resolves.
     listeners: Option<Vec<TcpListener>>,
 }
@@ -35,19 +35,19 @@ pub(crate) struct ListenAddress {
 impl ListenAddress {
     /// Listens at `bind`, or without it at the node's own address.
     pub(crate) fn open(own: &Address, bind: Option<Address>) -> Result<Self, Failure> {
-        let is_bound = bind.is_some();
+        let has_bind_address = bind.is_some();
         let address = bind.unwrap_or_else(|| own.clone());
         let listeners = listen(&address)?;
-        Ok(Self { address, is_bound, listeners })
+        Ok(Self { address, has_bind_address, listeners })
     }
 
     /// Returns the listening sockets, once the host name resolves. Returns `None` if the node is
     /// asked to stop before that.
-    pub(crate) async fn listeners(
+    pub(crate) async fn wait_for_listeners(
         self,
         context: &mut NodeContext,
     ) -> Result<Option<Vec<TcpListener>>, Failure> {
-        let Self { address, is_bound, mut listeners } = self;
+        let Self { address, has_bind_address, mut listeners } = self;
         if listeners.is_none() {
             let host = address.host().unwrap_or_default();
             notice::emit(&Notice::Warning(format!(
@@ -62,7 +62,7 @@ impl ListenAddress {
         let loopback = listeners.iter().all(is_local);
         let only = if loopback { ", this machine only" } else { "" };
         notice::emit(&Notice::Fact(format!("listening at {address}{only}")));
-        if is_bound {
+        if has_bind_address {
             let own = &context.settings.address;
             notice::emit(&Notice::Fact(format!("other servers and clients dial {own}")));
         } else if loopback && !address.is_loopback() {
@@ -76,8 +76,8 @@ impl ListenAddress {
 async fn wait_for_name(address: &Address) -> Result<Vec<TcpListener>, Failure> {
     loop {
         sleep(NAME_RETRY).await;
-        let wanted = address.clone();
-        let listening = spawn_blocking(move || listen(&wanted)).await;
+        let owned_address = address.clone();
+        let listening = spawn_blocking(move || listen(&owned_address)).await;
         if let Some(listeners) = listening.map_err(|_| Failure::for_panicked_thread())?? {
             return Ok(listeners);
         }
@@ -117,13 +117,13 @@ fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
         let Ok(found) = (host, address.port()).to_socket_addrs() else { return Ok(None) };
         return found.map(listen_at).collect::<io::Result<_>>().map(Some).map_err(failed);
     }
-    let four = listen_at(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()));
-    let four = four.map_err(failed)?;
+    let ipv4 = listen_at(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()));
+    let ipv4 = ipv4.map_err(failed)?;
     match listen_at(SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), address.port())) {
-        Ok(six) => Ok(Some(vec![four, six])),
+        Ok(ipv6) => Ok(Some(vec![ipv4, ipv6])),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(failed(error)),
         // This machine has no IPv6.
-        Err(_) => Ok(Some(vec![four])),
+        Err(_) => Ok(Some(vec![ipv4])),
     }
 }
 

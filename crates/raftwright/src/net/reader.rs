@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::budget::{Account, Charge, ConnectionLimit};
 use crate::net::connection::Connection;
-use crate::net::handshake_socket::{READ_BYTES_MIN, invalid_data_error, next};
+use crate::net::handshake_socket::{READ_BYTES_MIN, decode_next_frame, invalid_data_error};
 use crate::net::transport::Transport;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::observe::count;
@@ -114,9 +114,9 @@ impl PartialFrameLimits {
     }
 
     /// Counts the bytes of a read. Returns the buffer space for the next one: `room`, if the client may have it.
-    fn count_read(&mut self, taken: usize, room: usize) -> usize {
-        self.pace.count_moved_bytes(taken);
-        let _kept = self.buffer.resize(room);
+    fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
+        self.pace.count_moved_bytes(bytes_read);
+        let _resized = self.buffer.resize(room);
         self.buffer.bytes().max(READ_BYTES_MIN)
     }
 
@@ -129,10 +129,10 @@ impl PartialFrameLimits {
 
 /// Returns the buffer space for the next read from a socket, given the space and the received bytes
 /// of the last one.
-fn next_buffer_size(room: usize, taken: usize) -> usize {
-    if taken >= room {
+fn next_buffer_size(room: usize, bytes_read: usize) -> usize {
+    if bytes_read >= room {
         READ_BYTES_MAX.min(2 * room)
-    } else if taken < room / 4 {
+    } else if bytes_read < room / 4 {
         READ_BYTES_MIN.max(room / 2)
     } else {
         room
@@ -140,7 +140,7 @@ fn next_buffer_size(room: usize, taken: usize) -> usize {
 }
 
 /// Gives a connection the role in its hello, if that is among the frames. Returns the account of a client.
-fn take_role(
+fn apply_hello_role(
     connection: &Connection,
     frames: &[Frame],
 ) -> Result<Option<Arc<Account>>, ConnectionLimit> {
@@ -160,7 +160,7 @@ fn take_role(
 /// Takes the complete frames, up to the limit. Those before an invalid one still count.
 fn decode_frames(decoder: &mut FrameDecoder, frames: &mut Vec<Frame>) -> io::Result<()> {
     while frames.len() < FRAMES_MAX
-        && let Some(frame) = next(decoder).map_err(invalid_data_error)?
+        && let Some(frame) = decode_next_frame(decoder).map_err(invalid_data_error)?
     {
         frames.push(frame);
     }
@@ -175,19 +175,19 @@ pub(crate) async fn read(
 ) {
     let id = connection.id;
     // Expected number of frames: as many as the last time.
-    let mut expected = 1;
+    let mut expected_frames = 1;
     let mut room = READ_BYTES_MIN;
-    let mut grew = false;
+    let mut has_new_bytes = false;
     let mut reported_at = Instant::now();
     let mut limits = None;
     let error = loop {
         if connection.trusted.get() {
             decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         }
-        let mut frames = Vec::with_capacity(expected);
+        let mut frames = Vec::with_capacity(expected_frames);
         let protocol_error = decode_frames(&mut decoder, &mut frames).err();
         if !connection.trusted.get() && !connection.is_client.get() {
-            match take_role(&connection, &frames) {
+            match apply_hello_role(&connection, &frames) {
                 Ok(account) => limits = account.as_ref().map(PartialFrameLimits::new),
                 Err(limit) => {
                     let _sent = incoming.send(ReactorEvent::ConnectionLimit);
@@ -198,7 +198,7 @@ pub(crate) async fn read(
 
         let count_of_frames = frames.len();
         if count_of_frames > 0 {
-            expected = count_of_frames;
+            expected_frames = count_of_frames;
             // The reactor outlives its connections.
             let _sent = incoming.send(ReactorEvent::Frames { connection: id, frames });
             // This wait keeps a connection from having more than one batch in memory.
@@ -206,11 +206,11 @@ pub(crate) async fn read(
             if let Some(limits) = &mut limits {
                 limits.release_budget();
             }
-        } else if grew && reported_at.elapsed() >= ARRIVING_EVERY {
+        } else if has_new_bytes && reported_at.elapsed() >= ARRIVING_EVERY {
             reported_at = Instant::now();
             let _sent = incoming.send(ReactorEvent::Arriving { connection: id });
         }
-        grew = false;
+        has_new_bytes = false;
         if let Some(error) = protocol_error {
             break error;
         }
@@ -230,13 +230,13 @@ pub(crate) async fn read(
         }
         match connection.transport.read_some(&mut decoder, room) {
             Ok(0) => {}
-            Ok(taken) => {
+            Ok(bytes_read) => {
                 count(&connection.counters.socket_reads);
-                connection.count_peer_bytes(&connection.counters.peer_bytes_received, taken);
-                room = next_buffer_size(room, taken);
-                grew = true;
+                connection.count_peer_bytes(&connection.counters.peer_bytes_received, bytes_read);
+                room = next_buffer_size(room, bytes_read);
+                has_new_bytes = true;
                 if let Some(limits) = &mut limits {
-                    room = limits.count_read(taken, room);
+                    room = limits.count_read(bytes_read, room);
                 }
             }
             Err(error) => break error,

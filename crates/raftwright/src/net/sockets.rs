@@ -24,7 +24,7 @@ pub(crate) struct Sockets {
     connections: BTreeMap<ConnectionId, Arc<Connection>>,
     dials: BTreeMap<DialId, AbortHandle>,
     /// Connections that have something to write, or have just written all of it.
-    touched: BTreeSet<ConnectionId>,
+    flush_pending: BTreeSet<ConnectionId>,
 }
 
 impl Sockets {
@@ -38,7 +38,7 @@ impl Sockets {
         let credential = connection.credential;
         let socket = HandshakeSocket::new(Transport::new(connection)?)?;
         let socket = HandshakeSocket { permit, ..socket };
-        let id = context.number_connection();
+        let id = context.allocate_connection_id();
         let counters = Arc::clone(&context.observed.counters);
         let connection = Connection::start(id, socket, context.sender.clone(), counters);
         self.connections.insert(id, connection);
@@ -54,23 +54,23 @@ impl Sockets {
     ) {
         let Some(connection) = self.connections.get(&id) else { return };
         connection.push(frame, entries);
-        if !connection.touched.replace(true) {
-            self.touched.insert(id);
+        if !connection.flush_pending.replace(true) {
+            self.flush_pending.insert(id);
         }
     }
 
     /// Records that the socket of a connection was full and takes bytes again.
     pub(crate) fn mark_writable(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get(&id) {
-            connection.touched.set(true);
-            self.touched.insert(id);
+            connection.flush_pending.set(true);
+            self.flush_pending.insert(id);
         }
     }
 
     /// Returns `true` if [`Self::flush_next`] must be called: a connection has something to send,
     /// or has just sent all of it.
-    pub(crate) fn is_touched(&self) -> bool {
-        !self.touched.is_empty()
+    pub(crate) fn needs_flush(&self) -> bool {
+        !self.flush_pending.is_empty()
     }
 
     /// Writes once to the next connection that has something to send, and returns its write status.
@@ -78,9 +78,9 @@ impl Sockets {
     /// notice.
     pub(crate) fn flush_next(&mut self) -> Option<(ConnectionId, Option<server::WriteStatus>)> {
         loop {
-            let id = self.touched.pop_first()?;
+            let id = self.flush_pending.pop_first()?;
             if let Some(connection) = self.connections.get(&id) {
-                connection.touched.set(false);
+                connection.flush_pending.set(false);
                 let broken = connection.flush() == FlushResult::Broken;
                 return Some((id, (!broken).then(|| write_status(connection))));
             }
@@ -105,7 +105,7 @@ impl Sockets {
     pub(crate) fn cut_clients(&self, events: &UnboundedSender<ReactorEvent>) {
         for (id, connection) in &self.connections {
             if connection.is_client.get() || !connection.trusted.get() {
-                // The receiver belongs to the caller.
+                // This cannot fail, because the caller holds the receiver.
                 let _sent = events.send(ReactorEvent::Cut(*id));
             }
         }

@@ -98,7 +98,7 @@ impl CallTracker {
         }
     }
 
-    /// Forgets a connection. Its open calls have caused load, too.
+    /// Forgets a connection. Its unanswered calls are recorded too, because they caused load.
     pub(crate) fn remove_connection(&mut self, monitor: Option<&dyn Monitor>, id: ConnectionId) {
         let Some(mut connection) = self.connections.remove(&id) else { return };
         if let Some(monitor) = monitor {

@@ -31,23 +31,31 @@ use crate::runtime::observe::Observed;
 #[derive(Debug)]
 pub(crate) struct NodeContext {
     pub(crate) settings: Settings,
+    /// Counters and recent events, for the status.
     pub(crate) observed: Arc<Observed>,
+    /// Passes jobs of the state machine from the event loop to its thread.
     pub(crate) jobs: Arc<JobSlot>,
+    /// Operations that the embedding program has submitted.
     pub(crate) clients: LocalClients<Caller>,
     pub(crate) handshakes: HandshakeThreads,
     pub(crate) budget: Arc<Budget>,
+    /// Source of the streams of `Node::leadership`.
     pub(crate) leadership: Watched<Leadership>,
+    /// Source of the streams of `Node::membership`.
     pub(crate) membership: Watched<Membership>,
     /// Events from outside: inbound connections, and requests of the program.
-    outside: mpsc::UnboundedReceiver<ReactorEvent>,
+    outside_events: mpsc::UnboundedReceiver<ReactorEvent>,
     pub(crate) outside_sender: mpsc::UnboundedSender<ReactorEvent>,
     /// Events of the current run: from its connections, dials and threads. Events of earlier runs
     /// are dropped.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
+    /// Sends to `incoming`. Each run replaces both.
     pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
+    /// Injected faults, and the node's clock.
     pub(crate) faults: FaultState,
     pub(crate) monitor: Option<Arc<dyn Monitor>>,
     last_connection: u64,
+    /// Warnings that were logged already, and are not repeated.
     reported: Reported,
 }
 
@@ -59,7 +67,7 @@ impl NodeContext {
         budget: Arc<Budget>,
     ) -> Self {
         let (sender, incoming) = mpsc::unbounded_channel();
-        let (outside_sender, outside) = mpsc::unbounded_channel();
+        let (outside_sender, outside_events) = mpsc::unbounded_channel();
         let address = settings.address.to_string();
         let clients = LocalClients::new(address, rand::random(), rand::random());
         Self {
@@ -71,7 +79,7 @@ impl NodeContext {
             membership: Watched::new(),
             observed,
             jobs: Arc::default(),
-            outside,
+            outside_events,
             outside_sender,
             incoming,
             sender,
@@ -108,8 +116,8 @@ impl NodeContext {
             };
             let ReactorEvent::NodeRequest(request) = event else { continue };
             match request {
-                NodeRequest::WatchLeadership(watch) => self.leadership.watch(watch),
-                NodeRequest::WatchMembership(watch) => self.membership.watch(watch),
+                NodeRequest::WatchLeadership(watch) => self.leadership.subscribe(watch),
+                NodeRequest::WatchMembership(watch) => self.membership.subscribe(watch),
                 NodeRequest::SetFaults(faults) => self.faults.set(faults, &self.sender),
                 NodeRequest::SetMonitor(monitor) => self.monitor = Some(monitor),
                 NodeRequest::Stop => return None,
@@ -123,13 +131,13 @@ impl NodeContext {
         tokio::select! {
             biased;
             incoming = self.incoming.recv() => incoming,
-            outside = self.outside.recv() => outside,
+            outside_events = self.outside_events.recv() => outside_events,
         }
     }
 
     /// Returns an event for the reactor that has arrived already, if there is one.
     pub(crate) fn next_ready(&mut self) -> Option<ReactorEvent> {
-        self.incoming.try_recv().or_else(|_| self.outside.try_recv()).ok()
+        self.incoming.try_recv().or_else(|_| self.outside_events.try_recv()).ok()
     }
 
     /// Accepts connections from these listening sockets for as long as the node runs.
@@ -141,21 +149,21 @@ impl NodeContext {
 
     /// Logs a refused connection, unless the same refusal was reported before.
     pub(crate) fn log_refusal(&mut self, refused: &HelloRefused) {
-        if self.reported.is_new_refusal(refused) {
+        if self.reported.insert_refusal(refused) {
             self.report_peer_problem(&Notice::for_refused_connection(refused));
         }
     }
 
     /// Logs a protocol error of another server or client, once for each text.
     pub(crate) fn warn_protocol_error(&mut self, text: String) {
-        if self.reported.is_new(&text) {
+        if self.reported.insert_message(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
     /// Logs that one end of a connection has no access to the other; once for each text.
     pub(crate) fn log_denial(&mut self, text: String) {
-        if self.reported.is_new_denial(&text) {
+        if self.reported.insert_denial(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
@@ -172,7 +180,7 @@ impl NodeContext {
 
     /// Emits a notice about another server or a client, and records it as an event.
     fn report_peer_problem(&self, notice: &Notice) {
-        self.observed.event("notice", escaped(&notice.to_string()).into_owned(), None);
+        self.observed.record_event("notice", escaped(&notice.to_string()).into_owned(), None);
         notice::emit(notice);
     }
 
@@ -182,7 +190,7 @@ impl NodeContext {
     }
 
     /// Returns the number of a new connection. Zero stands for the program itself.
-    pub(crate) const fn number_connection(&mut self) -> ConnectionId {
+    pub(crate) const fn allocate_connection_id(&mut self) -> ConnectionId {
         self.last_connection += 1;
         ConnectionId(self.last_connection)
     }

@@ -34,8 +34,10 @@ pub struct Faults {
 #[derive(Debug)]
 pub(crate) struct FaultState {
     faults: Faults,
-    /// The last change of the clock's speed, and the time that the clock showed then.
-    since: (Instant, Duration),
+    /// When the faults, and with them the clock's speed, were last set.
+    changed_at: Instant,
+    /// Reading of the node's clock at `changed_at`.
+    clock_at_change: Duration,
     /// Connections to other members.
     peers: BTreeSet<ConnectionId>,
 }
@@ -44,7 +46,8 @@ impl FaultState {
     pub(crate) fn new() -> Self {
         Self {
             faults: Faults::default(),
-            since: (Instant::now(), Duration::ZERO),
+            changed_at: Instant::now(),
+            clock_at_change: Duration::ZERO,
             peers: BTreeSet::new(),
         }
     }
@@ -54,8 +57,13 @@ impl FaultState {
     }
 
     fn elapsed(&self) -> Duration {
-        let (instant, shown) = self.since;
-        shown + if self.faults.is_slow { instant.elapsed() / SLOWDOWN } else { instant.elapsed() }
+        let Self { changed_at, clock_at_change, .. } = *self;
+        clock_at_change
+            + if self.faults.is_slow {
+                changed_at.elapsed() / SLOWDOWN
+            } else {
+                changed_at.elapsed()
+            }
     }
 
     /// Returns the time since the node started.
@@ -65,19 +73,21 @@ impl FaultState {
 
     /// Converts a time since the node's start to an [`Instant`].
     pub(crate) fn to_instant(&self, time: Time) -> Instant {
-        let (instant, shown) = self.since;
-        instant + Duration::from_millis(time.0).saturating_sub(shown) * self.slowdown()
+        let Self { changed_at, clock_at_change, .. } = *self;
+        changed_at + Duration::from_millis(time.0).saturating_sub(clock_at_change) * self.slowdown()
     }
 
     /// Changes the faults. Sends an event for each connection that has to end.
     pub(crate) fn set(&mut self, faults: Faults, events: &UnboundedSender<ReactorEvent>) {
-        self.since = (Instant::now(), self.elapsed());
+        let now = Instant::now();
+        self.clock_at_change = self.elapsed();
+        self.changed_at = now;
         self.faults = faults;
         if !faults.is_cut_off {
             return;
         }
         for connection in &self.peers {
-            // The receiver belongs to the caller.
+            // This cannot fail, because the caller holds the receiver.
             let _sent = events.send(ReactorEvent::Cut(*connection));
         }
     }

@@ -67,7 +67,7 @@ struct TurnState {
     /// The event loop, while its thread works for the state machine.
     paused: Option<Box<EventLoop>>,
     /// Number of jobs that were started.
-    jobs: u64,
+    jobs_started: u64,
     /// The other thread waits without a time limit.
     is_asleep: bool,
     has_ended: bool,
@@ -84,7 +84,7 @@ impl JobSlot {
     ) -> Option<Box<MachineResult>> {
         *lock(&self.0) = SlotState::Job(job, events.clone());
         let mut is_first = true;
-        // `EventLoop::run_until_pause` sees the job when this task does not go on.
+        // Return `Pending` once, so that `EventLoop::run_until_pause` takes the job from the slot.
         poll_fn(|_| if mem::take(&mut is_first) { Poll::Pending } else { Poll::Ready(()) }).await;
         match mem::take(&mut *lock(&self.0)) {
             SlotState::Done(result) => Some(result),
@@ -150,7 +150,7 @@ impl NodeThreads {
     fn pause(&self, event_loop: Box<EventLoop>) {
         let mut state = lock(&self.state);
         state.paused = Some(event_loop);
-        state.jobs += 1;
+        state.jobs_started += 1;
         if mem::take(&mut state.is_asleep) {
             drop(state);
             self.changed.notify_one();
@@ -161,11 +161,11 @@ impl NodeThreads {
     /// `None` when the node has ended.
     fn wait_for_slow_job(&self) -> Option<Box<EventLoop>> {
         let mut state = lock(&self.state);
-        let mut seen = 0;
+        let mut jobs_seen = 0;
         while !state.has_ended {
-            if state.jobs != seen {
+            if state.jobs_started != jobs_seen {
                 // Jobs do not wake this thread while they keep coming: it polls once for each time limit.
-                seen = state.jobs;
+                jobs_seen = state.jobs_started;
                 let waited = self.changed.wait_timeout(state, self.time_limit);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             } else if let Some(event_loop) = state.paused.take() {

@@ -33,7 +33,7 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 /// Counters and events of a node, shared by its threads.
 #[derive(Debug)]
 pub(crate) struct Observed {
-    born: Instant,
+    started_at: Instant,
     pub(crate) counters: Arc<AtomicCounters>,
     /// Size of the data directory, and free space of its file system, in bytes at the last check.
     pub(crate) disk_used: AtomicU64,
@@ -61,9 +61,9 @@ pub(crate) fn count(counter: &AtomicU64) {
     add(counter, 1);
 }
 
-/// Adds `many` to a counter of the node.
-pub(crate) fn add(counter: &AtomicU64, many: u64) {
-    counter.fetch_add(many, Ordering::Relaxed);
+/// Adds `amount` to a counter of the node.
+pub(crate) fn add(counter: &AtomicU64, amount: u64) {
+    counter.fetch_add(amount, Ordering::Relaxed);
 }
 
 /// Durations of requests or disk syncs in the last minute, for percentiles.
@@ -90,8 +90,8 @@ struct Summary {
 /// The node's recent events, for its status.
 #[derive(Debug, Default)]
 struct Events {
-    last: u64,
-    kept: VecDeque<RecentEvent>,
+    last_number: u64,
+    recent: VecDeque<RecentEvent>,
 }
 
 impl Latencies {
@@ -152,7 +152,7 @@ fn histogram() -> Histogram<u64> {
 impl Observed {
     pub(crate) fn new(dir: &Path) -> Arc<Self> {
         Arc::new(Self {
-            born: Instant::now(),
+            started_at: Instant::now(),
             counters: Arc::default(),
             disk_used: AtomicU64::new(0),
             // Until the first check of the disk, no shortage is assumed.
@@ -171,51 +171,51 @@ impl Observed {
 
     /// Returns the microseconds since the node started.
     pub(crate) fn now_us(&self) -> u64 {
-        u64::try_from(self.born.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Records that the log's thread begins to work on the disk.
-    pub(crate) fn log_write_begins(&self) {
+    pub(crate) fn record_log_write_start(&self) {
         self.log_write_since_us.store(self.now_us().max(1), Ordering::Relaxed);
     }
 
     /// Records that the log's thread waits for more work, or for space on the disk.
-    pub(crate) fn log_write_ends(&self) {
+    pub(crate) fn record_log_write_end(&self) {
         self.log_write_since_us.store(0, Ordering::Relaxed);
     }
 
     /// Adds what the server has counted since the last call.
     pub(crate) fn add_counts(&self, counts: &Counters) {
-        for ((.., counter), (.., many)) in self.counters.iter().zip(counts.iter()) {
-            if *many > 0 {
-                add(counter, *many);
+        for ((.., counter), (.., amount)) in self.counters.iter().zip(counts.iter()) {
+            if *amount > 0 {
+                add(counter, *amount);
             }
         }
     }
 
     /// Records the duration of a sync of the log.
-    pub(crate) fn synced(&self, took: Duration) {
+    pub(crate) fn record_sync(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_durations.record(took);
         self.syncs.record([micros]);
     }
 
     /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
-    pub(crate) fn event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
+    pub(crate) fn record_event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
         let mut events = lock(&self.events);
-        events.last += 1;
+        events.last_number += 1;
         let event = fill!(RecentEvent {
-            number: events.last,
+            number: events.last_number,
             at_ms: self.now_us() / 1000,
             kind: kind.to_owned(),
             text,
             voted_for: vote.map(|(candidate, _)| candidate.0),
             vote_term: vote.map(|(_, term)| term.0),
         });
-        events.kept.push_back(event);
-        if events.kept.len() > EVENTS_MAX {
-            events.kept.pop_front();
+        events.recent.push_back(event);
+        if events.recent.len() > EVENTS_MAX {
+            events.recent.pop_front();
         }
     }
 
@@ -224,7 +224,7 @@ impl Observed {
         let events = lock(&self.events);
         let mut room = ANSWER_BYTES_MAX;
         let mut answer = Vec::new();
-        for event in events.kept.iter().filter(|event| event.number > number) {
+        for event in events.recent.iter().filter(|event| event.number > number) {
             if event.text.len() > room {
                 break;
             }
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn long_events_are_told_one_answer_after_the_other() {
         let observed = Observed::new(Path::new("data"));
-        (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000), None));
+        (0..EVENTS_MAX).for_each(|_| observed.record_event("link", "ä".repeat(10_000), None));
         let mut last = 0;
         let mut told = 0;
         loop {
@@ -302,11 +302,11 @@ mod tests {
     #[test]
     fn fewer_than_100_syncs_have_no_99th_percentile() {
         let observed = Observed::new(Path::new("data"));
-        (1..100).for_each(|_| observed.synced(Duration::from_millis(70)));
+        (1..100).for_each(|_| observed.record_sync(Duration::from_millis(70)));
         let stats = observed.stats();
         assert_eq!((stats.syncs, stats.sync_p99_us), (99, 0));
         assert!(stats.sync_p50_us > 69_000 && stats.sync_max_us > 69_000, "{stats:?}");
-        observed.synced(Duration::from_millis(70));
+        observed.record_sync(Duration::from_millis(70));
         assert!(observed.stats().sync_p99_us > 69_000);
     }
 

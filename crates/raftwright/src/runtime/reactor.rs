@@ -20,7 +20,7 @@ use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
-use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, Server};
+use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
@@ -62,18 +62,25 @@ pub(crate) struct Workers {
 pub(crate) struct Reactor<'a> {
     context: &'a mut NodeContext,
     dir: &'a mut DataDir,
+    /// Writes the state machine's lines; `None` before the first run as a member.
     output: Option<&'a OutputThread>,
     server: Server,
+    /// `None` unless the server is a member.
     workers: Option<Workers>,
     /// Notified by the WAL thread.
     wal_wake: Arc<Notify>,
     sockets: Sockets,
+    /// Buffer for the server's actions, reused between cycles.
     actions: Vec<Action>,
+    /// Measures round trips to the other members, for metrics.
     prober: Prober,
+    /// Requests in progress, for the monitor.
     calls: CallTracker,
+    /// Scans that wait for a commit of the database.
     scans: WaitingScans,
     /// Start of the last job of the state machine.
     job_began: Instant,
+    /// A fatal error. Once it is set, remaining actions are dropped and the run ends.
     failure: Option<Failure>,
 }
 
@@ -106,7 +113,7 @@ impl<'a> Reactor<'a> {
     /// Runs the event loop until the server ends or must start anew, and returns the next step.
     /// Submitted log writes are completed first.
     pub(crate) async fn run(mut self) -> Result<Next, Failure> {
-        self.carry_out();
+        self.execute_actions();
         loop {
             self.flush();
             if let Some(failure) = self.failure.take() {
@@ -119,7 +126,8 @@ impl<'a> Reactor<'a> {
             let deadline = self.next_deadline();
             self.wait(deadline).await;
             if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
-                // Read the sockets first: see the top of this file.
+                // Read the sockets before the timer fires: a buffered heartbeat must prevent an
+                // election.
                 let_readers_deliver().await;
             }
 
@@ -142,7 +150,7 @@ impl<'a> Reactor<'a> {
     /// deadline. Returns at once if work is left.
     async fn wait(&mut self, deadline: Option<Time>) {
         let has_requests = self.context.clients.has_requests();
-        if self.server.has_work() || has_requests || self.sockets.is_touched() {
+        if self.server.has_work() || has_requests || self.sockets.needs_flush() {
             tokio::task::yield_now().await;
             return;
         }
@@ -156,18 +164,18 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Processes all events that have arrived. Repeats this while there are more, because the
-    /// runtime polls only a limited number of connections before this task runs again, and each
-    /// part would be a batch of its own. This ends, because a connection delivers no more frames
-    /// before the cycle.
+    /// Handles all events that have arrived, so that one cycle can process them as one batch.
+    ///
+    /// The runtime polls only a limited number of connections per yield, so this yields until no
+    /// new event arrives. Each connection delivers frames at most once before the cycle.
     async fn process_all_events(&mut self) {
         for _ in 0..TURNS_MAX {
-            let mut heard = false;
+            let mut had_events = false;
             while let Some(incoming) = self.context.next_ready() {
                 self.handle_event(incoming);
-                heard = true;
+                had_events = true;
             }
-            if !heard {
+            if !had_events {
                 return;
             }
             tokio::task::yield_now().await;
@@ -186,8 +194,8 @@ impl<'a> Reactor<'a> {
             let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             member.set_date(u64::try_from(date.as_millis()).unwrap_or(u64::MAX));
         }
-        self.server.step(now, &mut ());
-        self.carry_out();
+        self.server.step(now, &mut NoHooks);
+        self.execute_actions();
         self.record_measurements();
     }
 
@@ -205,13 +213,13 @@ impl<'a> Reactor<'a> {
         };
 
         if let Some(durable) = report.durable {
-            member.persisted(self.context.now(), durable, LogSpace::of(&workers.spares));
+            member.handle_persisted(self.context.now(), durable, LogSpace::of(&workers.spares));
         }
         if let Some(start) = report.start {
-            member.compacted(self.context.now(), start);
+            member.handle_compacted(self.context.now(), start);
         }
         if let Some(what) = report.no_space {
-            member.no_space(what);
+            member.handle_no_space(what);
         }
     }
 
@@ -223,7 +231,7 @@ impl<'a> Reactor<'a> {
         self.job_began = Instant::now();
         if let Some(result) = self.context.jobs.run(job, &self.context.sender).await {
             self.finish_job(*result);
-            self.carry_out();
+            self.execute_actions();
             self.record_measurements();
         }
     }
@@ -232,7 +240,7 @@ impl<'a> Reactor<'a> {
     fn finish_job(&mut self, result: MachineResult) {
         if let Some(member) = self.server.member_mut() {
             let applied = member.replica().applied_index();
-            member.finish_job(self.context.now(), result, &mut ());
+            member.finish_job(self.context.now(), result, &mut NoHooks);
             if member.replica().applied_index() > applied {
                 self.context.observed.apply_durations.record(self.job_began.elapsed());
             }
@@ -243,7 +251,7 @@ impl<'a> Reactor<'a> {
     /// output that results from this waits for the next cycle.
     fn flush(&mut self) {
         self.write_sockets();
-        self.carry_out();
+        self.execute_actions();
         self.notify_program();
     }
 
@@ -274,8 +282,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Records the counts of this cycle of the event loop, the durations of the requests that it
-    /// answered, and that the member is ready.
+    /// Records the counts of this cycle, and the durations of the requests that it answered.
     fn record_measurements(&mut self) {
         let Some(member) = self.server.member_mut() else { return };
         let observed = &self.context.observed;
@@ -337,7 +344,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Dialled { dial, result } => self.handle_dial_result(now, dial, result),
             ReactorEvent::LogRead { request, chunk } => {
                 if let Some(member) = self.server.member_mut() {
-                    member.log_read(now, request, chunk);
+                    member.handle_log_read(now, request, chunk);
                 }
             }
             ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
@@ -345,13 +352,13 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
-                    member.segment_made(now, result, LogSpace::of(&workers.spares));
+                    member.handle_segment_made(now, result, LogSpace::of(&workers.spares));
                 }
             }
             ReactorEvent::MachineDone(result) => self.finish_job(*result),
             ReactorEvent::Snapshot(done) => {
                 if let Some(member) = self.server.member_mut() {
-                    member.snapshot_done(now, done);
+                    member.handle_snapshot_done(now, done);
                 }
             }
             ReactorEvent::Reported { origin, reply } => self.execute(Action::reply(origin, *reply)),
@@ -372,7 +379,7 @@ impl<'a> Reactor<'a> {
 
     fn handle_log_damage(&mut self, what: String) {
         if let Some(member) = self.server.member_mut() {
-            member.log_damaged(what);
+            member.handle_log_damaged(what);
         }
     }
 
@@ -409,7 +416,7 @@ impl<'a> Reactor<'a> {
         observed.disk_used.store(used, Ordering::Relaxed);
         observed.disk_free.store(free, Ordering::Relaxed);
         if let Some(member) = self.server.member_mut() {
-            member.disk_seen(self.context.now(), free);
+            member.handle_free_space(self.context.now(), free);
         }
     }
 
@@ -422,8 +429,8 @@ impl<'a> Reactor<'a> {
                 context.clients.submit(now, operation, caller);
             }
             NodeRequest::Batch(calls, inbox) => self.handle_batch(now, calls, &inbox),
-            NodeRequest::WatchLeadership(watch) => context.leadership.watch(watch),
-            NodeRequest::WatchMembership(watch) => context.membership.watch(watch),
+            NodeRequest::WatchLeadership(watch) => context.leadership.subscribe(watch),
+            NodeRequest::WatchMembership(watch) => context.membership.subscribe(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
             NodeRequest::SetMonitor(monitor) => context.monitor = Some(monitor),
             #[cfg(feature = "testing")]
@@ -468,11 +475,12 @@ impl<'a> Reactor<'a> {
     }
 
     /// Carries out all actions of the server, up to one that fails.
-    fn carry_out(&mut self) {
+    fn execute_actions(&mut self) {
         let mut actions = std::mem::take(&mut self.actions);
         self.server.take_actions(&mut actions);
         for action in actions.drain(..) {
-            // A later action may rely on the failed one, such as a message on a stored identity.
+            // Later actions may depend on the failed one: for example, a message must not announce
+            // an identity that was not stored.
             if self.failure.is_some() {
                 break;
             }
@@ -533,22 +541,25 @@ impl<'a> Reactor<'a> {
                 self.context.clients.handle_reply(now, request, *reply);
             }
             Action::Report { origin, reply } => self.send_report(origin, *reply),
-            Action::Log(notice) => self.log(&notice),
+            Action::Log(notice) => {
+                self.publish_leadership(&notice);
+                notice::emit(&notice);
+            }
             Action::LogRefusal(refused) => self.context.log_refusal(&refused),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
             Action::RecordEvent(kind, text) => {
                 notice::emit_event(kind, &text);
-                self.context.observed.event(kind, text, None);
+                self.context.observed.record_event(kind, text, None);
             }
             Action::RecordVote { candidate, term, text } => {
                 notice::emit_event("vote", &text);
-                self.context.observed.event("vote", text, Some((candidate, term)));
+                self.context.observed.record_event("vote", text, Some((candidate, term)));
             }
         }
     }
 
-    /// Emits a notice of the server, and passes a change of the leader on.
-    fn log(&mut self, notice: &Notice) {
+    /// Tells the program and its local clients about a change of leader, if the notice reports one.
+    fn publish_leadership(&mut self, notice: &Notice) {
         if let Notice::Leads { ref address, term, own } = *notice {
             self.context.leadership.set(match own {
                 true => Leadership::Leader { term },
@@ -558,7 +569,6 @@ impl<'a> Reactor<'a> {
         } else if let Notice::NoLeader { .. } = notice {
             self.context.leadership.set(Leadership::Unknown);
         }
-        notice::emit(notice);
     }
 
     /// Passes work to a member's threads. Only members order such work.
@@ -576,7 +586,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Completes a report, and sends it. The monitor may take its time.
+    /// Completes a report, and sends it. If it needs a part from the monitor, it is sent later, on
+    /// [`ReactorEvent::Reported`].
     fn send_report(&mut self, origin: Origin, reply: Reply) {
         let mut reply = self.add_runtime_status(reply);
         let (seconds, inspects) = match &reply.answer {

@@ -29,11 +29,13 @@ use crate::{Failure, FailureClass};
 /// Pause between two attempts to open the log on a full disk.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
-/// What the runs of a member hand on to each other.
-struct Kept {
+/// State that is passed from one run of the server to the next.
+struct CarryOver {
     /// The program's state machine and its output, until the first log is open.
-    unused: Option<(Box<dyn DynStateMachine>, Lines)>,
+    initial_parts: Option<(Box<dyn DynStateMachine>, Lines)>,
+    /// The state machine, while no member owns it.
     machine: Option<Machine>,
+    /// Started by the first run as a member.
     output: Option<OutputThread>,
     /// Damage that the last run has found in its log.
     damage: Option<String>,
@@ -48,11 +50,17 @@ pub(crate) async fn run(
     limits: Limits,
     listen_address: ListenAddress,
 ) -> Result<(), Failure> {
-    let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
+    let Some(listeners) = listen_address.wait_for_listeners(&mut context).await? else {
+        return Ok(());
+    };
     context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
 
-    let mut kept =
-        Kept { unused: Some((machine, lines)), machine: None, output: None, damage: None };
+    let mut carry_over = CarryOver {
+        initial_parts: Some((machine, lines)),
+        machine: None,
+        output: None,
+        damage: None,
+    };
     loop {
         context.begin_run(dir.identity());
         let repairs = dir.repairs().map_err(Failure::cannot("list the data directory"))?;
@@ -60,19 +68,29 @@ pub(crate) async fn run(
 
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {
-            NodeState::Member(mut me) => match load(&mut context, &mut dir, &me, &mut kept).await {
-                Ok(Some((log, machine))) => {
-                    check_own_address(&context, &mut dir, &mut me, &log, &machine)?;
-                    let (member, workers) =
-                        create_member(&context, &dir, me, log, machine, limits.clone(), &wal_wake)?;
-                    (Server::Member(Box::new(member)), Some(workers))
+            NodeState::Member(mut me) => {
+                match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
+                    Ok(Some((log, machine))) => {
+                        check_own_address(&context, &dir, &me, &log, &machine)?;
+                        store_changed_address(&context, &mut dir, &mut me)?;
+                        let (member, workers) = create_member(
+                            &context,
+                            &dir,
+                            me,
+                            log,
+                            machine,
+                            limits.clone(),
+                            &wal_wake,
+                        )?;
+                        (Server::Member(Box::new(member)), Some(workers))
+                    }
+                    Ok(None) => return Ok(()),
+                    Err(Failure { class: FailureClass::Damaged, what }) => {
+                        (await_repair(&context, &dir, me, &what)?, None)
+                    }
+                    Err(failure) => return Err(failure),
                 }
-                Ok(None) => return Ok(()),
-                Err(Failure { class: FailureClass::Damaged, what }) => {
-                    (await_repair(&context, &dir, me, &what)?, None)
-                }
-                Err(failure) => return Err(failure),
-            },
+            }
             state => {
                 let seed = rand::random();
                 let joining = Joining::new(context.settings.clone(), &state, seed, context.now());
@@ -81,17 +99,27 @@ pub(crate) async fn run(
         };
         context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
 
-        let reactor =
-            Reactor::new(&mut context, &mut dir, kept.output.as_ref(), server, workers, wal_wake);
+        let reactor = Reactor::new(
+            &mut context,
+            &mut dir,
+            carry_over.output.as_ref(),
+            server,
+            workers,
+            wal_wake,
+        );
         let next = reactor.run().await?;
-        if end_run(next, &mut dir, &mut kept)?.is_break() {
+        if end_run(next, &mut dir, &mut carry_over)?.is_break() {
             return Ok(());
         }
     }
 }
 
 /// Stores what a run leaves behind, and decides if another one follows.
-fn end_run(next: Next, dir: &mut DataDir, kept: &mut Kept) -> Result<ControlFlow<()>, Failure> {
+fn end_run(
+    next: Next,
+    dir: &mut DataDir,
+    carry_over: &mut CarryOver,
+) -> Result<ControlFlow<()>, Failure> {
     match next {
         Next::Stop(removal) => {
             if let Some(state) = removal {
@@ -102,14 +130,14 @@ fn end_run(next: Next, dir: &mut DataDir, kept: &mut Kept) -> Result<ControlFlow
         Next::Live(removal) => {
             if let Some(removal) = removal {
                 let (state, machine) = *removal;
-                kept.machine = Some(machine);
+                carry_over.machine = Some(machine);
                 store_removal(dir, state)?;
             }
             Ok(ControlFlow::Continue(()))
         }
         Next::Repair(what, machine) => {
-            kept.machine = Some(*machine);
-            kept.damage = Some(what);
+            carry_over.machine = Some(*machine);
+            carry_over.damage = Some(what);
             Ok(ControlFlow::Continue(()))
         }
         Next::Mismatch(what) => Err(Failure::new(FailureClass::InitialMembers, what)),
@@ -122,13 +150,13 @@ fn end_run(next: Next, dir: &mut DataDir, kept: &mut Kept) -> Result<ControlFlow
 }
 
 /// Opens the log of a member, and loads its state. Returns `None` if the node is asked to stop meanwhile.
-async fn load(
+async fn load_member(
     context: &mut NodeContext,
     dir: &mut DataDir,
     me: &MemberIdentity,
-    kept: &mut Kept,
+    carry_over: &mut CarryOver,
 ) -> Result<Option<(Log, Machine)>, Failure> {
-    if let Some(what) = kept.damage.take() {
+    if let Some(what) = carry_over.damage.take() {
         return Err(Failure::new(FailureClass::Damaged, what));
     }
 
@@ -139,17 +167,17 @@ async fn load(
     }
 
     // Only the first run as a member sets up the state machine and its output.
-    if let Some((apply, lines)) = kept.unused.take() {
+    if let Some((apply, lines)) = carry_over.initial_parts.take() {
         let (mark, lost) = read_shown_mark(dir, log.recovered.last_index)
             .map_err(Failure::cannot("read or write which lines were shown"))?;
         lost.iter().for_each(notice::emit);
         let new = Machine::new(apply, mark.index(), initial_membership(me));
-        kept.machine = Some(new.with_newest_format(context.settings.newest_format));
+        carry_over.machine = Some(new.with_newest_format(context.settings.newest_format));
         let started = OutputThread::start(mark, lines);
-        kept.output = Some(started.map_err(Failure::cannot("start a thread"))?);
+        carry_over.output = Some(started.map_err(Failure::cannot("start a thread"))?);
     }
 
-    let machine = kept.machine.as_mut().expect("each run hands the state machine on");
+    let machine = carry_over.machine.as_mut().expect("each run hands the state machine on");
     continue_after_state(dir, &mut log, machine)?;
     match load_state(&log.recovered, &log.snapshots, machine) {
         Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
@@ -158,7 +186,7 @@ async fn load(
         }
         Err(error) => return Err(error.into()),
     }
-    Ok(kept.machine.take().map(|machine| (log, machine)))
+    Ok(carry_over.machine.take().map(|machine| (log, machine)))
 }
 
 /// Returns the server in which a member waits for the repair of the damage `what`.
@@ -203,12 +231,11 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
 }
 
 /// Checks that the member may start at this server's address: the directory or the log's
-/// configuration has that address, or the operator said that the member moved. Then writes the
-/// address into the directory, if it is new.
+/// configuration has that address, or the operator said that the member moved.
 fn check_own_address(
     context: &NodeContext,
-    dir: &mut DataDir,
-    me: &mut MemberIdentity,
+    dir: &DataDir,
+    me: &MemberIdentity,
     log: &Log,
     machine: &Machine,
 ) -> Result<(), Failure> {
@@ -222,6 +249,16 @@ fn check_own_address(
         );
         return Err(Failure::new(FailureClass::OtherAddress, what));
     }
+    Ok(())
+}
+
+/// Writes this server's address into the member's identity on disk, if the member has moved.
+fn store_changed_address(
+    context: &NodeContext,
+    dir: &mut DataDir,
+    me: &mut MemberIdentity,
+) -> Result<(), Failure> {
+    let settings = &context.settings;
     if !settings.is_own_address(&me.address) {
         me.address = settings.address.to_string();
         dir.set_identity(NodeState::Member(me.clone()))

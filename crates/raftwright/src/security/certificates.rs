@@ -70,12 +70,12 @@ pub struct CertificateFiles {
 pub struct ServerCertificates {
     files: CertificateFiles,
     /// State of the files when they were read first.
-    stamps: Vec<FileStamp>,
-    current: Mutex<Loaded>,
+    stamps: Vec<Option<FileStamp>>,
+    current: Mutex<TlsConfigs>,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct TlsConfigs {
     own_port: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
     /// For dials to servers of the same issuers, if there are any.
@@ -84,7 +84,13 @@ struct Loaded {
 }
 
 /// Distinguishes versions of a file: time of the last change, inode and size.
-type FileStamp = Option<(i64, i64, u64, u64)>;
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct FileStamp {
+    mtime: i64,
+    mtime_nsec: i64,
+    inode: u64,
+    size: u64,
+}
 
 /// Certificate of a client, with its private key and the certificates of those who issue certificates for
 /// servers.
@@ -92,10 +98,15 @@ type FileStamp = Option<(i64, i64, u64, u64)>;
 pub struct ClientCertificate(pub(super) Arc<ClientConfig>);
 
 impl CertificateFiles {
-    fn stamps(&self) -> Vec<FileStamp> {
+    fn stamps(&self) -> Vec<Option<FileStamp>> {
         let stamp = |file: &PathBuf| {
             let found = fs::metadata(file).ok()?;
-            Some((found.mtime(), found.mtime_nsec(), found.ino(), found.size()))
+            Some(FileStamp {
+                mtime: found.mtime(),
+                mtime_nsec: found.mtime_nsec(),
+                inode: found.ino(),
+                size: found.size(),
+            })
         };
         let optional = self.client_ca.iter().chain(&self.client_crl);
         [&self.certificate, &self.key].into_iter().chain(optional).map(stamp).collect()
@@ -137,7 +148,7 @@ impl CertificateFiles {
         for_http
     }
 
-    fn load(&self) -> Result<Loaded, String> {
+    fn load(&self) -> Result<TlsConfigs, String> {
         let chain = read_certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| explain_pem(&self.key, &error, "private key"))?;
@@ -161,7 +172,7 @@ impl CertificateFiles {
 
         let issuers = self.client_ca.as_deref().map(read_certificates).transpose()?;
         let peer = issuers.map(|issuers| client_config(chain, key, issuers, PEER_PROTOCOL));
-        Ok(Loaded { own_port, http, peer: peer.transpose()?, expires })
+        Ok(TlsConfigs { own_port, http, peer: peer.transpose()?, expires })
     }
 }
 
@@ -277,15 +288,15 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     if found.is_empty() { Err(problem(&pem::Error::NoItemsFound)) } else { Ok(found) }
 }
 
-/// Says why a file does not give the certificate or the key that is `wanted`.
-fn explain_pem(file: &Path, error: &pem::Error, wanted: &str) -> String {
+/// Says why a file does not give the certificate or the key that `item_name` names.
+fn explain_pem(file: &Path, error: &pem::Error, item_name: &str) -> String {
     let file = file.display();
     match error {
         pem::Error::Io(error) => format!(
-            "{file}: cannot read the {wanted}: {error}; the user of the server needs access to this file"
+            "{file}: cannot read the {item_name}: {error}; the user of the server needs access to this file"
         ),
         _ => format!(
-            "{file}: there is no {wanted} in it; it must be in the format PEM, without a password"
+            "{file}: there is no {item_name} in it; it must be in the format PEM, without a password"
         ),
     }
 }
@@ -336,8 +347,8 @@ fn root_store(certificates: Vec<CertificateDer<'static>>) -> RootCertStore {
     store
 }
 
-/// Returns the time at which a certificate expires. It follows from the error of a check at the end of all
-/// time.
+/// Returns the time at which a certificate expires. It verifies the certificate at the largest
+/// possible time, and takes the date from the `CertExpired` error.
 fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let parsed = EndEntityCert::try_from(certificate).ok()?;

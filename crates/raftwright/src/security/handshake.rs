@@ -87,7 +87,7 @@ struct Rights {
     /// It gets in even without one.
     is_allowed: bool,
     /// The secret that its join token gives.
-    given: Option<Secret>,
+    granted_secret: Option<Secret>,
 }
 
 /// A connection on which the TLS handshake is done.
@@ -196,8 +196,8 @@ impl Security {
         uses: u16,
         valid: Duration,
     ) -> Option<String> {
-        let gives = secret.or_else(|| self.secret.first())?.of_user(user);
-        Some(format!("{}@{address}", self.join_tokens.create(gives, uses, valid)))
+        let granted_secret = secret.or_else(|| self.secret.first())?.of_user(user);
+        Some(format!("{}@{address}", self.join_tokens.create(granted_secret, uses, valid)))
     }
 
     /// Opens a connection that this process dialled: does the TLS handshake, and exchanges the proofs.
@@ -296,7 +296,8 @@ impl Security {
             PeerTrust::Certificates(peers) if offers(PEER_PROTOCOL) => {
                 peers.accept(stream, hello, &self.key()?).await.map(Some)
             }
-            // The dialler of the second kind gets an alert.
+            // A dialler with `PEER_PROTOCOL` gets a TLS alert, because this server has no peer
+            // certificates.
             _ if offers(KEY_PROTOCOL) || offers(PEER_PROTOCOL) => {
                 self.accept_key(stream, hello, access, address).await
             }
@@ -331,7 +332,8 @@ impl Security {
         let mut socket = SecuredSocket::new(&stream, tls);
         let opening @ Opening { purpose, user, .. } = socket.receive_opening().await?;
 
-        let Rights { secret, is_allowed, given } = self.check_proof(&opening, &peer, access);
+        let Rights { secret, is_allowed, granted_secret } =
+            self.authenticate_dialler(&opening, &peer, access);
         if secret.is_none() && !is_allowed {
             return Err(self.deny(socket, opening).await);
         }
@@ -364,29 +366,35 @@ impl Security {
                 let valid = Duration::from_secs(seconds.into());
                 self.create_join_token(address, secret, user, uses, valid).unwrap_or_default()
             }
-            Purpose::RedeemJoinToken => given.unwrap_or_default().text(),
+            Purpose::RedeemJoinToken => granted_secret.unwrap_or_default().text(),
         };
         socket.send_parts(answer, &[text.as_bytes()]).await?;
         Ok(None)
     }
 
     /// Checks the proof of the dialler with the key `peer`. This uses its join token once.
-    fn check_proof(&self, opening: &Opening, peer: &KeyHash, access: &LocalAccess) -> Rights {
+    fn authenticate_dialler(
+        &self,
+        opening: &Opening,
+        peer: &KeyHash,
+        access: &LocalAccess,
+    ) -> Rights {
         match opening.purpose {
             Purpose::RedeemJoinToken => {
-                let (secret, given) = self.join_tokens.redeem(&opening.proof, peer).unzip();
-                Rights { secret, is_allowed: false, given }
+                let (secret, granted_secret) =
+                    self.join_tokens.redeem(&opening.proof, peer).unzip();
+                Rights { secret, is_allowed: false, granted_secret }
             }
             // A join token leads to the secret, so the right to connect is not enough.
             Purpose::CreateJoinToken { .. } => Rights {
                 secret: self.secret.proven_by(&opening.proof, peer),
                 is_allowed: *access == LocalAccess::Owner,
-                given: None,
+                granted_secret: None,
             },
             Purpose::Frames { .. } => Rights {
                 secret: self.secret.of_user(opening.user).proven_by(&opening.proof, peer),
                 is_allowed: !matches!(access, LocalAccess::Denied(_)),
-                given: None,
+                granted_secret: None,
             },
         }
     }

@@ -60,31 +60,36 @@ impl FromStr for JoinToken {
 
 /// Join tokens that a server created.
 #[derive(Debug, Default)]
-pub(crate) struct JoinTokens(Mutex<Vec<Issued>>);
+pub(crate) struct JoinTokens(Mutex<Vec<IssuedToken>>);
 
 #[derive(Debug)]
-struct Issued {
+struct IssuedToken {
     secret: Secret,
     /// Secret of the cluster that its creator knows. While the secret is being changed, a join token must not
     /// lead from the old one to the new one.
-    gives: Secret,
+    granted_secret: Secret,
     /// Number of machines or people that may still use it.
     uses: u16,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl JoinTokens {
     /// Creates a join token, and returns its secret.
-    pub(crate) fn create(&self, gives: Secret, uses: u16, valid: Duration) -> String {
+    pub(crate) fn create(&self, granted_secret: Secret, uses: u16, valid: Duration) -> String {
         let text = Secret::create();
         let now = Instant::now();
         let mut join_tokens = lock(&self.0);
-        join_tokens.retain(|join_token| join_token.until > now && join_token.uses > 0);
+        join_tokens.retain(|join_token| join_token.expires_at > now && join_token.uses > 0);
         if join_tokens.len() >= JOIN_TOKENS_MAX {
             join_tokens.remove(0);
         }
-        let until = now + valid.min(VALID_MAX);
-        join_tokens.push(Issued { secret: Secret::single(&text), gives, uses, until });
+        let expires_at = now + valid.min(VALID_MAX);
+        join_tokens.push(IssuedToken {
+            secret: Secret::single(&text),
+            granted_secret,
+            uses,
+            expires_at,
+        });
         text
     }
 
@@ -98,11 +103,11 @@ impl JoinTokens {
     pub(crate) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
         let mut join_tokens = lock(&self.0);
         let now = Instant::now();
-        let mut valid = join_tokens.iter_mut().filter(|join_token| join_token.until > now);
+        let mut valid = join_tokens.iter_mut().filter(|join_token| join_token.expires_at > now);
         let join_token =
             valid.find(|join_token| join_token.secret.proven_by(proof, key).is_some())?;
         join_token.uses = join_token.uses.checked_sub(1)?;
-        Some((join_token.secret.clone(), join_token.gives.clone()))
+        Some((join_token.secret.clone(), join_token.granted_secret.clone()))
     }
 }
 

@@ -77,8 +77,10 @@ struct AnyKey(WebPkiSupportedAlgorithms);
 
 /// Creates a private key in the format PKCS#8.
 fn create_private_key() -> io::Result<Vec<u8>> {
-    let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
-    let key = made.map_err(|_| io::Error::other("the system provides no random numbers"))?;
+    let generated_key =
+        EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
+    let key =
+        generated_key.map_err(|_| io::Error::other("the system provides no random numbers"))?;
     Ok(key.as_ref().to_vec())
 }
 
@@ -188,7 +190,7 @@ pub(crate) async fn receive_hello(stream: &TcpStream) -> io::Result<Accepted> {
     let mut acceptor = Acceptor::default();
     loop {
         stream.readable().await?;
-        if ignore_full_socket(acceptor.read_tls(&mut Socket(stream)))? == Some(0) {
+        if ignore_would_block(acceptor.read_tls(&mut Socket(stream)))? == Some(0) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         match acceptor.accept() {
@@ -237,13 +239,13 @@ async fn complete_handshake(
     loop {
         while connection.wants_write() {
             stream.writable().await?;
-            ignore_full_socket(connection.write_tls(&mut Socket(stream)))?;
+            ignore_would_block(connection.write_tls(&mut Socket(stream)))?;
         }
         if !connection.is_handshaking() {
             return Ok(TlsStream { connection, unsent: 0, received: BytesMut::new() });
         }
         stream.readable().await?;
-        if ignore_full_socket(connection.read_tls(&mut Socket(stream)))? == Some(0) {
+        if ignore_would_block(connection.read_tls(&mut Socket(stream)))? == Some(0) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if let Err(error) = connection.process_new_packets() {
@@ -288,7 +290,7 @@ impl TlsStream {
             self.received = BytesMut::new();
         }
         self.received.reserve(room);
-        if ignore_full_socket(stream.try_read_buf(&mut self.received))? == Some(0) {
+        if ignore_would_block(stream.try_read_buf(&mut self.received))? == Some(0) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
@@ -351,7 +353,7 @@ impl TlsStream {
 }
 
 /// Converts the error of a socket that has or takes no bytes at present to `None`.
-fn ignore_full_socket(result: io::Result<usize>) -> io::Result<Option<usize>> {
+fn ignore_would_block(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
         result => result.map(Some),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftwright_core::Random;
 
 use super::error::{Cause, CheckError, SEED_VARIABLE};
-use super::replay::{Disk, Kind, Seen, Step, Subject, guarded, hashed_bytes, written_bytes};
+use super::replay::{Disk, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes};
 use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
 
 /// Entries of a round.
@@ -91,7 +91,7 @@ enum Disturbance {
 /// The entries of a round, with what the first machine has shown after each.
 struct Script<'a, M> {
     kind: &'a Kind<'a, M>,
-    steps: Vec<(Step, Seen)>,
+    steps: Vec<(Step, Observation)>,
     /// The snapshot after the last entry. A crash must also undo its restore.
     last_snapshot: Bytes,
     /// Seed for the places of disturbances.
@@ -104,7 +104,7 @@ struct Difference {
     /// Position of the entry in the script.
     at: usize,
     /// What the machine has shown, or the text of its error.
-    seen: Result<Seen, String>,
+    seen: Result<Observation, String>,
     /// Position of the entry before which the last disturbance came.
     disturbed_at: Option<usize>,
 }
@@ -167,7 +167,7 @@ impl<M: StateMachine> Script<'_, M> {
                 self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
             let (step, seen) = self.steps.push_mut((
                 Step { index, time_ms, command, is_saved, snapshot: Bytes::new() },
-                Seen::default(),
+                Observation::default(),
             ));
             *seen = first.apply(step)?;
             if is_saved {
@@ -198,7 +198,7 @@ impl<M: StateMachine> Script<'_, M> {
         disturbance: Disturbance,
         at: &mut usize,
         disturbed_at: &mut Option<usize>,
-    ) -> io::Result<Option<Seen>> {
+    ) -> io::Result<Option<Observation>> {
         let mut second = Subject::new(self.kind)?;
         let mut random = Random::new(self.seed);
         let is_saved = |at: &usize| self.steps[*at].0.is_saved;
@@ -245,7 +245,9 @@ impl<M: StateMachine> Script<'_, M> {
 
             let (step, expected) = &self.steps[*at];
             let seen = match jump {
-                Some(_) => Seen { response: expected.response.clone(), ..second.observe(step)? },
+                Some(_) => {
+                    Observation { response: expected.response.clone(), ..second.observe(step)? }
+                }
                 None => second.apply(step)?,
             };
             if seen != *expected {
@@ -261,14 +263,14 @@ impl<M: StateMachine> Script<'_, M> {
         &self,
         at: &mut usize,
         disturbed_at: &mut Option<usize>,
-    ) -> io::Result<Option<Seen>> {
+    ) -> io::Result<Option<Observation>> {
         let mut second = Subject::new(self.kind)?;
         let mut receiver = Subject::new(self.kind)?;
-        let mut held: Option<(usize, Box<dyn Snapshot>)> = None;
+        let mut pending_snapshot: Option<(usize, Box<dyn Snapshot>)> = None;
         for (position, (step, _)) in self.steps.iter().enumerate() {
             *at = position;
             second.apply(step)?;
-            if let Some((taken_at, snapshot)) = held.take_if(|_| step.is_saved) {
+            if let Some((taken_at, snapshot)) = pending_snapshot.take_if(|_| step.is_saved) {
                 *at = taken_at;
                 *disturbed_at = Some(position + 1);
                 let (taken, expected) = &self.steps[taken_at];
@@ -276,11 +278,11 @@ impl<M: StateMachine> Script<'_, M> {
                 receiver.restore(&written_bytes(&*snapshot)?)?;
                 let both = [hashed_bytes(&*snapshot)?, receiver.observe(taken)?.hashed];
                 if let Some(hashed) = both.into_iter().find(|hashed| *hashed != expected.hashed) {
-                    return Ok(Some(Seen { hashed, ..expected.clone() }));
+                    return Ok(Some(Observation { hashed, ..expected.clone() }));
                 }
             }
             if step.is_saved {
-                held = Some((position, second.machine.snapshot()?));
+                pending_snapshot = Some((position, second.machine.snapshot()?));
             }
         }
         Ok(None)

@@ -42,7 +42,7 @@ pub(super) struct Step {
 
 /// What can be seen of a state machine after an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct Observation {
     pub(super) response: Bytes,
     pub(super) next_wake: Option<u64>,
     /// What its snapshot gives for a hash; empty unless the entry is saved.
@@ -63,7 +63,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
     }
 
     /// Applies an entry as a member does.
-    pub(super) fn apply(&mut self, step: &Step) -> io::Result<Seen> {
+    pub(super) fn apply(&mut self, step: &Step) -> io::Result<Observation> {
         let output = &mut Output::default();
         if self.machine.next_wake().is_some_and(|wake| wake <= step.time_ms) {
             self.machine.wake(step.entry((), output))?;
@@ -74,17 +74,17 @@ impl<'a, M: StateMachine> Subject<'a, M> {
             let command = M::Command::decode(command).ok_or_else(unknown)?;
             response = self.machine.apply(step.entry(command, output))?.encode();
         }
-        Ok(Seen { response, ..self.observe(step)? })
+        Ok(Observation { response, ..self.observe(step)? })
     }
 
     /// Returns all but the response. The state is that after `step`.
-    pub(super) fn observe(&mut self, step: &Step) -> io::Result<Seen> {
+    pub(super) fn observe(&mut self, step: &Step) -> io::Result<Observation> {
         let mut hashed = Bytes::new();
         if step.is_saved {
             self.commit(step.index)?;
             hashed = hashed_bytes(&*self.machine.snapshot()?)?;
         }
-        Ok(Seen { next_wake: self.machine.next_wake(), hashed, ..Seen::default() })
+        Ok(Observation { next_wake: self.machine.next_wake(), hashed, ..Observation::default() })
     }
 
     /// Commits the database, if there is one. `index` is that of the last entry.
@@ -115,7 +115,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
     }
 }
 
-impl Seen {
+impl Observation {
     /// Returns what is left if the order of the bytes does not count.
     pub(super) fn sorted(&self) -> (Vec<u8>, Option<u64>) {
         let mut bytes = [&self.response[..], &self.hashed[..]].concat();

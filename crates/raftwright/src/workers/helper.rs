@@ -37,11 +37,11 @@ pub(crate) fn start(
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<HelperJob>> {
     let helper = Helper { reader, spares, disk, answers: answers.clone() };
-    Worker::start("raft-helper", answers, move |job, others| {
+    Worker::start("raft-helper", answers, move |job, other_jobs| {
         Some(match job {
             HelperJob::Read(read) => helper.read(&read),
             HelperJob::Disk => helper.measure_disk(),
-            HelperJob::Spare => helper.make_segment(others),
+            HelperJob::Spare => helper.make_segment(other_jobs),
         })
     })
 }
@@ -84,13 +84,13 @@ impl Helper {
     /// Creates a spare log segment slowly, and reads old entries in the pauses. Gives up when the
     /// reactor ends. A disk check waits for the end, because half a segment is neither free space
     /// nor a segment.
-    fn make_segment(&self, others: &Receiver<HelperJob>) -> ReactorEvent {
+    fn make_segment(&self, other_jobs: &Receiver<HelperJob>) -> ReactorEvent {
         let Some(bytes) = self.spares.needed_spare_bytes() else {
             return ReactorEvent::Spare { result: Ok(()) };
         };
         let mut must_poll_disk = false;
         let result = self.spares.make_slowly(bytes, &mut || {
-            match others.recv_timeout(PAUSE) {
+            match other_jobs.recv_timeout(PAUSE) {
                 // If the reactor has ended, the next pause notices it.
                 Ok(HelperJob::Read(read)) => drop(self.answers.send(self.read(&read))),
                 Ok(HelperJob::Disk) => must_poll_disk = true,
@@ -111,10 +111,10 @@ impl Helper {
 
 /// Returns the size of all files in the data directory. Files that cannot be read count as zero.
 fn used_bytes(disk: &dyn Disk) -> u64 {
-    let of = |dir: &str, prefix: &str| -> u64 {
+    let dir_bytes = |dir: &str, prefix: &str| -> u64 {
         let names = disk.list(dir).unwrap_or_default();
         let size = |name: &String| disk.open(&format!("{prefix}{name}")).ok()?.bytes().ok();
         names.iter().filter_map(size).sum()
     };
-    of(".", "") + of("wal", "wal/") + of("snap", "snap/")
+    dir_bytes(".", "") + dir_bytes("wal", "wal/") + dir_bytes("snap", "snap/")
 }

@@ -54,21 +54,21 @@ struct SharedOutput {
 struct OutputQueue {
     waiting: VecDeque<(Index, Vec<Show>)>,
     bytes: usize,
-    skipped: u64,
-    stop: bool,
-    ended: bool,
+    skipped_lines: u64,
+    must_stop: bool,
+    has_ended: bool,
 }
 
 impl OutputThread {
     /// Starts the thread that writes the state machine's output lines.
     pub(crate) fn start(mark: ShownMark, lines: Lines) -> io::Result<Self> {
         let shared = Arc::<SharedOutput>::default();
-        let theirs = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         // Never joined: a reader that does not read must not keep a node from ending.
         notice::spawn("raft-output", move || {
-            run(&theirs, mark, lines);
-            lock(&theirs.queue).ended = true;
-            theirs.ready.notify_all();
+            run(&thread_shared, mark, lines);
+            lock(&thread_shared.queue).has_ended = true;
+            thread_shared.ready.notify_all();
         })?;
         Ok(Self { shared })
     }
@@ -78,7 +78,7 @@ impl OutputThread {
         let mut queue = lock(&self.shared.queue);
         let size = lines.iter().map(counted_bytes).sum::<usize>();
         if queue.bytes + size > WAITING_BYTES_MAX {
-            queue.skipped += lines.len() as u64;
+            queue.skipped_lines += lines.len() as u64;
         } else {
             queue.bytes += size;
             queue.waiting.push_back((index, lines));
@@ -92,10 +92,12 @@ impl Drop for OutputThread {
     /// Lets the thread write the waiting lines, for a limited time.
     fn drop(&mut self) {
         let mut queue = lock(&self.shared.queue);
-        queue.stop = true;
+        queue.must_stop = true;
         self.shared.ready.notify_all();
-        let waited =
-            self.shared.ready.wait_timeout_while(queue, LAST_LINES_TIMEOUT, |queue| !queue.ended);
+        let waited = self
+            .shared
+            .ready
+            .wait_timeout_while(queue, LAST_LINES_TIMEOUT, |queue| !queue.has_ended);
         // The next process that opens the directory shows the lines that still wait.
         waited.unwrap_or_else(PoisonError::into_inner).0.waiting.clear();
     }
@@ -114,15 +116,15 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
     let mut open = true;
     loop {
         let mut queue = lock(&shared.queue);
-        while queue.waiting.is_empty() && queue.skipped == 0 && !queue.stop {
+        while queue.waiting.is_empty() && queue.skipped_lines == 0 && !queue.must_stop {
             queue = shared.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
 
         let Some((index, shows)) = queue.waiting.pop_front() else {
-            if queue.skipped == 0 {
+            if queue.skipped_lines == 0 {
                 return;
             }
-            let count = std::mem::take(&mut queue.skipped);
+            let count = std::mem::take(&mut queue.skipped_lines);
             drop(queue);
             let what = format!("{count} lines were not written: the output was not read in time");
             notice::emit(&Notice::Warning(what));

@@ -16,7 +16,8 @@ const READERS_MAX: u32 = 32;
 pub(crate) struct Readers {
     /// Only its pool of blocking threads is used.
     pool: DetachedRuntime,
-    /// Reads wait here instead of in the pool, so that one whose caller has gone leaves nothing behind.
+    /// Reads wait for a permit instead of in the queue of the pool, so that dropping a waiting read
+    /// cancels it.
     permits: Arc<Semaphore>,
 }
 

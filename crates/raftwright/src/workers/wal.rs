@@ -42,12 +42,12 @@ impl Wal {
         observed: Arc<Observed>,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(SharedCommits { wake, ..SharedCommits::default() });
-        let theirs = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = thread::Builder::new().name("raft-wal".into()).spawn(move || {
-            if catch_unwind(AssertUnwindSafe(|| run(writer, &theirs, &observed))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| run(writer, &thread_shared, &observed))).is_err() {
                 // Queued writes will never be made.
-                theirs.has_panicked.store(true, Ordering::Release);
-                theirs.wake.notify_one();
+                thread_shared.has_panicked.store(true, Ordering::Release);
+                thread_shared.wake.notify_one();
             }
         })?;
         Ok(Self { shared, _thread: JoinOnDrop(Some(thread)) })
@@ -86,14 +86,14 @@ impl Drop for Wal {
 
 impl SharedCommits {
     /// Changes the queue of log writes, and wakes the log's thread.
-    fn update_queue(&self, what: impl FnOnce(&mut GroupCommit)) {
-        what(&mut lock(&self.commits));
+    fn update_queue(&self, update: impl FnOnce(&mut GroupCommit)) {
+        update(&mut lock(&self.commits));
         self.ready.notify_one();
     }
 
     /// Records the result of a log write or compaction, and wakes the reactor.
-    fn record_result(&self, what: impl FnOnce(&mut GroupCommit)) {
-        what(&mut lock(&self.commits));
+    fn record_result(&self, update: impl FnOnce(&mut GroupCommit)) {
+        update(&mut lock(&self.commits));
         self.wake.notify_one();
     }
 
@@ -120,16 +120,16 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
     let clock = Instant::now();
     let mut batch: Vec<Write> = Vec::new();
     loop {
-        observed.log_write_ends();
+        observed.record_log_write_end();
         let task = shared.next_task(clock, &mut batch);
-        observed.log_write_begins();
+        observed.record_log_write_start();
 
         let begun = Instant::now();
         let before = writer.counters();
         let result = match task {
             Task::Compact(compaction) => {
                 let start = compaction.carry_out(&mut writer);
-                shared.record_result(|commits| commits.compacted(start));
+                shared.record_result(|commits| commits.handle_compacted(start));
                 continue;
             }
             Task::Write => writer.write(&batch),
@@ -138,19 +138,19 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
             Task::End => return,
         };
         if let Err(error) = result {
-            shared.record_result(|commits| commits.failed(elapsed_since(clock), &error));
+            shared.record_result(|commits| commits.handle_failure(elapsed_since(clock), &error));
             continue;
         }
 
         if writer.counters() != before {
-            observed.synced(begun.elapsed());
+            observed.record_sync(begun.elapsed());
         }
         let WriteCounters { writes, bytes, .. } = writer.counters();
         observed.counters.log_writes.store(writes, Ordering::Relaxed);
         observed.counters.log_bytes.store(bytes, Ordering::Relaxed);
 
         if task == Task::Write {
-            shared.record_result(|commits| commits.written(elapsed_since(clock)));
+            shared.record_result(|commits| commits.handle_written(elapsed_since(clock)));
             batch.clear();
         }
     }

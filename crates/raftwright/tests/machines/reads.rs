@@ -90,7 +90,7 @@ async fn the_number_of_reader_threads_is_bounded() {
 fn an_inline_read_stays_on_the_thread_of_its_caller() {
     let cluster = lone_member();
     let read = |_: &Leases| thread::current().id();
-    let inline = cluster.node(0).read_inline(Consistency::Linearizable, read, |_, _| true);
+    let inline = cluster.node(0).read_inline_for_any_user(Consistency::Linearizable, read);
     assert_eq!(block_on(inline).ok(), Some(thread::current().id()));
 }
 
@@ -149,7 +149,7 @@ type Read<'a> = Pin<Box<dyn Future<Output = Result<(), ClientError>> + 'a>>;
 
 /// Begins a read of a batched node. It reaches the server when the test waits for the next time.
 fn begin_read(node: &Node<Leases>, consistency: Consistency) -> Read<'_> {
-    let mut read = Box::pin(node.read_inline(consistency, |_| (), |_, _| true));
+    let mut read = Box::pin(node.read_inline_for_any_user(consistency, |_| ()));
     assert!(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     read
 }

@@ -67,7 +67,7 @@ impl WatchArgs {
             let (answer, _) = asked.map_err(|problem| {
                 problem.hint(format!("to continue from here: --from {}", watch.after() + 1))
             })?;
-            let events = watch.take(decode_answer(&answer.response)?, answer.version);
+            let events = watch.handle_answer(decode_answer(&answer.response)?, answer.version);
             let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
             if !output::is_still_open(write_events(&events, output))? {
                 return Ok(());

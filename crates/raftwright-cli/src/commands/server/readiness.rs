@@ -18,7 +18,7 @@ const READY_RETRY: Duration = Duration::from_millis(50);
 pub(super) fn note_when_ready(node: Node<Store>, notices: Notices) -> Result<(), Problem> {
     spawn_thread("ready", move || {
         let serves = |consistency| {
-            let is_standby = node.read_inline(consistency, Store::is_standby, |_, _| true);
+            let is_standby = node.read_inline_for_any_user(consistency, Store::is_standby);
             matches!(block_on(is_standby), Ok(false))
         };
         while !node.has_ended() {

@@ -99,7 +99,7 @@ fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, St
     let key =
         hmac::Key::new(hmac::HMAC_SHA256, users.token_key.as_ref().filter(|key| !key.is_empty())?);
     let user = users.users.get(name)?;
-    // None of these has a space.
+    // No field contains a space, so the joined text is unambiguous.
     let mut signed = format!("{end} {name} {} {}", user.number, user.password_hash);
     for role in &user.roles {
         signed = format!("{signed} {role}");
@@ -120,13 +120,8 @@ pub(crate) fn create_token(users: &UsersView, name: &str) -> Option<String> {
     Some(BASE64_URL_SAFE_NO_PAD.encode(token))
 }
 
-/// Returns the user of a token, if it is valid at this time. That counts as a use.
-fn user_of_token(
-    users: &UsersView,
-    used: &Mutex<UsedTokens>,
-    token: &str,
-    now: u64,
-) -> Option<UserId> {
+/// Returns the user of a token, if it is valid at this time. Extends its validity.
+fn use_token(users: &UsersView, used: &Mutex<UsedTokens>, token: &str, now: u64) -> Option<UserId> {
     let token = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
     let (end, name) = rest.split_first_chunk::<END_BYTES>()?;
@@ -185,7 +180,7 @@ impl Etcd {
     async fn state_has_users(&self) -> bool {
         let own = self.own.with_timeout(USERS_TIMEOUT);
         let lacks_import =
-            own.read_inline(Consistency::Local, Store::awaits_import, |_, _| true).await;
+            own.read_inline_for_any_user(Consistency::Local, Store::awaits_import).await;
         self.requires_logins() || matches!(lacks_import, Ok(false))
     }
 
@@ -232,7 +227,7 @@ impl Etcd {
 
         let user = match (self.requires_logins(), token_of(headers)) {
             (true, token) if call.row().callers == Callers::Everybody => {
-                let user = token.and_then(|token| self.user_of_token(token));
+                let user = token.and_then(|token| self.use_token(token));
                 return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
             }
             (true, Some(token)) => self.log_in_with_token(token).await?,
@@ -258,7 +253,7 @@ impl Etcd {
     #[must_use]
     pub fn is_administrator(&self, headers: &HeaderMap, client: &Client) -> bool {
         let user = match token_of(headers).filter(|_| self.requires_logins()) {
-            Some(token) => self.user_of_token(token),
+            Some(token) => self.use_token(token),
             None => self.user_of(client).ok(),
         };
         user.is_some_and(|user| self.check_administrator(user).is_ok())
@@ -301,12 +296,12 @@ impl Etcd {
         }
     }
 
-    fn user_of_token(&self, token: &str) -> Option<UserId> {
-        user_of_token(self.node.users().whole_view(), &self.used_tokens, token, now())
+    fn use_token(&self, token: &str) -> Option<UserId> {
+        use_token(self.node.users().whole_view(), &self.used_tokens, token, now())
     }
 
     async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
-        let find = || self.user_of_token(token);
+        let find = || self.use_token(token);
         if let Some(user) = find() {
             return Ok(user);
         }
@@ -376,7 +371,7 @@ mod tests {
         let users = alice_and_bob();
         let start = now();
         let token = create_token(&users, "alice").unwrap();
-        let is_valid = |member, time| user_of_token(&users, member, &token, time).is_some();
+        let is_valid = |member, time| use_token(&users, member, &token, time).is_some();
         let member = Mutex::default();
         let other = Mutex::default();
         let mut time = start;
@@ -416,7 +411,7 @@ mod tests {
         let users = alice_and_bob();
         let used = Mutex::default();
         let token = create_token(&users, "alice").unwrap();
-        let user = |users: &UsersView| user_of_token(users, &used, &token, now());
+        let user = |users: &UsersView| use_token(users, &used, &token, now());
         assert_eq!(user(&users), Some(UserId::of_number(7)));
 
         let changes: [fn(&mut UsersView); 6] = [
@@ -437,6 +432,6 @@ mod tests {
         let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         forged.truncate(SIGNATURE_BYTES + END_BYTES);
         let forged = BASE64_URL_SAFE_NO_PAD.encode([&forged[..], b"bob"].concat());
-        assert_eq!(user_of_token(&users, &used, &forged, now()), None, "another name");
+        assert_eq!(use_token(&users, &used, &forged, now()), None, "another name");
     }
 }

@@ -55,7 +55,7 @@ impl AuthService<'_> {
     }
 
     async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
-        let (users, header) = self.users_with_token_key().await?;
+        let (users, header) = self.ensure_token_key().await?;
         let users = users.whole_view();
         let AuthPasswordRequest { name, password, .. } = request;
         let hash = users.users.get(&name).map(|user| user.password_hash.clone());
@@ -71,7 +71,7 @@ impl AuthService<'_> {
 
     /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
     /// after it creates another one, in a log entry that the removed member never gets.
-    async fn users_with_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+    async fn ensure_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
         loop {
             let (users, header) = self.newest_users().await?;
             match &users.whole_view().token_key {
@@ -168,7 +168,7 @@ fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, St
 }
 
 /// Refuses to remove the user or the role `root` while logins are required.
-fn keep_root(users: &UsersView, name: &str) -> Result<(), Status> {
+fn check_not_root(users: &UsersView, name: &str) -> Result<(), Status> {
     match name == ROOT_ROLE && users.token_key.is_some() {
         true => Err(invalid("invalid auth management")
             .because("root is needed while logins are required; first run: etcdctl auth disable")),
@@ -247,7 +247,7 @@ fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan
         Method::UserAdd => add_user(decode(request)?, hash, users),
         Method::UserDelete => {
             let AuthNameRequest { name } = decode(request)?;
-            keep_root(users, &name)?;
+            check_not_root(users, &name)?;
             find_user(users, &name)?;
             Ok(vec![AdminCommand::RemoveUser { name }])
         }
@@ -268,7 +268,7 @@ fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan
         Method::UserRevokeRole => {
             let AuthUserRevokeRoleRequest { name, role } = decode(request)?;
             if name == ROOT_ROLE {
-                keep_root(users, &role)?;
+                check_not_root(users, &role)?;
             }
             let mut roles = find_user(users, &name)?.roles.clone();
             match roles.remove(&role) {
@@ -294,7 +294,7 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
         }
         Method::RoleDelete => {
             let AuthRoleRequest { role: name } = decode(request)?;
-            keep_root(users, &name)?;
+            check_not_root(users, &name)?;
             find_role(users, &name)?;
             Ok(vec![AdminCommand::RemoveRole { name }])
         }

@@ -47,7 +47,8 @@ impl KvService<'_> {
             }
             Method::Put => self.put(decode(request)?).await,
             Method::Txn => self.txn(decode(request)?).await,
-            // The state of these calls is large, and would be copied for each of the frequent ones.
+            // These futures are large. Boxing them keeps the future of the frequent calls small and cheap to
+            // move.
             Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
             Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
             Method::Compact => {
@@ -59,8 +60,12 @@ impl KvService<'_> {
     }
 
     async fn put(&self, request: PutRequest) -> Result<Message, Status> {
-        let keeps = request.ignore_value || request.ignore_lease;
-        if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
+        let keeps_value_or_lease = request.ignore_value || request.ignore_lease;
+        if request.lease == 0
+            && !request.prev_kv
+            && !keeps_value_or_lease
+            && !request.key.is_empty()
+        {
             // The store applies this command without decoding it.
             let put = Txn::put(request.key, request.value);
             let revision = self.run(Command::Txn(put)).await?.revision;
@@ -119,21 +124,21 @@ impl KvService<'_> {
         &self,
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
-        let wanted = request.revision.max(0).cast_unsigned();
+        let revision = request.revision.max(0).cast_unsigned();
         let HistoryBounds { newest, compacted, .. } =
             self.etcd.history_bounds(Consistency::Linearizable).await?;
-        if wanted > newest {
+        if revision > newest {
             return Err(Refusal::Future { revision: newest }.into());
         }
-        if wanted <= compacted {
+        if revision <= compacted {
             return Err(Refusal::Compacted { oldest: compacted }.into());
         }
 
-        let command = if wanted > 2 {
-            Command::Compact(wanted - 1)
+        let command = if revision > 2 {
+            Command::Compact(revision - 1)
         } else {
             // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
-            Command::MarkCompacted(wanted)
+            Command::MarkCompacted(revision)
         };
         self.etcd.write(command).await?;
         // The next watch at this member must find the history compacted.

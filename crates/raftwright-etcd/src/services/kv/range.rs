@@ -10,7 +10,7 @@ use crate::message::{Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::kv::{KvService, keys_of};
-use crate::services::view::View;
+use crate::services::view::{NEWEST_ONLY, View};
 use crate::status::{Code, Status};
 
 /// Number of the field `kvs` of a `RangeResponse`.
@@ -80,9 +80,9 @@ pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     Ok(Range { keys, revision, limit, only })
 }
 
-/// Returns the oldest revision that a request reads; the highest number for the newest.
+/// Returns the oldest revision that a request reads; [`NEWEST_ONLY`] for the newest.
 pub(crate) const fn oldest_wanted(request: &RangeRequest) -> u64 {
-    if request.revision > 0 { request.revision.cast_unsigned() } else { u64::MAX }
+    if request.revision > 0 { request.revision.cast_unsigned() } else { NEWEST_ONLY }
 }
 
 fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
@@ -189,7 +189,7 @@ impl KvService<'_> {
 
     async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {
         let count = found.records.len();
-        self.etcd.spend(count * SORT_WORK).await;
+        self.etcd.throttle(count * SORT_WORK).await;
         if count <= SORTED_HERE_MAX {
             return Ok(Selected::of(request, found));
         }

@@ -59,12 +59,12 @@ impl KvService<'_> {
 
         let mut rest = records.into_list().into_iter();
         let mut all = Message::default();
-        let mut wanted = FIRST_RECORDS;
+        let mut batch_size = FIRST_RECORDS;
         all.shared_at = Some(revision);
         all.kind = Kind::Read;
         loop {
             let mut records = Records::new(Vec::new(), !request.keys_only);
-            while records.list().len() < wanted
+            while records.list().len() < batch_size
                 && records.bytes() < MESSAGE_BYTES_MAX
                 && let Some(record) = rest.next()
             {
@@ -77,8 +77,8 @@ impl KvService<'_> {
                 return Ok(all);
             }
 
-            self.etcd.spend(wanted * RECORD_WORK).await;
-            wanted = next_count(wanted, records.bytes());
+            self.etcd.throttle(batch_size * RECORD_WORK).await;
+            batch_size = next_count(batch_size, records.bytes());
             let message = Selected { records, count: 0, more: false }.into_message(None);
             all.append(message.into_field(RANGE_RESPONSE).into_frame());
         }

@@ -9,7 +9,7 @@ use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
 use crate::services::kv::KvService;
 use crate::services::kv::range::{oldest_wanted, range_of};
 use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
-use crate::services::view::View;
+use crate::services::view::{NEWEST_ONLY, View};
 use crate::status::Status;
 
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
@@ -62,7 +62,7 @@ impl KvService<'_> {
         let is_serializable = !ranges.is_empty() && ranges.iter().all(|range| range.serializable);
         let consistency =
             if is_serializable { Consistency::Local } else { Consistency::Linearizable };
-        let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(u64::MAX);
+        let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(NEWEST_ONLY);
         let mut view = self.etcd.view(consistency, oldest).await?;
         // The user needs the permissions for both branches, whichever runs.
         view.check(|user| permits_txn(user, txn))?;

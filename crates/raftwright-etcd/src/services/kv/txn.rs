@@ -44,7 +44,7 @@ fn has_changed(done: &Done) -> bool {
 
 impl Revisions {
     /// Returns the header for the next operation.
-    fn header(&mut self, has_changed: bool) -> Option<ResponseHeader> {
+    fn next_header(&mut self, has_changed: bool) -> Option<ResponseHeader> {
         if has_changed {
             self.current = self.last;
         }
@@ -177,7 +177,7 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
 }
 
 impl Results {
-    fn found(&mut self) -> Found {
+    fn take_found(&mut self) -> Found {
         match self.0.next() {
             Some(Done::Got(found)) => found,
             _ => Found::default(),
@@ -185,12 +185,12 @@ impl Results {
     }
 
     /// Returns the records before an operation, if it has asked for them.
-    fn previous(&mut self, is_wanted: bool) -> Records {
-        Records::new(if is_wanted { self.found().records } else { Vec::new() }, true)
+    fn take_previous(&mut self, is_wanted: bool) -> Records {
+        Records::new(if is_wanted { self.take_found().records } else { Vec::new() }, true)
     }
 
     pub(super) fn put(&mut self, request: &PutRequest, header: Option<ResponseHeader>) -> Message {
-        let old = self.previous(request.prev_kv);
+        let old = self.take_previous(request.prev_kv);
         // The put itself has no result.
         self.0.next();
         Message::of(&PutResponse { header, prev_kv: None }).with_records(PREV_KV, old)
@@ -202,7 +202,7 @@ impl Results {
         request: &DeleteRangeRequest,
         header: impl FnOnce(bool) -> Option<ResponseHeader>,
     ) -> Message {
-        let old = self.previous(request.prev_kv);
+        let old = self.take_previous(request.prev_kv);
         let deleted = match self.0.next() {
             Some(Done::Deleted(count)) => count.cast_signed(),
             _ => 0,
@@ -224,12 +224,11 @@ impl Results {
         for operation in if succeeded { &request.success } else { &request.failure } {
             let operation = request_of(operation)?;
             let response = match operation {
-                Request::RequestRange(request) => {
-                    Selected::of(request, self.found()).into_message(revisions.header(false))
-                }
-                Request::RequestPut(request) => self.put(request, revisions.header(true)),
+                Request::RequestRange(request) => Selected::of(request, self.take_found())
+                    .into_message(revisions.next_header(false)),
+                Request::RequestPut(request) => self.put(request, revisions.next_header(true)),
                 Request::RequestDeleteRange(request) => {
-                    self.delete_range(request, |has_changed| revisions.header(has_changed))
+                    self.delete_range(request, |has_changed| revisions.next_header(has_changed))
                 }
                 Request::RequestTxn(request) => {
                     let Some(Done::Txn { succeeded, done }) = self.0.next() else {

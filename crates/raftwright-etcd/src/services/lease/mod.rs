@@ -98,7 +98,7 @@ impl LeaseService<'_> {
         requests: &[LeaseKeepAliveRequest],
     ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let _permit = self.etcd.caller.renewals.acquire().await;
-        self.etcd.caller.renewal_work.spend(REQUEST_WORK + requests.len() * LEASE_WORK).await;
+        self.etcd.caller.renewal_work.throttle(REQUEST_WORK + requests.len() * LEASE_WORK).await;
 
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
         let (revision, ttls_ms) = self.etcd.renewals.renew(self.etcd.node.user(), ids).await?;
@@ -115,7 +115,7 @@ impl LeaseService<'_> {
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        // This changes nothing, but tells the store the present cluster time.
+        // An empty renewal updates the store's cluster time, from which the remaining TTL is computed.
         self.etcd.write(Command::RenewLeases(Vec::new())).await?;
 
         let id = request.id;
@@ -162,7 +162,7 @@ impl LeaseService<'_> {
             checked.map(|()| (store.revision(), ids))
         };
         let listed =
-            self.etcd.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
+            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
         let (revision, ids) = listed.map_err(Status::permission_denied)?;
 
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();

@@ -28,7 +28,7 @@ const BUSY_REQUESTS: usize = 4;
 /// Time for which a command waits for more requests.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time before the earliest end of a lease from which its renewal does not wait. It is for the way to the leader.
+/// Time reserved for a renewal to reach the leader. It does not wait for a batch if its lease may end sooner.
 const RESERVE: Duration = Duration::from_secs(1);
 
 /// Number of leases whose earliest ends are kept. Then all are forgotten, because most may be gone.
@@ -133,7 +133,7 @@ impl EarliestEnds {
 /// this member would wait for that.
 async fn open_session(node: Node<Store>) {
     while !node.has_ended() {
-        let leases = node.read_inline(Consistency::Local, Store::lease_count, |_, _| true).await;
+        let leases = node.read_inline_for_any_user(Consistency::Local, Store::lease_count).await;
         if leases.is_ok_and(|count| count > 0) && write(&node, Vec::new()).await.is_ok() {
             return;
         }

@@ -93,7 +93,7 @@ impl Queues<'_> {
         let turn = tokio::select! {
             turn = self.wait_until_first(name, &place) => Some(turn),
             () = caller.closed() => None,
-            () = self.etcd.reach_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
+            () = self.etcd.wait_for_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
         };
         if let Some(turn) = turn {
             let is_first = turn.is_ok();
@@ -172,7 +172,7 @@ impl Queues<'_> {
             keys_only: true,
             ..queue_range(name)
         };
-        let mut changes = self.etcd.changes();
+        let mut changes = self.etcd.subscribe_to_feed();
         loop {
             let kv = KvService { etcd: self.etcd };
             let (revision, found) = kv.find(&request).await?;
@@ -207,5 +207,5 @@ impl Queues<'_> {
 
 /// Returns the revision that last changed a key; 0 if it does not exist.
 fn modified_at(store: &Store, key: &Bytes) -> u64 {
-    store.read_view(u64::MAX).get(key).map_or(0, Record::mod_revision)
+    store.newest_view().get(key).map_or(0, Record::mod_revision)
 }

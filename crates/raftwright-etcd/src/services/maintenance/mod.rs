@@ -25,6 +25,7 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::cluster::is_learner;
+use crate::services::view::NEWEST_ONLY;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Status, precondition};
 
@@ -64,30 +65,32 @@ impl MaintenanceService<'_> {
         if request.action() != AlarmAction::Get {
             self.etcd.check_administrator(self.etcd.node.user())?;
         }
-        let read = |store: &Store| (store.revision(), set_alarms(store));
+        let read = |store: &Store| (store.revision(), stored_alarms(store));
         let (revision, mut alarms) =
-            self.etcd.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
+            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await?;
         alarms.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
 
         let kind = request.alarm();
         let member = request.member_id;
-        let named = (kind, member);
+        let requested_alarm = (kind, member);
         let is_on = request.action() == AlarmAction::Activate;
         if is_on {
-            // It would stop the copying, or the writes after a promotion.
+            // An alarm on a standby would stop its copying, or the writes after its promotion.
             self.etcd.check_not_standby().await?;
         }
         match (request.action(), kind) {
             (AlarmAction::Get, _) => {
                 alarms.retain(|alarm| kind == AlarmType::None || kind == alarm.0)
             }
-            (_, AlarmType::Nospace | AlarmType::Corrupt) if is_on || alarms.contains(&named) => {
+            (_, AlarmType::Nospace | AlarmType::Corrupt)
+                if is_on || alarms.contains(&requested_alarm) =>
+            {
                 let command = match kind {
                     AlarmType::Corrupt => Command::SetFence { id: member, is_on },
                     _ => Command::SetAlarm { member, is_on },
                 };
                 self.etcd.write(command).await?;
-                alarms = BTreeSet::from([named]);
+                alarms = BTreeSet::from([requested_alarm]);
             }
             _ => alarms.clear(),
         }
@@ -109,7 +112,7 @@ impl MaintenanceService<'_> {
         }
         let own =
             self.etcd.own.with_timeout(if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO });
-        match own.read_inline(Consistency::Local, set_alarms, |_, _| true).await {
+        match own.read_inline_for_any_user(Consistency::Local, stored_alarms).await {
             Err(error) if asks_leader => return Err(error.into()),
             // A probe must not wait for the first leader of a restored cluster.
             set => alarms.extend(set.unwrap_or_default()),
@@ -179,8 +182,8 @@ impl MaintenanceService<'_> {
     /// Returns the hash of all keys at a revision. Members with the same data have the same hash.
     async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
         let revision = request.revision.max(0).cast_unsigned();
-        let wanted = if revision == 0 { u64::MAX } else { revision };
-        let mut view = self.etcd.view(Consistency::Linearizable, wanted).await?;
+        let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
+        let mut view = self.etcd.view(Consistency::Linearizable, oldest_revision).await?;
 
         // JSON would leave out a hash of 0, which etcd does not have for an empty store.
         let mut hash = 1;
@@ -196,13 +199,13 @@ impl MaintenanceService<'_> {
             header: self.etcd.header(newest).await?,
             hash,
             compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
-            hash_revision: wanted.min(newest).cast_signed(),
+            hash_revision: oldest_revision.min(newest).cast_signed(),
         })
     }
 }
 
 /// Returns the alarms that clients have set.
-fn set_alarms(store: &Store) -> BTreeSet<Alarm> {
+fn stored_alarms(store: &Store) -> BTreeSet<Alarm> {
     let fences = store.fences().map(|id| (AlarmType::Corrupt, id));
     store.alarms().map(|member| (AlarmType::Nospace, member)).chain(fences).collect()
 }

@@ -25,14 +25,21 @@ const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 16 * 1024 * 1
 /// Number of ranges whose check takes as long as a marked watcher.
 const RANGES_PER_WATCHER: usize = 100;
 
-/// Watchers of the same keys, by the number of their stream and their id.
-type Watchers = BTreeMap<(u64, i64), Arc<Marks>>;
+/// Identifies a watcher among all streams of this server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WatcherId {
+    pub(crate) stream: u64,
+    pub(crate) watch_id: i64,
+}
+
+/// Watchers of the same keys, each with the marks of its stream.
+type Watchers = BTreeMap<WatcherId, Arc<Marks>>;
 
 /// The recent changes, and the keys of all watchers.
 #[derive(Debug)]
 pub(crate) struct Feed {
     recent: RecentChanges,
-    copy: u64,
+    generation: u64,
     /// Number of the last stream.
     last_stream: u64,
     watchers: usize,
@@ -42,11 +49,12 @@ pub(crate) struct Feed {
     ranges: BTreeMap<(Bytes, Option<Bytes>), Watchers>,
 }
 
-/// Watchers of one stream with unread changes. The number is a revision; all unread changes are after it.
+/// The watchers of one stream that have unread changes.
 #[derive(Debug)]
 pub(crate) struct Marks {
     /// The client of the stream.
     pub(crate) client: Arc<ClientName>,
+    /// For each watch id, a revision that precedes all its unread changes.
     unread: Mutex<BTreeMap<i64, u64>>,
     changes: Notify,
 }
@@ -86,7 +94,7 @@ impl Marks {
         locked(&self.unread).contains_key(&watch_id)
     }
 
-    /// Removes the mark of the next watcher after the last one, by turns.
+    /// Removes the mark of the next watcher after the last one, in round-robin order.
     pub(crate) fn take_next(&self, last: i64) -> Option<(i64, u64)> {
         let mut unread = locked(&self.unread);
         let next = unread.range((Excluded(last), Unbounded)).next();
@@ -101,7 +109,7 @@ impl Feed {
         let recent = RecentChanges::new(RECENT_BYTES_MAX.min(budget / 16));
         Self {
             recent,
-            copy: 0,
+            generation: 0,
             last_stream: 0,
             watchers: 0,
             single: HashMap::new(),
@@ -115,13 +123,13 @@ impl Feed {
     }
 
     /// Returns a number that changes when a standby replaces its copy, and with it the meaning of all revisions.
-    pub(crate) const fn copy(&self) -> u64 {
-        self.copy
+    pub(crate) const fn generation(&self) -> u64 {
+        self.generation
     }
 
     /// Continues with another copy, after one of its revisions. All watchers are marked, so that they end.
-    pub(crate) fn replace(&mut self, copy: u64, after: u64) {
-        self.copy = copy;
+    pub(crate) fn begin_generation(&mut self, generation: u64, after: u64) {
+        self.generation = generation;
         self.restart(after);
     }
 
@@ -135,8 +143,8 @@ impl Feed {
         let ranges = self.ranges.iter().map(|((from, _), watchers)| (from, watchers));
         let mut lags = Vec::with_capacity(self.watchers);
         for (key, watchers) in self.single.iter().chain(ranges) {
-            for ((_, id), marks) in watchers {
-                let mark = locked(&marks.unread).get(id).copied();
+            for (watcher, marks) in watchers {
+                let mark = locked(&marks.unread).get(&watcher.watch_id).copied();
                 let lag_revisions = mark.map_or(0, |mark| self.through().saturating_sub(mark));
                 lags.push((Arc::clone(marks), key.clone(), Lag { watchers: 1, lag_revisions }));
             }
@@ -155,18 +163,18 @@ impl Feed {
     }
 
     /// Returns a number for a new stream.
-    pub(crate) const fn number_stream(&mut self) -> u64 {
+    pub(crate) const fn allocate_stream_number(&mut self) -> u64 {
         self.last_stream += 1;
         self.last_stream
     }
 
     /// Adds a watcher. From now on it is marked when its keys change.
-    pub(crate) fn add(&mut self, keys: &Keys, watcher: (u64, i64), marks: &Arc<Marks>) {
+    pub(crate) fn add(&mut self, keys: &Keys, watcher: WatcherId, marks: &Arc<Marks>) {
         self.watchers += 1;
         self.watchers_mut(keys).insert(watcher, Arc::clone(marks));
     }
 
-    pub(crate) fn remove(&mut self, keys: &Keys, watcher: (u64, i64)) {
+    pub(crate) fn remove(&mut self, keys: &Keys, watcher: WatcherId) {
         self.watchers -= 1;
         let watchers = self.watchers_mut(keys);
         watchers.remove(&watcher);
@@ -186,8 +194,8 @@ impl Feed {
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
         let mut mark = |watchers: &Watchers, after| {
-            for ((_, id), marks) in watchers {
-                marks.mark(*id, after);
+            for (watcher, marks) in watchers {
+                marks.mark(watcher.watch_id, after);
             }
             marked += watchers.len();
         };
@@ -219,8 +227,8 @@ impl Feed {
     /// Continues after a revision without the changes before it. All watchers are marked, and read from the store
     /// what they have missed.
     pub(crate) fn restart(&mut self, after: u64) {
-        for ((_, id), marks) in self.single.values().chain(self.ranges.values()).flatten() {
-            marks.mark(*id, self.through());
+        for (watcher, marks) in self.single.values().chain(self.ranges.values()).flatten() {
+            marks.mark(watcher.watch_id, self.through());
         }
         self.recent.restart(after);
     }

@@ -29,14 +29,15 @@ use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::services::Etcd;
 use crate::services::view::HistoryBounds;
-use crate::services::watch::feed::{EVENT_BYTES, Marks, watcher_bytes};
+use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
 use crate::status::Status;
+use crate::top::Traffic;
 
 /// Maximum bytes of events in a response to a client that accepts fragments. Tests reach the small limit.
 const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
-/// Work for a response, for an event in it, and for a revision that is searched for events. The bytes of events do
-/// not count: their writers have taken turns.
+/// Work charged for a response, for an event in it, and for a revision that is searched for events. The bytes of
+/// events are not charged, because the writes that produced them were already throttled.
 const RESPONSE_WORK: usize = 512;
 const EVENT_WORK: usize = 512;
 const REVISION_WORK: usize = 64;
@@ -85,9 +86,9 @@ impl WatchService<'_> {
 struct Watcher {
     selection: Selection,
     cursor: Cursor,
-    /// The [copy](feed::Feed::copy) to which the cursor belongs.
-    copy: u64,
-    has_progress: bool,
+    /// The [generation](feed::Feed::generation) of the data to which the cursor belongs.
+    generation: u64,
+    wants_idle_progress: bool,
     accepts_fragments: bool,
     /// Nothing was sent since the last progress notification was due.
     is_idle: bool,
@@ -104,7 +105,9 @@ struct WatchStream {
     charge: Charge,
     /// Work that was not spent yet.
     work: usize,
+    /// Lowest id to try for a watcher whose client chooses none.
     next_id: i64,
+    /// Watchers with unread changes. The feed sets the marks.
     marks: Arc<Marks>,
     /// Watcher that was the last one to get changes.
     last_served: i64,
@@ -112,7 +115,9 @@ struct WatchStream {
     newest: u64,
     /// The client asked for the revision up to which all watchers have all changes.
     wants_progress: bool,
+    /// Timer for the progress notifications of idle watchers.
     progress: Interval,
+    /// Responses that `next` has not returned yet.
     responses: Vec<Message>,
 }
 
@@ -124,7 +129,7 @@ impl WatchStream {
         let mut progress = interval(etcd.progress_interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         progress.reset();
-        let number = etcd.feed().number_stream();
+        let number = etcd.feed().allocate_stream_number();
         Self {
             charge: etcd.caller.watcher_account.empty_charge(),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
@@ -149,10 +154,10 @@ impl WatchStream {
         let etcd = Arc::clone(&self.etcd);
         while self.responses.is_empty() {
             if self.work >= SLICE_WORK {
-                self.etcd.spend(mem::take(&mut self.work)).await;
+                self.etcd.throttle(mem::take(&mut self.work)).await;
             }
             let may_report = self.wants_progress && marks.is_empty();
-            let wanted = if may_report { self.newest_known() } else { 0 };
+            let known_revision = if may_report { self.newest_known() } else { 0 };
             if may_report {
                 self.work += self.watchers.len() * REVISION_WORK;
             }
@@ -164,15 +169,15 @@ impl WatchStream {
             tokio::select! {
                 biased;
                 _ = self.progress.tick() => self.notify_idle().await?,
-                Some(request) = self.requests.next() => self.handle(request?).await?,
+                Some(request) = self.requests.next() => self.handle_request(request?).await?,
                 () = has_changes => self.send_changes().await?,
-                () = etcd.reach(wanted), if may_report => self.send_progress().await?,
+                () = etcd.wait_for_feed(known_revision), if may_report => self.send_progress().await?,
             }
         }
         Ok(mem::take(&mut self.responses))
     }
 
-    async fn respond(
+    async fn queue_response(
         &mut self,
         revision: u64,
         response: WatchResponse,
@@ -185,11 +190,10 @@ impl WatchStream {
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
         message.shared_at = first.as_ref().map(|record| record.mod_revision() - 1);
-        self.etcd.record_messages(
+        self.etcd.record_stream_response(
             "Watch",
             first.as_ref().map_or(b"", Record::key),
-            0,
-            [0, message.len()],
+            message.len(),
         );
         self.responses.push(message);
         Ok(())
@@ -200,9 +204,9 @@ impl WatchStream {
         self.watchers.values().map(|watcher| watcher.cursor.after()).fold(self.newest, u64::max)
     }
 
-    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+    async fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
+            Some(RequestUnion::CreateRequest(request)) => self.handle_create(request).await,
             Some(RequestUnion::CancelRequest(request)) => {
                 let watch_id = request.watch_id;
                 if !self.remove(watch_id) {
@@ -210,7 +214,7 @@ impl WatchStream {
                 }
                 let revision = self.etcd.feed().through().max(self.newest);
                 let response = WatchResponse { watch_id, canceled: true, ..Default::default() };
-                self.respond(revision, response, Vec::new()).await
+                self.queue_response(revision, response, Vec::new()).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.wants_progress = true;
@@ -220,16 +224,17 @@ impl WatchStream {
         }
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        self.etcd.record_messages("WatchCreate", &request.key, 1, [request.encoded_len(), 0]);
+    async fn handle_create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        let traffic = Traffic { requests: 1, received_bytes: request.encoded_len(), sent_bytes: 0 };
+        self.etcd.record_messages("WatchCreate", &request.key, traffic);
         // After a start, the node first applies old commands.
-        let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
+        let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
         started.map_err(|_| Status::starting())?;
-        self.etcd.apply_own_writes().await?;
+        self.etcd.wait_for_own_writes().await?;
         let HistoryBounds { newest: revision, oldest, compacted } =
             self.etcd.history_bounds(Consistency::Local).await?;
-        // Then the first response has all past changes, as in etcd.
-        self.etcd.reach(revision).await;
+        // Wait for the feed, so that the first response with events has all past changes, as in etcd.
+        self.etcd.wait_for_feed(revision).await;
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
@@ -245,14 +250,14 @@ impl WatchStream {
                 cancel_reason: reason.into(),
                 ..Default::default()
             };
-            return self.respond(revision, response, Vec::new()).await;
+            return self.queue_response(revision, response, Vec::new()).await;
         }
         if request.watch_id == 0 {
             self.next_id = watch_id + 1;
         }
 
         let response = WatchResponse { watch_id, created: true, ..Default::default() };
-        self.respond(revision, response, Vec::new()).await?;
+        self.queue_response(revision, response, Vec::new()).await?;
         if cursor.after() < oldest || (1..compacted.cast_signed()).contains(&request.start_revision)
         {
             return self.cancel_compacted(watch_id, compacted).await;
@@ -288,12 +293,16 @@ impl WatchStream {
             return Err("etcdserver: too many requests");
         }
 
-        self.etcd.feed().add(&selection.keys, (self.number, watch_id), &self.marks);
+        self.etcd.feed().add(
+            &selection.keys,
+            WatcherId { stream: self.number, watch_id },
+            &self.marks,
+        );
         let watcher = Watcher {
             selection,
             cursor,
-            copy: self.etcd.feed().copy(),
-            has_progress: request.progress_notify,
+            generation: self.etcd.feed().generation(),
+            wants_idle_progress: request.progress_notify,
             accepts_fragments: request.fragment,
             is_idle: true,
         };
@@ -305,7 +314,7 @@ impl WatchStream {
     fn remove(&mut self, watch_id: i64) -> bool {
         let Some(Watcher { selection, .. }) = self.watchers.remove(&watch_id) else { return false };
         self.charge.set(self.charge.bytes() - watcher_bytes(&selection.keys));
-        self.etcd.feed().remove(&selection.keys, (self.number, watch_id));
+        self.etcd.feed().remove(&selection.keys, WatcherId { stream: self.number, watch_id });
         true
     }
 
@@ -315,7 +324,7 @@ impl WatchStream {
         let compact_revision = compacted.cast_signed();
         let response =
             WatchResponse { watch_id, canceled: true, compact_revision, ..Default::default() };
-        self.respond(0, response, Vec::new()).await
+        self.queue_response(0, response, Vec::new()).await
     }
 
     /// Ends a watcher whose user may not read the keys any more.
@@ -324,10 +333,10 @@ impl WatchStream {
         let cancel_reason = DENIED.into();
         let response =
             WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
-        self.respond(self.newest, response, Vec::new()).await
+        self.queue_response(self.newest, response, Vec::new()).await
     }
 
-    /// Sends changes to the marked watchers by turns, until there are enough for the client to read.
+    /// Sends changes to the marked watchers in round-robin order, until there are enough for the client to read.
     async fn send_changes(&mut self) -> Result<(), Status> {
         let mut bytes = 0;
         while bytes < EVENT_BYTES
@@ -348,10 +357,10 @@ impl WatchStream {
         let after = watcher.cursor.after();
         let recent = self.etcd.feed().read(&watcher.selection, after);
         let (events, through) = match recent {
-            Some(read) => read,
+            Some(batch) => batch,
             None => match read_store(&self.etcd, &watcher.selection, after).await? {
-                Ok(read) => read,
-                Err(compacted) => {
+                HistoryRead::Events(batch) => batch,
+                HistoryRead::Compacted(compacted) => {
                     self.cancel_compacted(watch_id, compacted).await?;
                     return Ok(0);
                 }
@@ -359,7 +368,7 @@ impl WatchStream {
         };
 
         // A standby has replaced its copy, so the revisions that the client knows mean nothing.
-        if watcher.copy != self.etcd.feed().copy() {
+        if watcher.generation != self.etcd.feed().generation() {
             self.newest = 0;
             let revision = self.etcd.feed().through();
             self.cancel_compacted(watch_id, revision).await?;
@@ -387,25 +396,25 @@ impl WatchStream {
         while let Some(events) = parts.next() {
             let fragment = parts.peek().is_some();
             let response = WatchResponse { watch_id, fragment, ..Default::default() };
-            self.respond(through, response, events).await?;
+            self.queue_response(through, response, events).await?;
         }
         Ok(bytes)
     }
 
     /// Tells the client the revision up to which all watchers have all changes.
     async fn send_progress(&mut self) -> Result<(), Status> {
-        let wanted = self.newest_known();
+        let known_revision = self.newest_known();
         let revision = {
             // The feed advances and marks watchers under this lock, so revision and marks agree.
             let feed = self.etcd.feed();
-            if !allows_progress(feed.through(), wanted, !self.marks.is_empty()) {
+            if !allows_progress(feed.through(), known_revision, !self.marks.is_empty()) {
                 return Ok(());
             }
             feed.through()
         };
         self.wants_progress = false;
         let response = WatchResponse { watch_id: NO_WATCHER, ..Default::default() };
-        self.respond(revision, response, Vec::new()).await
+        self.queue_response(revision, response, Vec::new()).await
     }
 
     /// Tells idle watchers the revision up to which they have all changes.
@@ -420,7 +429,7 @@ impl WatchStream {
                     watcher.cursor.after(),
                     self.marks.contains(*id),
                 );
-                if is_idle && watcher.has_progress && has_all {
+                if is_idle && watcher.wants_idle_progress && has_all {
                     idle.push(*id);
                 }
             }
@@ -429,7 +438,7 @@ impl WatchStream {
 
         for watch_id in idle {
             let response = WatchResponse { watch_id, ..Default::default() };
-            self.respond(revision, response, Vec::new()).await?;
+            self.queue_response(revision, response, Vec::new()).await?;
         }
         Ok(())
     }
@@ -439,7 +448,7 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         let mut feed = self.etcd.feed();
         for (id, watcher) in &self.watchers {
-            feed.remove(&watcher.selection.keys, (self.number, *id));
+            feed.remove(&watcher.selection.keys, WatcherId { stream: self.number, watch_id: *id });
         }
     }
 }
@@ -463,21 +472,25 @@ impl From<&WatchCreateRequest> for Selection {
     }
 }
 
-/// Reads the events after a revision from the store, like [`Feed::read`](crate::services::watch::feed::Feed::read). The error is
-/// the compacted revision, if the history begins later.
-async fn read_store(
-    etcd: &Etcd,
-    selection: &Selection,
-    after: u64,
-) -> Result<Result<EventBatch, u64>, Status> {
+/// Result of reading a watcher's events from the store.
+enum HistoryRead {
+    Events(EventBatch),
+    /// The events are no longer in the history. Contains the compacted revision.
+    Compacted(u64),
+}
+
+/// Reads the events after a revision from the store, for a watcher that is too far behind for the feed.
+async fn read_store(etcd: &Etcd, selection: &Selection, after: u64) -> Result<HistoryRead, Status> {
     let read = |store: &Store| {
         (store.changes(&selection.keys, after, EVENT_BYTES as u64), compacted_revision(store))
     };
     // The caller checks the permission, as for events from the feed.
-    let (changes, compacted) = etcd.node.read_inline(Consistency::Local, read, |_, _| true).await?;
+    let (changes, compacted) = etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
     match changes {
-        Ok((changes, through)) => Ok(Ok(selection.events(&changes, through, EVENT_BYTES))),
-        Err(Refusal::Compacted { .. }) => Ok(Err(compacted)),
+        Ok((changes, through)) => {
+            Ok(HistoryRead::Events(selection.events(&changes, through, EVENT_BYTES)))
+        }
+        Err(Refusal::Compacted { .. }) => Ok(HistoryRead::Compacted(compacted)),
         Err(refusal) => Err(refusal.into()),
     }
 }

@@ -273,7 +273,7 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let mut stream = WatchStream::new(etcd, stream::empty());
     for progress_notify in [false, true] {
         let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
-        stream.create(request).await.expect("it is created");
+        stream.handle_create(request).await.expect("it is created");
     }
     stream.send_changes().await.expect("there are none");
     stream.responses.clear();

@@ -51,7 +51,7 @@ impl Member {
     }
 
     /// Handles the hello on an inbound connection.
-    pub(super) fn hello_from(
+    pub(super) fn handle_hello(
         &mut self,
         now: Time,
         id: ConnectionId,
@@ -74,13 +74,13 @@ impl Member {
         };
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
-                if let Some(end) = self.connections.other_end(id) {
+                if let Some(end) = self.connections.other_end_mut(id) {
                     end.client = (ClientId::of_secret(hello.from.incarnation), credential.user);
                 }
                 self.send_welcome(id, ConnectionKind::Client, welcome);
             }
             (Role::Peer, Some(peer)) => {
-                if let Some(end) = self.connections.other_end(id) {
+                if let Some(end) = self.connections.other_end_mut(id) {
                     end.format = welcome.protocol;
                     end.welcome = Some(Box::new(welcome));
                     end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
@@ -118,7 +118,7 @@ impl Member {
             && !is_restored(self.me.incarnation)
             && self.me.initial_members.len() == 1;
         if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
-            self.replica.hand_over(now);
+            self.replica.begin_stop(now);
             let notice = former_cluster_notice("stops serving", &peer.address);
             self.actions.extend([Action::Fence, Action::Log(notice)]);
         }
@@ -190,7 +190,7 @@ impl Member {
     ) {
         let boot = from.boot();
         self.connections.set_kind(id, ConnectionKind::Unbound(peer, direction));
-        if let Some(end) = self.connections.other_end(id) {
+        if let Some(end) = self.connections.other_end_mut(id) {
             end.boot = Some(boot);
             end.data = Some(from.data.clone());
         }
@@ -228,7 +228,8 @@ impl Member {
     fn activate_connection(&mut self, now: Time, id: ConnectionId) {
         let Some((peer, direction)) = self.connections.link(id) else { return };
         self.actions.push(Action::SetUserTimeout(id));
-        if let Some(welcome) = self.connections.other_end(id).and_then(|end| end.welcome.take()) {
+        if let Some(welcome) = self.connections.other_end_mut(id).and_then(|end| end.welcome.take())
+        {
             self.send_welcome(id, ConnectionKind::Inbound(peer), *welcome);
         }
         if direction == Direction::Outbound {
@@ -236,15 +237,17 @@ impl Member {
             let text = format!("connected to {}", self.address_or_id(peer));
             self.actions.push(Action::RecordEvent("link", text));
         } else {
-            // It runs again.
+            // The peer is running again, so it is dialled at once.
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         }
         self.replica.handle_link(now, peer, direction, true);
         // Only now is it certain that this is the member.
-        if let Some(address) = self.connections.other_end(id).and_then(|end| end.moved_to.take()) {
+        if let Some(address) =
+            self.connections.other_end_mut(id).and_then(|end| end.moved_to.take())
+        {
             self.note_move(now, peer, address);
         }
-        if let Some(data) = self.connections.other_end(id).and_then(|end| end.data.take()) {
+        if let Some(data) = self.connections.other_end_mut(id).and_then(|end| end.data.take()) {
             self.note_member_data(peer, data);
         }
     }
@@ -258,7 +261,7 @@ impl Member {
         reason: HelloReason,
     ) {
         let Some(kind) = self.connections.kind(id) else { return };
-        let boot = self.connections.other_end(id).and_then(|end| end.boot);
+        let boot = self.connections.other_end_mut(id).and_then(|end| end.boot);
         let Some(((peer, direction), boot)) = kind.link().zip(boot) else { return };
         let refused = PeerIdentity {
             cluster: Some(self.me.cluster),

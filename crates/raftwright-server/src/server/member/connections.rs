@@ -90,11 +90,11 @@ struct Connection {
     /// Requests that a member forwards for its clients, or those of this process, by client number.
     passed_on: BTreeMap<u64, ClientAccount>,
     /// Number of those accounts that the last removal of idle ones has left.
-    kept: usize,
+    accounts_after_cleanup: usize,
     /// Bytes that wait for the socket.
     waiting: usize,
     /// The client does not read its answers, so the replica produces no more for it.
-    held: bool,
+    holds_answers: bool,
     /// Nothing is read from the connection until [`Action::Resume`].
     paused: bool,
     /// The socket is full.
@@ -123,9 +123,9 @@ impl Connections {
             other_end: OtherEnd::default(),
             own: ClientAccount::default(),
             passed_on: BTreeMap::new(),
-            kept: 0,
+            accounts_after_cleanup: 0,
             waiting: 0,
-            held: false,
+            holds_answers: false,
             paused: false,
             blocked: false,
         };
@@ -154,7 +154,11 @@ impl Connections {
         }
     }
 
-    pub(super) fn other_end(&mut self, id: ConnectionId) -> Option<&mut OtherEnd> {
+    pub(super) fn other_end(&self, id: ConnectionId) -> Option<&OtherEnd> {
+        self.all.get(&id).map(|connection| &connection.other_end)
+    }
+
+    pub(super) fn other_end_mut(&mut self, id: ConnectionId) -> Option<&mut OtherEnd> {
         self.all.get_mut(&id).map(|connection| &mut connection.other_end)
     }
 
@@ -203,9 +207,9 @@ impl Connections {
         self.guests.push_back((deadline, id));
     }
 
-    /// Returns the next inbound connection whose other end never said hello, or was answered and did
+    /// Dequeues the next inbound connection whose other end never said hello, or was answered and did
     /// not hang up in time.
-    pub(super) fn next_idle(&mut self, now: Time) -> Option<ConnectionId> {
+    pub(super) fn pop_idle(&mut self, now: Time) -> Option<ConnectionId> {
         use ConnectionKind::{Leaving, Passing, UnknownPeer};
         loop {
             let (_, id) = self.guests.pop_front_if(|(deadline, _)| *deadline <= now)?;
@@ -268,7 +272,7 @@ impl Connections {
         }
         origin.units = self.turns.cost(account, &request, command_cost) + origin.sharers;
         if takes_answers {
-            return self.turns.ask(account, origin, request, begun);
+            return self.turns.submit(account, origin, request, begun);
         }
         account.keep_for_later_turn(origin, request);
         true
@@ -283,7 +287,7 @@ impl Connections {
 
     /// Records that a request is answered by `reply`. The replica holds further answers back if the
     /// client does not read them. Returns `false` if the connection is closed.
-    pub(super) fn answered(
+    pub(super) fn handle_answer(
         &mut self,
         origin: Origin,
         reply: &Action,
@@ -291,11 +295,11 @@ impl Connections {
     ) -> bool {
         let id = ConnectionId(origin.connection);
         let Some(connection) = self.all.get_mut(&id) else { return false };
-        self.turns.answered(connection.client_account(origin.client), origin);
+        self.turns.handle_answer(connection.client_account(origin.client), origin);
         if let Action::Push { frame, .. } = reply {
             connection.set_waiting(connection.waiting + frame.byte_count(), &mut self.unread);
-            if !connection.held && !connection.takes_answers(false) {
-                connection.held = true;
+            if !connection.holds_answers && !connection.takes_answers(false) {
+                connection.holds_answers = true;
                 self.turns.release(&mut connection.own);
                 replica.hold_answers(id.0, true);
             }
@@ -305,7 +309,7 @@ impl Connections {
 
     /// Handles the write status of a connection, and continues the work that waited for the socket.
     /// Returns `true` if the last frame was sent, so that the connection must be closed.
-    pub(super) fn flushed(
+    pub(super) fn handle_write_status(
         &mut self,
         now: Time,
         id: ConnectionId,
@@ -315,7 +319,7 @@ impl Connections {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         connection.set_waiting(status.waiting, &mut self.unread);
         if connection.takes_answers(self.unread >= self.unread_max) {
-            if std::mem::take(&mut connection.held) {
+            if std::mem::take(&mut connection.holds_answers) {
                 replica.hold_answers(id.0, false);
             }
             self.turns.queue_client((id, 0), &mut connection.own);
@@ -430,9 +434,11 @@ impl Connection {
             return &mut self.own;
         }
         let accounts = &mut self.passed_on;
-        if accounts.len() >= PASSED_ON_MAX.max(2 * self.kept) && !accounts.contains_key(&client) {
+        if accounts.len() >= PASSED_ON_MAX.max(2 * self.accounts_after_cleanup)
+            && !accounts.contains_key(&client)
+        {
             accounts.retain(|_, account| !account.is_idle());
-            self.kept = accounts.len();
+            self.accounts_after_cleanup = accounts.len();
         }
         accounts.entry(client).or_default()
     }

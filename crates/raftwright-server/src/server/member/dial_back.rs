@@ -16,7 +16,7 @@ impl Member {
     /// Asks a peer for a connection, if it has dialled this member and understands that.
     pub(super) fn ask_to_dial_back(&mut self, peer: NodeId) {
         let Some(id) = self.connections.inbound(peer) else { return };
-        if self.connections.other_end(id).is_some_and(|end| !allows_first_release(end.format)) {
+        if self.connections.other_end_mut(id).is_some_and(|end| !allows_first_release(end.format)) {
             self.push(id, &Frame::DialBack);
         }
     }
@@ -30,7 +30,7 @@ impl Member {
         peer: NodeId,
     ) {
         self.handle_inbound_connection(now, id, credential);
-        if let Some(end) = self.connections.other_end(id) {
+        if let Some(end) = self.connections.other_end_mut(id) {
             end.opened_for = Some(peer);
         }
         self.push(id, &Frame::DialledBack { from: self.me.id });
@@ -38,7 +38,7 @@ impl Member {
 
     /// Returns `true` for a hello of anybody else on a connection that was opened for a peer. Whoever listens at that
     /// peer's address has not passed the checks for those who dial.
-    pub(super) fn is_impostor(&mut self, id: ConnectionId, hello: &Hello) -> bool {
+    pub(super) fn is_impostor(&self, id: ConnectionId, hello: &Hello) -> bool {
         let Some(peer) = self.connections.other_end(id).and_then(|end| end.opened_for) else {
             return false;
         };

@@ -50,7 +50,7 @@ impl ElectionEvents {
 
     /// Tells the operator about a candidacy, a new leader, or the loss of one. Returns `true` if the
     /// leader changed.
-    pub(super) fn role_changed(
+    pub(super) fn handle_role_change(
         &mut self,
         change: RoleChange,
         members: &Membership,
@@ -66,8 +66,8 @@ impl ElectionEvents {
             return false;
         }
         let had_one = std::mem::replace(&mut self.leader, known).is_some();
-        let named = leader.map_or_else(|| "nobody".into(), |id| describe_member(id, members));
-        out.push(Action::RecordEvent("role", format!("{named} leads in term {term}")));
+        let leader_name = leader.map_or_else(|| "nobody".into(), |id| describe_member(id, members));
+        out.push(Action::RecordEvent("role", format!("{leader_name} leads in term {term}")));
         match leader {
             Some(id) => {
                 let address = address_or_id(id, members);
@@ -136,12 +136,14 @@ pub(super) fn describe_membership(membership: &Membership) -> String {
         }
         return format!("the members are {voters}, and without a vote {}", list_ids(&learners));
     };
-    let named = |id| describe_member(id, membership);
+    let describe = |id| describe_member(id, membership);
     let change = match pending.kind {
-        ChangeKind::Promote(id) => format!("{} is being added", named(id)),
-        ChangeKind::Remove(id) => format!("{} is being removed", named(id)),
-        ChangeKind::Demote(id) => format!("{} is losing its vote", named(id)),
-        ChangeKind::Replace { old, new } => format!("{} is replacing {}", named(new), named(old)),
+        ChangeKind::Promote(id) => format!("{} is being added", describe(id)),
+        ChangeKind::Remove(id) => format!("{} is being removed", describe(id)),
+        ChangeKind::Demote(id) => format!("{} is losing its vote", describe(id)),
+        ChangeKind::Replace { old, new } => {
+            format!("{} is replacing {}", describe(new), describe(old))
+        }
     };
     match &membership.old_voters {
         None => format!("{change}: {voters} decide"),

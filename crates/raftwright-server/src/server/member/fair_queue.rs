@@ -107,8 +107,8 @@ impl FairQueue {
         Self { limits, ..Self::default() }
     }
 
-    /// Returns the units of a request, given the state machine's estimate for its command. There is none while that
-    /// works, perhaps on a costly command of this client.
+    /// Returns the units of a request, given the state machine's estimate for its command. A busy state machine may
+    /// give no estimate. The cost is then guessed from the client's other work.
     pub(super) fn cost(
         &self,
         account: &ClientAccount,
@@ -116,16 +116,16 @@ impl FairQueue {
         estimate: Option<u32>,
     ) -> u32 {
         let ClientLimits { quantum, shared_max, .. } = self.limits;
-        // Such a command fills the bound alone.
-        let most = quantum + shared_max;
+        // The estimate is capped where one command uses its client's reserve and all shared units.
+        let estimate_max = quantum + shared_max;
         let is_light = account.in_progress < quantum && !account.has_waiting();
         let guess = if is_light { quantum / 2 } else { shared_max / 4 };
-        units_by_size(request) + estimate.unwrap_or(guess).min(most)
+        units_by_size(request) + estimate.unwrap_or(guess).min(estimate_max)
     }
 
     /// Takes a client's request, and begins it at once if it need not wait. Returns `false` if it would have to
     /// wait, and there is no room for that.
-    pub(super) fn ask(
+    pub(super) fn submit(
         &mut self,
         account: &mut ClientAccount,
         origin: Origin,
@@ -187,7 +187,7 @@ impl FairQueue {
         }
     }
 
-    pub(super) fn answered(&mut self, account: &mut ClientAccount, origin: Origin) {
+    pub(super) fn handle_answer(&mut self, account: &mut ClientAccount, origin: Origin) {
         self.set_in_progress(account, account.in_progress.saturating_sub(origin.units));
     }
 

@@ -32,7 +32,7 @@ impl Member {
     /// Returns the user of a connection, if it is that of a client.
     pub fn user_at(&mut self, id: ConnectionId) -> Option<UserId> {
         self.connections.kind(id).filter(|kind| *kind == ConnectionKind::Client)?;
-        self.connections.other_end(id).map(|end| end.client.1)
+        self.connections.other_end_mut(id).map(|end| end.client.1)
     }
 
     /// Returns the other members, each with the connection that this one has dialled, if there is one.
@@ -90,7 +90,7 @@ impl Member {
         let arrival = Origin { connection: id.0, since_us, ..Origin::default() };
         match (kind, frame) {
             (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
-                self.hello_from(now, id, credential, &hello);
+                self.handle_hello(now, id, credential, &hello);
             }
             (ConnectionKind::UnknownPeer(credential), Frame::DialledBack { from }) => {
                 self.take_connection_over(now, id, credential, from);
@@ -103,7 +103,7 @@ impl Member {
             }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
                 let (owner, user) =
-                    self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
+                    self.connections.other_end_mut(id).map(|end| end.client).unwrap_or_default();
                 let origin = Origin { request, owner, user, ..arrival };
                 match limit_request_of_peer(origin, body) {
                     Ok((origin, body)) => self.handle_request(origin, body),
@@ -160,7 +160,7 @@ impl Member {
     ) -> Result<(), String> {
         match (kind, frame) {
             (ConnectionKind::SnapshotFrom(from), Frame::SnapshotOffer { term, info }) => {
-                self.snapshot_offered(now, from, id, term, info);
+                self.handle_snapshot_offer(now, from, id, term, info);
             }
             (ConnectionKind::SnapshotFrom(_), Frame::SnapshotChunk { offset, bytes }) => {
                 self.handle_snapshot_piece(now, id, offset, bytes)?;
@@ -169,7 +169,7 @@ impl Member {
                 self.handle_snapshot_request(now, peer, offset)?;
             }
             (ConnectionKind::SnapshotTo(peer), Frame::SnapshotAnswer(answer)) => {
-                self.snapshot_answered(now, peer, answer);
+                self.handle_snapshot_answer(now, peer, answer);
             }
             (_, frame) => return Err(format!("a {} frame has no place there", frame.kind())),
         }
@@ -246,7 +246,7 @@ impl Member {
 
     /// Handles the write status of a connection, and continues the work that waited for the socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
-        if self.connections.flushed(now, id, status, &mut self.replica) {
+        if self.connections.handle_write_status(now, id, status, &mut self.replica) {
             return self.drop_connection(now, id);
         }
         self.connections.resume_reading(id, &mut self.actions);
@@ -343,8 +343,8 @@ impl Member {
                 }
             }
             ConnectionKind::Client => self.drop_requests_of_connection(now, id),
-            ConnectionKind::SnapshotTo(peer) => self.sending_ended(now, id, peer),
-            ConnectionKind::SnapshotFrom(_) => self.receiving_ended(id),
+            ConnectionKind::SnapshotTo(peer) => self.handle_sending_ended(now, id, peer),
+            ConnectionKind::SnapshotFrom(_) => self.handle_receiving_ended(id),
             ConnectionKind::Unbound(..)
             | ConnectionKind::UnknownPeer(_)
             | ConnectionKind::Passing

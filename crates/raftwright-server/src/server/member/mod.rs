@@ -47,37 +47,67 @@ use space::DiskMonitor;
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
 
-/// A member of a cluster.
+/// A member of a cluster: a [`Replica`] with its connections. It does no I/O itself.
+///
+/// The runtime repeats these calls, some of them through [`Server`](super::Server):
+///
+/// 1. The `handle_*` methods, for all that has arrived from the network and the disk.
+/// 2. [`Self::step`], at once if [`Self::has_work`], and at [`Self::next_deadline`] at the latest.
+/// 3. [`Self::take_job`], and [`Self::finish_job`] when the job has run.
+/// 4. [`Server::take_actions`](super::Server::take_actions), whose I/O it carries out.
+/// 5. [`Self::take_end`], to learn if the member has ended.
+///
+/// After [`Self::stop`], the member goes through two phases, each with a deadline. First it drains: it
+/// transfers leadership and answers its clients. Then a state machine on disk makes its last commit.
 #[derive(Debug)]
 pub struct Member {
+    /// Settings that do not change while the server runs.
     settings: Settings,
+    /// This member's cluster, id and address.
     me: MemberIdentity,
+    /// The Raft core, the log buffer and the state machine.
     replica: Replica,
+    /// Detects two processes that claim to be the same peer.
     binding: ConnectionBindings,
     /// Earlier starts of the data directory.
     starts: Vec<raftwright_log::Boot>,
+    /// Outbound connections that are being opened, and the peers to stay connected to.
     dials: Dials,
+    /// Recent claims of other clusters to this server.
     pub(super) claims: Claims,
+    /// Open connections, and the client requests that wait on them.
     connections: Connections,
+    /// Free disk space and spare log segments.
     space: DiskMonitor,
+    /// Snapshots that are being sent or received.
     transfers: SnapshotTransfers,
+    /// Removed members that must be told of their removal.
     removed_peers: RemovedPeers,
+    /// New addresses of members that have moved.
     moves: MovedMembers,
+    /// The data that each member has published about itself.
     published: Published,
+    /// The preferred successor of this leader, by priority.
     succession: Succession,
+    /// Refusals by peers which say that this member was removed.
     removal: RemovalEvidence,
     /// Client requests whose turn has come. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
     /// Empty results, kept for their buffers.
     ready: Ready,
+    /// I/O for the runtime to carry out, in order.
     pub(super) actions: Vec<Action>,
+    /// Events since the last [`Self::take_counts`].
     counts: Counters,
     /// Arrival times of the answered writes, in microseconds.
-    answered: Vec<u64>,
+    write_arrivals_us: Vec<u64>,
+    /// Reports votes and leader changes to the operator.
     elections: ElectionEvents,
     /// Deadline of the core at the end of the last step.
     core_due: Option<Time>,
+    /// Deadline of the current phase of stopping; `None` until [`Self::stop`].
     stop_by: Option<Time>,
+    /// Reason why this member ends, until [`Self::take_end`] returns it.
     end: Option<End>,
 }
 
@@ -116,8 +146,11 @@ pub trait ReplicaHooks {
     fn stepped(&mut self, _replica: &Replica, _ready: &Ready) {}
 }
 
-/// Observer that does nothing.
-impl ReplicaHooks for () {}
+/// Hooks that do nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct NoHooks;
+
+impl ReplicaHooks for NoHooks {}
 
 impl Member {
     /// Creates a member that continues from its recovered log.
@@ -175,7 +208,7 @@ impl Member {
             ready: Ready::default(),
             actions: Vec::new(),
             counts: Counters::default(),
-            answered: Vec::new(),
+            write_arrivals_us: Vec::new(),
             core_due: None,
             stop_by: None,
             end: None,
@@ -216,7 +249,7 @@ impl Member {
 
     /// Returns the arrival times of the writes that were answered since the last call.
     pub fn take_answered(&mut self) -> impl Iterator<Item = u64> {
-        self.answered.drain(..)
+        self.write_arrivals_us.drain(..)
     }
 
     /// Returns `true` if [`Self::step`] should be called at once.
@@ -244,15 +277,15 @@ impl Member {
 
     /// Ends a step of the replica, which contains everything that arrived since the last one.
     /// Carries out its results, and handles timeouts.
-    pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
+    pub fn step(&mut self, now: Time, hooks: &mut impl ReplicaHooks) {
         if self.core_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
             self.replica.handle_input(now, Input::Resumed);
         }
         self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
-        self.check_snapshot_transfers(now);
+        self.continue_snapshot_transfers(now);
         self.follow_priorities(now);
-        // Their results may change the replica, so they come before the end of its step.
+        // Timeouts of bindings and dials may change the replica, so they precede `finish_step`.
         if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {
             self.update_bindings(now, |binding, out| binding.handle_timeouts(now, out));
         }
@@ -263,7 +296,7 @@ impl Member {
         }
 
         for (origin, request) in self.requests.drain(..) {
-            watch.request(&self.replica, &origin, &request);
+            hooks.request(&self.replica, &origin, &request);
             self.replica.handle_request(now, origin, request);
         }
         if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {
@@ -271,9 +304,9 @@ impl Member {
         }
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_step(now, &mut ready);
-        self.end_step(now, ready, watch);
+        self.end_step(now, ready, hooks);
 
-        while let Some(idle) = self.connections.next_idle(now) {
+        while let Some(idle) = self.connections.pop_idle(now) {
             self.drop_connection(now, idle);
         }
         self.tell_removed_peers(now);
@@ -283,9 +316,9 @@ impl Member {
     }
 
     /// Carries out the results of a step of the replica, and gives waiting clients their turns.
-    fn end_step(&mut self, now: Time, mut ready: Ready, watch: &mut impl ReplicaHooks) {
+    fn end_step(&mut self, now: Time, mut ready: Ready, hooks: &mut impl ReplicaHooks) {
         self.dials.formats.min = self.replica.machine().format();
-        watch.stepped(&self.replica, &ready);
+        hooks.stepped(&self.replica, &ready);
         self.execute_ready(now, &mut ready);
         self.ready = ready;
         self.connections.take_turns(&mut self.requests, &mut self.actions);
@@ -298,10 +331,10 @@ impl Member {
     }
 
     /// Handles the result of work of the state machine.
-    pub fn finish_job(&mut self, now: Time, result: MachineResult, watch: &mut impl ReplicaHooks) {
+    pub fn finish_job(&mut self, now: Time, result: MachineResult, hooks: &mut impl ReplicaHooks) {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_job(now, result, &mut ready);
-        self.end_step(now, ready, watch);
+        self.end_step(now, ready, hooks);
         self.continue_stop(now);
     }
 
@@ -316,45 +349,50 @@ impl Member {
     }
 
     /// Handles entries that were read back from the log.
-    pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
-        self.replica.log_read(now, request, chunk);
+    pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
+        self.replica.handle_log_read(now, request, chunk);
     }
 
     /// Handles damage that a read has found in the log. The member ends, to be repaired.
-    pub fn log_damaged(&mut self, what: String) {
-        // A state that has diverged must not outlive the log that says so.
+    pub fn handle_log_damaged(&mut self, what: String) {
+        // A diverged member is not repaired, because that would discard the log that records the divergence.
         if self.replica.status().diverged_at.is_none() {
             self.end_with(End::Damaged(what));
         }
     }
 
     /// Notes that the log on disk now begins after the entry `start`.
-    pub fn compacted(&mut self, now: Time, start: LogId) {
-        self.replica.compacted(now, start);
+    pub fn handle_compacted(&mut self, now: Time, start: LogId) {
+        self.replica.handle_compacted(now, start);
     }
 
     /// Records that all log writes up to this write id are durable, and how much space the log has
     /// now.
-    pub fn persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
-        self.replica.persisted(now, write_id);
-        self.space.log_written(room, &mut self.actions);
+    pub fn handle_persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
+        self.replica.handle_persisted(now, write_id);
+        self.space.handle_log_written(room, &mut self.actions);
         self.space.report(now, &mut self.replica);
     }
 
     /// Handles the result of creating a log segment.
-    pub fn segment_made(&mut self, now: Time, made: Result<(), SpareSegmentError>, room: LogSpace) {
-        self.space.segment_made(made, room, &mut self.actions);
+    pub fn handle_segment_made(
+        &mut self,
+        now: Time,
+        result: Result<(), SpareSegmentError>,
+        room: LogSpace,
+    ) {
+        self.space.handle_segment_made(result, room, &mut self.actions);
         self.space.report(now, &mut self.replica);
     }
 
     /// Handles the result of a check of the free disk space.
-    pub fn disk_seen(&mut self, now: Time, free: u64) {
-        self.space.disk_seen(free);
+    pub fn handle_free_space(&mut self, now: Time, free: u64) {
+        self.space.handle_free_space(free);
         self.space.report(now, &mut self.replica);
     }
 
     /// Handles a log write that waits for disk space.
-    pub fn no_space(&mut self, what: String) {
+    pub fn handle_no_space(&mut self, what: String) {
         self.actions.push(Action::Log(Notice::NoSpace { what }));
         self.space.request_check(&mut self.actions);
     }
@@ -372,7 +410,7 @@ impl Member {
     /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
     /// at most one election timeout.
     pub fn stop(&mut self, now: Time) {
-        self.replica.hand_over(now);
+        self.replica.begin_stop(now);
         self.stop_by.get_or_insert(now + self.settings.election_timeout);
     }
 
@@ -384,19 +422,23 @@ impl Member {
     /// Ends a member that was asked to stop, once it has handed leadership over and answered its
     /// clients, or the time for that is over. A state machine on disk then gets time for its last commit.
     fn continue_stop(&mut self, now: Time) {
-        let Some(by) = self.stop_by else { return };
-        let raft = self.replica.raft();
-        let leads_on = raft.is_leader() && raft.handing_over().is_some();
-        let is_answered = self.requests.is_empty() && !self.replica.has_unanswered_requests();
-        let may_end = now >= by || (!leads_on && is_answered);
-        if may_end && let Some(by) = self.replica.begin_last_commit(now) {
-            self.stop_by = Some(by);
+        let Some(mut deadline) = self.stop_by else { return };
+        if now >= deadline || self.is_drained() {
+            deadline = self.replica.begin_last_commit(now).unwrap_or(deadline);
+            self.stop_by = Some(deadline);
+        } else if !self.replica.is_last_commit_begun() {
+            return;
         }
-        let is_over = self.stop_by.is_some_and(|by| now >= by);
-        let is_done = may_end || self.replica.is_last_commit_begun();
-        if is_over || (is_done && !self.replica.has_changes_to_commit()) {
+        if now >= deadline || !self.replica.has_changes_to_commit() {
             self.end.get_or_insert(End::Stopped);
         }
+    }
+
+    /// Returns `true` if no transfer of leadership is in progress, and all clients are answered.
+    fn is_drained(&self) -> bool {
+        let raft = self.replica.raft();
+        let is_transferring = raft.is_leader() && raft.handing_over().is_some();
+        !is_transferring && self.requests.is_empty() && !self.replica.has_unanswered_requests()
     }
 
     /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other

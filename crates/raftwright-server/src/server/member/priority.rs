@@ -29,7 +29,12 @@ pub(super) struct Succession {
 
 impl Succession {
     /// Notes the best voter that keeps up. Returns it when it is to take over. `timeout` is the election timeout.
-    fn note(&mut self, now: Time, best: Option<NodeId>, timeout: u64) -> Option<NodeId> {
+    fn update_candidate(
+        &mut self,
+        now: Time,
+        best: Option<NodeId>,
+        timeout: u64,
+    ) -> Option<NodeId> {
         if best != self.candidate.map(|(id, _)| id) {
             self.candidate = best.map(|id| (id, now));
         }
@@ -52,7 +57,7 @@ impl Member {
         let best = self.preferred_voter();
         self.succession.checked_at = now;
         self.succession.commit_index = self.replica.raft().commit_index();
-        if let Some(successor) = self.succession.note(now, best, timeout) {
+        if let Some(successor) = self.succession.update_candidate(now, best, timeout) {
             self.replica.handle_input(now, Input::TransferLeadership { to: Some(successor) });
         }
     }
@@ -82,7 +87,7 @@ mod tests {
         let mut succession = Succession::default();
         let attempts = |second: &u64| {
             succession
-                .note(Time(second * 1000), keeps_up(*second).then_some(NodeId(2)), 1000)
+                .update_candidate(Time(second * 1000), keeps_up(*second).then_some(NodeId(2)), 1000)
                 .is_some()
         };
         (0..100).filter(attempts).collect()

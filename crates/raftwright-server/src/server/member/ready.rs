@@ -51,7 +51,7 @@ impl Member {
             self.note_role_change(change);
         }
         for membership in memberships.drain(..) {
-            self.membership_changed(now, &membership);
+            self.handle_membership_change(now, &membership);
         }
         if let Some(installed) = installed.take() {
             self.report_installed_snapshot(installed);
@@ -118,7 +118,7 @@ impl Member {
     fn note_role_change(&mut self, change: RoleChange) {
         let members = self.replica.raft().membership();
         let has_leader = change.leader.is_some();
-        let is_new = self.elections.role_changed(change, members, &mut self.actions);
+        let is_new = self.elections.handle_role_change(change, members, &mut self.actions);
         self.counts.leader_changes += u64::from(is_new && has_leader);
     }
 
@@ -135,7 +135,7 @@ impl Member {
     }
 
     /// Handles a new configuration: connects to its members.
-    fn membership_changed(&mut self, now: Time, membership: &Membership) {
+    fn handle_membership_change(&mut self, now: Time, membership: &Membership) {
         let text = events::describe_membership(membership);
         self.actions.push(Action::RecordEvent("membership", text));
         self.warn_of_other_address(membership);
@@ -180,7 +180,7 @@ impl Member {
             reply.answer = Refusal::not_applied(Reason::Busy { what }).into();
         }
         match &reply.answer {
-            Answer::Written { .. } => self.answered.push(origin.since_us),
+            Answer::Written { .. } => self.write_arrivals_us.push(origin.since_us),
             Answer::Refused(_) => self.counts.refused += 1,
             _ => {}
         }
@@ -197,7 +197,7 @@ impl Member {
         } else {
             Action::reply(origin, reply)
         };
-        let is_open = self.connections.answered(origin, &action, &mut self.replica);
+        let is_open = self.connections.handle_answer(origin, &action, &mut self.replica);
         if is_open {
             self.actions.push(action);
         }

@@ -65,7 +65,7 @@ struct OutgoingSnapshot {
     /// Set once the other end has sent its welcome.
     connection: Option<ConnectionId>,
     /// Offset up to which the other end has the snapshot; `None` until it has said so.
-    wanted: Option<u64>,
+    requested_offset: Option<u64>,
     sent: u64,
     /// A piece is being read from the disk.
     reading: bool,
@@ -109,7 +109,7 @@ impl OutgoingSnapshot {
 }
 
 impl SnapshotTransfers {
-    /// Returns the time at which [`Member::check_snapshot_transfers`] must be called.
+    /// Returns the time at which [`Member::continue_snapshot_transfers`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let silent = self.to.values().filter_map(OutgoingSnapshot::silent_at);
         let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.ping_at);
@@ -122,8 +122,8 @@ impl Member {
     pub(super) fn send_snapshot(&mut self, now: Time, peer: NodeId, term: Term) {
         let is_paused = self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until);
         if is_paused || !self.replica.prepare_snapshot_to_send() {
-            // The core asks again.
-            return self.replica.snapshot_failed(now, peer);
+            // After the reported failure, the core requests the transfer again.
+            return self.replica.handle_snapshot_failed(now, peer);
         }
         // A transfer from an earlier term of this leader: its answers are not about the new one.
         match self.transfers.to.remove(&peer) {
@@ -203,7 +203,7 @@ impl Member {
         offset: u64,
     ) -> Result<(), String> {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return Ok(()) };
-        let before = outgoing.wanted.replace(offset);
+        let before = outgoing.requested_offset.replace(offset);
         // Bytes that were taken once are not sent again on this connection: both ends would wait
         // for each other.
         if before > Some(offset) || outgoing.info.is_none_or(|info| info.bytes < offset) {
@@ -220,7 +220,7 @@ impl Member {
     }
 
     /// Gives up transfers that are silent for too long, and continues the others.
-    pub(super) fn check_snapshot_transfers(&mut self, now: Time) {
+    pub(super) fn continue_snapshot_transfers(&mut self, now: Time) {
         let is_silent =
             |outgoing: &OutgoingSnapshot| outgoing.silent_at().is_some_and(|at| at <= now);
         while let Some((peer, _)) =
@@ -252,10 +252,13 @@ impl Member {
             false => WINDOW_BYTES,
         };
         let may_send = |outgoing: &OutgoingSnapshot| {
-            let (Some(info), Some(wanted)) = (outgoing.info, outgoing.wanted) else { return false };
+            let (Some(info), Some(requested_offset)) = (outgoing.info, outgoing.requested_offset)
+            else {
+                return false;
+            };
             !outgoing.reading
                 && outgoing.sent < info.bytes
-                && outgoing.sent < wanted.saturating_add(window)
+                && outgoing.sent < requested_offset.saturating_add(window)
         };
         for (peer, outgoing) in &mut self.transfers.to {
             if may_send(outgoing) {
@@ -291,11 +294,16 @@ impl Member {
     /// Handles a snapshot that cannot be read from disk, as if the receiver had found it damaged.
     fn handle_unreadable_snapshot(&mut self, now: Time, peer: NodeId) {
         let why = "it cannot be read here any more".into();
-        self.snapshot_answered(now, peer, SnapshotAnswer::Useless(why));
+        self.handle_snapshot_answer(now, peer, SnapshotAnswer::Useless(why));
     }
 
     /// Handles the receiver's final answer to a snapshot.
-    pub(super) fn snapshot_answered(&mut self, now: Time, peer: NodeId, answer: SnapshotAnswer) {
+    pub(super) fn handle_snapshot_answer(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        answer: SnapshotAnswer,
+    ) {
         let Some(outgoing) = self.transfers.to.remove(&peer) else { return };
         self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
         if matches!(answer, SnapshotAnswer::Useless(_)) {
@@ -312,8 +320,8 @@ impl Member {
             self.transfers.paused.remove(&peer);
         }
         match outgoing.info {
-            Some(info) => self.replica.snapshot_answered(now, peer, info.id, &answer),
-            None => self.replica.snapshot_failed(now, peer),
+            Some(info) => self.replica.handle_snapshot_answer(now, peer, info.id, &answer),
+            None => self.replica.handle_snapshot_failed(now, peer),
         }
         if let Some(connection) = outgoing.connection {
             self.drop_connection(now, connection);
@@ -325,28 +333,28 @@ impl Member {
         if self.transfers.to.remove(&peer).is_some() {
             self.dials.cancel_snapshot_dial(peer, &mut self.actions);
             self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
-            self.replica.snapshot_failed(now, peer);
+            self.replica.handle_snapshot_failed(now, peer);
         }
     }
 
     /// Handles the result of a snapshot job.
-    pub fn snapshot_done(&mut self, now: Time, done: SnapshotDone) {
+    pub fn handle_snapshot_done(&mut self, now: Time, done: SnapshotDone) {
         match done {
             SnapshotDone::Written(result) => {
                 if let Err(what) = &result {
                     self.actions.push(Action::Log(Notice::NoSpace { what: what.clone() }));
                 }
-                self.replica.snapshot_written(now, result);
+                self.replica.handle_snapshot_written(now, result);
             }
-            SnapshotDone::Hashed(hash) => self.replica.state_hashed(now, hash),
+            SnapshotDone::Hashed(hash) => self.replica.handle_state_hashed(now, hash),
             SnapshotDone::Opened { peer, transfer, info } => {
                 self.handle_opened_snapshot(now, peer, transfer, info)
             }
             SnapshotDone::Read { peer, offset, bytes } => {
                 self.send_snapshot_piece(now, peer, offset, bytes)
             }
-            SnapshotDone::Wanted(transfer, wanted) => {
-                self.handle_next_wanted_offset(now, transfer, wanted);
+            SnapshotDone::Wanted(transfer, requested_offset) => {
+                self.handle_next_wanted_offset(now, transfer, requested_offset);
             }
             SnapshotDone::Came(Ok(machine)) => {
                 if let Some(IncomingSnapshot { from, term, .. }) = self.transfers.from {
@@ -368,14 +376,14 @@ impl Member {
     }
 
     /// Handles the end of a connection on which a snapshot was sent to a peer.
-    pub(super) fn sending_ended(&mut self, now: Time, id: ConnectionId, peer: NodeId) {
+    pub(super) fn handle_sending_ended(&mut self, now: Time, id: ConnectionId, peer: NodeId) {
         if self.transfers.to.get(&peer).is_some_and(|outgoing| outgoing.connection == Some(id)) {
             self.give_up_transfer(now, peer);
         }
     }
 
     /// Handles the end of a connection on which a snapshot was received.
-    pub(super) fn receiving_ended(&mut self, id: ConnectionId) {
+    pub(super) fn handle_receiving_ended(&mut self, id: ConnectionId) {
         match self.transfers.from.as_mut().filter(|incoming| incoming.connection == Some(id)) {
             Some(incoming) if incoming.finishing => incoming.connection = None,
             Some(_) => {
@@ -393,7 +401,12 @@ impl Member {
         };
         let SnapshotTransfers { to, from, .. } = &self.transfers;
         let to = to.iter().filter_map(|(peer, outgoing)| {
-            Some(progress(*peer, true, outgoing.wanted.unwrap_or(0), outgoing.info?.bytes))
+            Some(progress(
+                *peer,
+                true,
+                outgoing.requested_offset.unwrap_or(0),
+                outgoing.info?.bytes,
+            ))
         });
         to.chain(from.iter().map(|it| progress(it.from, false, it.have, it.info.bytes))).collect()
     }
@@ -401,7 +414,7 @@ impl Member {
     // ---- the snapshot from a leader -------------------------------------------------------------
 
     /// Handles a leader's offer of a snapshot.
-    pub(super) fn snapshot_offered(
+    pub(super) fn handle_snapshot_offer(
         &mut self,
         now: Time,
         from: NodeId,
@@ -487,14 +500,14 @@ impl Member {
         &mut self,
         now: Time,
         transfer: u64,
-        wanted: Result<Option<u64>, SnapshotAnswer>,
+        requested_offset: Result<Option<u64>, SnapshotAnswer>,
     ) {
         let work = self.snapshot_work_since(now);
         let incoming = self.transfers.from.as_mut();
         let Some(incoming) = incoming.filter(|incoming| incoming.transfer == transfer) else {
             return;
         };
-        match wanted {
+        match requested_offset {
             Ok(Some(offset)) => {
                 incoming.have = offset;
                 incoming.work = work.filter(|_| offset < incoming.came);

@@ -42,7 +42,7 @@ pub(super) struct DiskMonitor {
     /// Free bytes on the disk. `u64::MAX` until the first check, so that no shortage is assumed.
     disk_free: u64,
     /// A segment is being made.
-    making: bool,
+    is_making_segment: bool,
     /// A check of the disk is under way.
     is_polling: bool,
     /// The last attempt to create a segment failed. It is repeated from time to time.
@@ -51,7 +51,7 @@ pub(super) struct DiskMonitor {
     /// ignored.
     full: bool,
     /// Time of the next check.
-    again: Option<Time>,
+    next_check_at: Option<Time>,
 }
 
 impl DiskMonitor {
@@ -76,11 +76,11 @@ impl DiskMonitor {
     }
 
     pub(super) const fn next_deadline(&self) -> Option<Time> {
-        self.again
+        self.next_check_at
     }
 
     /// Handles the space that the log has after a write.
-    pub(super) fn log_written(&mut self, room: LogSpace, out: &mut Vec<Action>) {
+    pub(super) fn handle_log_written(&mut self, room: LogSpace, out: &mut Vec<Action>) {
         self.set_room(room);
         if !self.failing {
             self.request_segment(out);
@@ -89,13 +89,13 @@ impl DiskMonitor {
 
     /// Handles the result of creating a log segment. Only a full disk is a reason to refuse writes,
     /// because they do not need the new segment yet.
-    pub(super) fn segment_made(
+    pub(super) fn handle_segment_made(
         &mut self,
         result: Result<(), SpareSegmentError>,
         room: LogSpace,
         out: &mut Vec<Action>,
     ) {
-        self.making = false;
+        self.is_making_segment = false;
         self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
         let was_failing = std::mem::replace(&mut self.failing, result.is_err());
         if let Some(error) = result.err().filter(|_| !was_failing) {
@@ -104,7 +104,7 @@ impl DiskMonitor {
         self.set_room(room);
     }
 
-    pub(super) const fn disk_seen(&mut self, free: u64) {
+    pub(super) const fn handle_free_space(&mut self, free: u64) {
         self.is_polling = false;
         self.disk_free = free;
     }
@@ -112,8 +112,8 @@ impl DiskMonitor {
     /// Requests a new log segment, if the log needs one, and a check of the disk. Only one of each
     /// is under way at a time, because the same thread reads old entries from the log.
     pub(super) fn request_segment(&mut self, out: &mut Vec<Action>) {
-        if !self.making && self.room.segment_wanted {
-            self.making = true;
+        if !self.is_making_segment && self.room.segment_wanted {
+            self.is_making_segment = true;
             out.push(Action::MakeSegment);
             self.request_check(out);
         }
@@ -131,14 +131,14 @@ impl DiskMonitor {
     pub(super) fn report(&mut self, now: Time, replica: &mut Replica) {
         replica.set_log_space(now, self.free_log_bytes(), self.room.log_bytes);
         let is_low = self.failing || self.free_log_bytes() < DISK_FREE_LOW;
-        self.again = is_low.then(|| self.again.unwrap_or(now + POLL_INTERVAL_MS));
+        self.next_check_at = is_low.then(|| self.next_check_at.unwrap_or(now + POLL_INTERVAL_MS));
     }
 
     /// Checks the free disk space again if that is due, and requests a new log segment if the log
     /// needs one.
     pub(super) fn handle_timer(&mut self, now: Time, out: &mut Vec<Action>) {
-        if self.again.is_some_and(|again| again <= now) {
-            self.again = Some(now + POLL_INTERVAL_MS);
+        if self.next_check_at.is_some_and(|next_check_at| next_check_at <= now) {
+            self.next_check_at = Some(now + POLL_INTERVAL_MS);
             self.request_segment(out);
             self.request_check(out);
         }

@@ -148,7 +148,7 @@ impl Fixture {
     fn write_file(&mut self, data: &Data) -> SnapshotInfo {
         let frozen = self.results.iter_mut().find_map(|ready| ready.frozen.take());
         let info = snapshots::write(&data.snapshots, &frozen.expect("a state")).expect("written");
-        self.step(vec![call(move |replica, now| replica.snapshot_written(now, Ok(info)))]);
+        self.step(vec![call(move |replica, now| replica.handle_snapshot_written(now, Ok(info)))]);
         info
     }
 
@@ -299,7 +299,7 @@ fn the_file_of_a_backup_is_kept_for_a_minute() {
 #[test]
 fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
     let (data, mut fixture) = committed_leader();
-    fixture.step(vec![call(|replica, now| replica.compacted(now, THIRD))]);
+    fixture.step(vec![call(|replica, now| replica.handle_compacted(now, THIRD))]);
     fixture.step(vec![call(|replica, _| assert!(!replica.prepare_snapshot_to_send()))]);
     fixture.write_file(&data);
     assert!(fixture.replica.prepare_snapshot_to_send());
@@ -310,8 +310,9 @@ fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
     fixture.pass(1);
     assert_eq!(fixture.discarded(), None);
     let answer = SnapshotAnswer::Installed;
-    fixture
-        .step(vec![call(move |replica, now| replica.snapshot_answered(now, N3, THIRD, &answer))]);
+    fixture.step(vec![call(move |replica, now| {
+        replica.handle_snapshot_answer(now, N3, THIRD, &answer)
+    })]);
     assert_eq!(fixture.discarded(), Some(Index(4)));
 }
 

@@ -85,8 +85,9 @@ impl Queries for Counter {
         self.0
     }
 
-    /// The query `tens` has changes only at every tenth command.
+    /// The query `tens` has changes only at every tenth command. The query `panic` panics.
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        assert!(query != "panic", "no such query");
         let every = if query == "tens" { 10 } else { 1 };
         self.0 / every > since / every
     }
@@ -348,7 +349,7 @@ pub(crate) fn link(peer: NodeId, up: bool) -> Call {
 }
 
 pub(crate) fn persisted(write_id: WriteId) -> Call {
-    call(move |replica, now| replica.persisted(now, write_id))
+    call(move |replica, now| replica.handle_persisted(now, write_id))
 }
 
 /// The disk can take this many more bytes of log.

@@ -109,7 +109,7 @@ fn a_read_for_changes_waits_until_there_is_some_or_its_time_is_over() {
     fixture.step(vec![timer()]);
     assert_eq!(fixture.answer(origin), told(1, 3, true), "there are no changes");
     let origin = fixture.ask(wait(1));
-    fixture.step(vec![call(Replica::hand_over)]);
+    fixture.step(vec![call(Replica::begin_stop)]);
     assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
 }
 
@@ -197,4 +197,49 @@ fn a_waiting_read_is_checked_only_after_relevant_writes() {
     }
     fixture.step(vec![]);
     assert_eq!(fixture.answer(tens), told(10, 12, true));
+}
+
+#[test]
+fn a_panic_in_the_check_for_changes_refuses_only_that_read() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let panicking = fixture.ask(wait_for_first_change("panic", Consistency::Local));
+    assert_eq!(fixture.answer(panicking), None);
+    let other = fixture.ask(wait(0));
+    fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    fixture.matched(N2, 3);
+    fixture.step(vec![]);
+    assert!(matches!(fixture.refusal(panicking).reason, Reason::Invalid(_)));
+    assert_eq!(fixture.answer(other), told(1, 3, true));
+}
+
+#[test]
+fn a_read_does_not_begin_to_wait_at_a_member_that_stops() {
+    let mut fixture = Fixture::new();
+    let (request, origin) = fixture.asked(wait(0));
+    fixture.step(vec![request, call(Replica::begin_stop)]);
+    assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
+}
+
+#[test]
+fn a_read_of_a_closed_connection_frees_its_memory_when_it_is_confirmed() {
+    // A connection has room for one waiting read.
+    let limits = Limits { waiting_query_bytes_max: 8 * 300, ..Limits::default() };
+    let mut fixture = Fixture::with(limits, Index(0));
+    fixture.lead();
+    let Origin { connection, .. } =
+        fixture.ask(wait_for_first_change("", Consistency::Linearizable));
+    let close = call(move |replica, now| replica.drop_requests_of_connection(now, connection));
+    fixture.step(vec![close]);
+    let origin = fixture.ask(wait(0));
+    assert!(matches!(fixture.refusal(origin).reason, Reason::Busy { .. }), "the core has the read");
+    fixture.confirmed(N2, 1, 1);
+    let origin = fixture.ask(wait(0));
+    assert_eq!(fixture.answer(origin), None);
+}
+
+fn wait_for_first_change(query: &'static str, consistency: Consistency) -> Request {
+    let wait = Some(WaitCondition { after: 0, within: 100 });
+    Request::Read { query: query.into(), consistency, wait }
 }

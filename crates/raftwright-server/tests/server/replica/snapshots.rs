@@ -58,7 +58,7 @@ impl Fixture {
     fn written(&mut self, result: Result<u64, String>) {
         let info = |bytes| SnapshotInfo { id: NINTH, file_bytes: bytes, bytes, checksum: 0 };
         let result = result.map(info);
-        self.step(vec![call(move |replica, now| replica.snapshot_written(now, result))]);
+        self.step(vec![call(move |replica, now| replica.handle_snapshot_written(now, result))]);
     }
 
     /// The snapshot that was started.
@@ -296,7 +296,7 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
 
 /// n3 answers a snapshot of all entries up to `through`.
 fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
-    call(move |replica, now| replica.snapshot_answered(now, N3, through, &answer))
+    call(move |replica, now| replica.handle_snapshot_answer(now, N3, through, &answer))
 }
 
 /// A leader whose log begins after entry 5. It is sending the snapshot of that entry to n3.
@@ -304,7 +304,7 @@ fn sending() -> Fixture {
     let mut fixture = leading(5);
     fixture.link(N3, false);
     let through = fixture.snapshot();
-    fixture.step(vec![call(move |replica, now| replica.compacted(now, through))]);
+    fixture.step(vec![call(move |replica, now| replica.handle_compacted(now, through))]);
     assert_eq!(fixture.replica.raft().log_start(), through);
     fixture.link(N3, true);
     assert!(fixture.sends_one_to(N3));
@@ -318,7 +318,7 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
         (None, at),
         // n3 receives entries again.
         (Some(answered(at, SnapshotAnswer::Installed)), LogId::new(7, 1)),
-        (Some(call(|replica, now| replica.snapshot_failed(now, N3))), at),
+        (Some(call(|replica, now| replica.handle_snapshot_failed(now, N3))), at),
     ] {
         let mut fixture = sending();
         grow(&mut fixture, 7);

@@ -154,7 +154,7 @@ fn truncating_and_appending_is_one_disk_operation() {
 #[test]
 fn a_stopping_replica_refuses_new_requests() {
     let mut fixture = Fixture::leading();
-    fixture.step(vec![call(Replica::hand_over)]);
+    fixture.step(vec![call(Replica::begin_stop)]);
     let origin = fixture.ask(Request::Register { one_shot: true });
     assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
 }

@@ -155,7 +155,7 @@ fn lacking() -> (Net, [&'static str; 2], LogId) {
     let member =
         net.servers.get_mut(leader).and_then(Server::member_mut).expect("a member that is leader");
     let id = member.replica().raft().last_log_id();
-    member.compacted(now, id);
+    member.handle_compacted(now, id);
     net.lost.clear();
     net.run(T);
     (net, [leader, peer], id)
@@ -170,7 +170,7 @@ fn register(net: &mut Net, server: &str) {
 
 fn snapshot_done(net: &mut Net, address: &str, done: SnapshotDone) {
     let member = net.servers.get_mut(address).and_then(Server::member_mut);
-    member.expect("a member").snapshot_done(net.now, done);
+    member.expect("a member").handle_snapshot_done(net.now, done);
     net.run(T / 10);
 }
 
@@ -262,7 +262,7 @@ fn a_snapshot_is_sent_only_on_the_current_connection() {
         let member = net.servers.get_mut(leader).and_then(Server::member_mut);
         member
             .expect("a member that is leader")
-            .snapshot_done(net.now, SnapshotDone::Opened { peer, transfer, info });
+            .handle_snapshot_done(net.now, SnapshotDone::Opened { peer, transfer, info });
     }
     net.run(T);
     let begun = |job: &SnapshotJob| match job {

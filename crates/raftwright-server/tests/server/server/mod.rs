@@ -21,7 +21,7 @@ use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
-    Action, DialId, End, Joining, LOCAL, Next, NoConnection, Server, WriteStatus,
+    Action, DialId, End, Joining, LOCAL, Next, NoConnection, NoHooks, Server, WriteStatus,
 };
 
 use net::{
@@ -53,7 +53,7 @@ fn initial_member() -> (Server, DialId) {
 fn next_dial(server: &mut Server, now: &mut Time) -> DialId {
     for _ in 0..100 {
         *now = (*now).max(server.next_deadline().expect("a deadline"));
-        server.step(*now, &mut ());
+        server.step(*now, &mut NoHooks);
         if let [dial] = dials(&take(server))[..] {
             return dial;
         }
@@ -121,7 +121,7 @@ fn a_dial_without_a_welcome_is_given_up() {
     let mut now = Time(0);
     let actions = loop {
         now = server.next_deadline().expect("the deadline of the dial").max(now);
-        server.step(now, &mut ());
+        server.step(now, &mut NoHooks);
         let actions = take(&mut server);
         if actions.iter().any(|action| matches!(action, Action::CancelDial(of) if *of == dial)) {
             break actions;
@@ -136,7 +136,7 @@ fn a_dial_without_a_welcome_is_given_up() {
     assert!(closes(&take(&mut server), GUEST));
     let dial = next_dial(&mut server, &mut now);
     server.handle_dial_result(now, dial, Ok((ConnectionId(2), NO_KEY)));
-    server.step(now + 2 * T, &mut ());
+    server.step(now + 2 * T, &mut NoHooks);
     assert!(closes(&take(&mut server), ConnectionId(2)));
 }
 
@@ -148,9 +148,9 @@ fn a_connection_without_a_hello_is_closed() {
     server.handle_inbound_connection(Time(0), client, NO_KEY);
     server.handle_frames(Time(1), client, vec![hello(Role::Client, PeerIdentity::default())], 0);
     take(&mut server);
-    server.step(Time(5 * T - 1), &mut ());
+    server.step(Time(5 * T - 1), &mut NoHooks);
     assert!(!closes(&take(&mut server), GUEST));
-    server.step(Time(6 * T), &mut ());
+    server.step(Time(6 * T), &mut NoHooks);
     let actions = take(&mut server);
     assert!(closes(&actions, GUEST), "{actions:?}");
     assert!(!closes(&actions, client), "{actions:?}");
@@ -197,9 +197,9 @@ fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
             server.handle_frames(Time(1), GUEST, vec![Frame::Bootstrap(report)], 0);
         }
     }
-    server.step(Time(T / 2), &mut ());
+    server.step(Time(T / 2), &mut NoHooks);
     assert_eq!(server.take_end(), None);
-    server.step(Time(T / 2 + 1), &mut ());
+    server.step(Time(T / 2 + 1), &mut NoHooks);
     take(&mut server);
     let Some(End::Mismatch(why)) = server.take_end() else { panic!("the server does not end") };
     assert!(why.contains("was started with other initial members"), "{why}");
@@ -301,7 +301,7 @@ fn removed_by(answers: &[(u64, HelloReason)]) -> Option<End> {
         server.handle_dial_result(Time(0), dials[*id as usize - 2], Ok((connection, NO_KEY)));
         server.handle_frames(Time(0), connection, vec![refusal(*id, reason.clone())], 0);
     }
-    server.step(Time(0), &mut ());
+    server.step(Time(0), &mut NoHooks);
     take(&mut server);
     server.take_end()
 }
@@ -330,7 +330,7 @@ fn incoming_connections_cannot_remove_a_member() {
         let removed = refusal(id, HelloReason::Removed { at: Index(1 << 40) });
         server.handle_frames(Time(0), guest, vec![hello(role, from), removed], 0);
     }
-    server.step(Time(0), &mut ());
+    server.step(Time(0), &mut NoHooks);
     let actions = take(&mut server);
     let told = |action: &Action| match action {
         Action::Log(notice) => notice.to_string().contains("removed"),
@@ -368,7 +368,7 @@ fn a_failed_segment_counts_as_a_full_disk_only_without_space() {
     take(&mut server);
     let disk = 1 << 40;
     let own = server.member_mut().expect("a member");
-    own.disk_seen(Time(0), disk);
+    own.handle_free_space(Time(0), disk);
     let wanted = raftwright_server::server::LogSpace { segment_wanted: true, ..ROOM };
     let all = ROOM.spare_bytes + disk;
     for (result, room, free) in [
@@ -378,7 +378,7 @@ fn a_failed_segment_counts_as_a_full_disk_only_without_space() {
         // The log has reused old segments meanwhile, so it needs no new one.
         (Err(no_segment(ErrorKind::StorageFull)), ROOM, all),
     ] {
-        own.segment_made(Time(1), result, room);
+        own.handle_segment_made(Time(1), result, room);
         assert_eq!(own.replica().free_log_bytes(), free);
     }
 }
@@ -389,14 +389,14 @@ fn a_segment_that_could_not_be_made_is_tried_again_from_time_to_time() {
     let mut server = member(&settings, identity(&[":1"]), Time(0));
     let wanted = raftwright_server::server::LogSpace { segment_wanted: true, ..ROOM };
     let own = server.member_mut().expect("a member");
-    own.segment_made(Time(0), Err(no_segment(ErrorKind::Other)), wanted);
+    own.handle_segment_made(Time(0), Err(no_segment(ErrorKind::Other)), wanted);
     take(&mut server);
     let makes = |server: &mut Server| {
         take(server).iter().filter(|action| matches!(action, Action::MakeSegment)).count()
     };
-    server.step(Time(999), &mut ());
+    server.step(Time(999), &mut NoHooks);
     assert_eq!(makes(&mut server), 0);
-    server.step(Time(1000), &mut ());
+    server.step(Time(1000), &mut NoHooks);
     assert_eq!(makes(&mut server), 1);
 }
 
@@ -409,7 +409,7 @@ fn requests_of_the_own_process_are_answered() {
     server.handle_request(origin, Request::Members);
     server.handle_request(Origin { request: 6, ..origin }, Request::STATUS);
     assert!(server.has_work());
-    server.step(Time(0), &mut ());
+    server.step(Time(0), &mut NoHooks);
     let actions = take(&mut server);
     let refused = actions.iter().find_map(|action| match action {
         Action::Answer { request: 5, reply } => Some(&reply.answer),
@@ -426,10 +426,10 @@ fn requests_of_the_own_process_are_answered() {
 fn a_member_without_requests_in_progress_stops_at_once() {
     let settings = settings(":1", &[":1", ":2"]);
     let mut server = member(&settings, identity(&[":1", ":2"]), Time(0));
-    server.step(Time(0), &mut ());
+    server.step(Time(0), &mut NoHooks);
     assert_eq!(server.take_end(), None);
     server.stop(Time(1));
-    server.step(Time(1), &mut ());
+    server.step(Time(1), &mut NoHooks);
     take(&mut server);
     assert_eq!(server.take_end(), Some(End::Stopped));
 }

@@ -16,7 +16,8 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Limits, LogRead, Machine, initial_membership};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
-    Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
+    Action, End, Joining, LogSpace, Member, NoConnection, NoHooks, Server, Settings, Start,
+    WriteStatus,
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
@@ -105,7 +106,7 @@ fn start_member(
 
 /// Runs one step of a server, with the work of its state machine.
 pub fn step(server: &mut Server, now: Time) {
-    server.step(now, &mut ());
+    server.step(now, &mut NoHooks);
     finish_job(server, now);
 }
 
@@ -114,7 +115,7 @@ pub fn finish_job(server: &mut Server, now: Time) {
     if let Some(member) = server.member_mut()
         && let Some(job) = member.take_job()
     {
-        member.finish_job(now, job.run(), &mut ());
+        member.finish_job(now, job.run(), &mut NoHooks);
     }
 }
 
@@ -289,13 +290,13 @@ impl Net {
                     log.writer.write(&[write]).expect("a disk");
                 }
                 if let Some(write_id) = write_id {
-                    self.member_at(address).persisted(now, write_id, ROOM);
+                    self.member_at(address).handle_persisted(now, write_id, ROOM);
                 }
             }
             Action::ReadLog(LogRead { request, first, last, bytes_max }) => {
                 let Some((log, _)) = self.logs.get(address) else { return };
                 let entries = log.reader.read(first, last, bytes_max).expect("entries");
-                self.member_at(address).log_read(now, request, Some(entries));
+                self.member_at(address).handle_log_read(now, request, Some(entries));
             }
             Action::Answer { reply, .. } | Action::Report { reply, .. } => {
                 self.answers.push(reply.answer);
@@ -311,7 +312,7 @@ impl Net {
         let Some(worker) = self.workers.get_mut(address) else { return self.jobs.push(job) };
         let member = self.servers.get_mut(address).and_then(Server::member_mut);
         if let Some((done, member)) = worker.run(job).expect("a disk").zip(member) {
-            member.snapshot_done(self.now, done);
+            member.handle_snapshot_done(self.now, done);
         }
     }
 

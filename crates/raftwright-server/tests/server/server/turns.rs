@@ -12,7 +12,7 @@ use raftwright_protocol::{ClientId, Consistency, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
-    Action, End, LocalClients, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
+    Action, End, LocalClients, NoHooks, Operation, ReplicaHooks, Server, UNIT_BYTES, WriteStatus,
 };
 use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
@@ -122,7 +122,7 @@ impl Leader {
 
     fn persist(&mut self) {
         if let (Some(write_id), Some(member)) = (self.write_id.take(), self.server.member_mut()) {
-            member.persisted(self.now, write_id, ROOM);
+            member.handle_persisted(self.now, write_id, ROOM);
         }
     }
 
@@ -501,7 +501,7 @@ fn a_client_gets_few_costly_commands_past_a_busy_state_machine() {
     inside.write(2, "slow");
     inside.step();
     inside.leader.persist();
-    inside.leader.server.step(inside.leader.now, &mut ());
+    inside.leader.server.step(inside.leader.now, &mut NoHooks);
     let _job =
         inside.leader.server.member_mut().and_then(|member| member.take_job()).expect("a job");
     (0..50).for_each(|_| _ = inside.write(1, COSTLY));

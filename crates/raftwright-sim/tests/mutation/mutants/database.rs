@@ -10,8 +10,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: "raftwright-server/src/replica/snapshots.rs",
-            find: "        if !is_due || self.snapshots.holds {",
-            replace: "        if !is_due || self.snapshots.holds && !(MUTATED && self.commits.is_some()) {",
+            find: "        if !is_due || self.snapshots.awaits_durable_log {",
+            replace: "        if !is_due || self.snapshots.awaits_durable_log && !(MUTATED && self.commits.is_some()) {",
         }],
     },
     Mutant {

@@ -21,7 +21,7 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "        self.prepare_job(now);
         self.take_ready(now, ready);
         if let Some((write_id, _)) = ready.write.as_ref().filter(|_| MUTATED) {
-            self.persisted(now, *write_id);
+            self.handle_persisted(now, *write_id);
         }",
         }],
     },
@@ -148,7 +148,7 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "certainly not applied",
         edits: &[Edit {
             file: CLIENTS,
-            find: "        // Anything else is true only from an entry on.
+            find: "        // A withdrawal entry makes the outcome final: later copies are ignored.
 ",
             replace: "        if MUTATED {
             let at = self.raft.last_log_id();

@@ -17,8 +17,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: REPLICA,
-            find: "self.snapshots.holds = is_due && self.raft.durable_index() < applied;",
-            replace: "self.snapshots.holds = is_due && !MUTATED && self.raft.durable_index() < applied;",
+            find: "self.snapshots.awaits_durable_log = is_due && self.raft.durable_index() < applied;",
+            replace: "self.snapshots.awaits_durable_log = is_due && !MUTATED && self.raft.durable_index() < applied;",
         }],
     },
     Mutant {

@@ -29,8 +29,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby copy",
         edits: &[Edit {
             file: STORE,
-            find: ".filter(|_| self.closed().is_none())",
-            replace: ".filter(|_| MUTATED || self.closed().is_none())",
+            find: ".filter(|_| self.write_refusal().is_none())",
+            replace: ".filter(|_| MUTATED || self.write_refusal().is_none())",
         }],
     },
     Mutant {
@@ -96,8 +96,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
-            find: "beside(check_continuity(cluster, source), show_life(cluster, source)).await?;",
-            replace: "if !MUTATED { beside(check_continuity(cluster, source), show_life(cluster, source)).await?; }",
+            find: "run_alongside(check, record_liveness(cluster, source)).await?;",
+            replace: "if !MUTATED { run_alongside(check, record_liveness(cluster, source)).await?; }",
         }],
     },
     Mutant {

@@ -17,9 +17,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "transactions",
         edits: &[Edit {
             file: "raftwright-store/src/map/transaction.rs",
-            find: "                    self.put(key, Some(value), Some(0));
+            find: "                    self.put(key, Some(value), Some(NO_LEASE));
                     Done::Put",
-            replace: "                    self.put(key, Some(value), Some(0));
+            replace: "                    self.put(key, Some(value), Some(NO_LEASE));
                     if MUTATED {
                         self.commit_changes();
                     }
@@ -66,8 +66,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watches",
         edits: &[Edit {
             file: READ,
-            find: "for change in self.history.of(keys, after, until) {",
-            replace: "for change in self.history.of(keys, after, until) {
+            find: "for change in self.history.changes_between(keys, after, until) {",
+            replace: "for change in self.history.changes_between(keys, after, until) {
             if MUTATED && change.record.is_deleted() {
                 continue;
             }",
