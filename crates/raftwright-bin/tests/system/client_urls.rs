@@ -1,6 +1,6 @@
 //! The commands of `raft` through a client URL with TLS.
 
-use raftwright_testkit::e2e::{Ca, TestDir, as_etcd, free_ports, raft, run};
+use raftwright_testkit::e2e::{Ca, TestDir, as_etcd, clean, free_ports, raft, run};
 
 #[test]
 fn commands_take_the_certificates_of_etcdctl() {
@@ -33,8 +33,13 @@ fn commands_take_the_certificates_of_etcdctl() {
     ask("verify --cacert ca.pem", None).shows_nothing().says(["ertificate"]);
     ask("verify --cacert missing.pem", None).exits(2).says(["missing.pem"]);
 
-    for line in ["user set root --role root", "user require-logins"] {
-        ask(&format!("{line} --cacert ca.pem"), Some("root")).exits(0);
+    for line in ["user add root:pw", "auth enable"] {
+        let mut etcdctl = clean("etcdctl");
+        etcdctl.current_dir(test_dir.path()).args(["--endpoints", &url]).args(line.split(' '));
+        etcdctl.args(
+            "--command-timeout 60s --cacert ca.pem --cert root.pem --key root.key".split(' '),
+        );
+        run(&test_dir, etcdctl).exits(0);
     }
     ask("verify --cacert ca.pem", Some("alice")).exits(6);
     ask("verify --cacert ca.pem", Some("root")).exits(0);

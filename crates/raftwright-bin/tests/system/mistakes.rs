@@ -32,7 +32,7 @@ fn a_key_that_cannot_be_used_is_named_with_the_reason() {
 }
 
 #[test]
-fn a_command_at_an_address_for_https_is_sent_to_the_right_one() {
+fn a_command_at_an_address_for_https_is_asked_for_the_issuer() {
     let test_dir = TestDir::new();
     Ca::create(&test_dir).issue("a", "DNS:localhost", 9);
     let [own, http] = free_ports();
@@ -44,5 +44,5 @@ fn a_command_at_an_address_for_https_is_sent_to_the_right_one() {
     server.wait_err("this server leads");
     let mut get = raft(["get", "beer", "--endpoints", &format!("https://localhost:{http}")]);
     get.env("RAFT_SECRET", "the secret of this cluster");
-    run(&test_dir, get).exits(1).says(["this is an address for HTTP", "--listen"]);
+    run(&test_dir, get).exits(6).says(["UnknownIssuer", "--cacert"]);
 }

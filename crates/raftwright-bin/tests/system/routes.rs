@@ -16,10 +16,7 @@ use raftwright_testkit::e2e::{
 };
 
 /// The files that name the routes, so that a new one is tested, too.
-const CALLS: [&str; 2] = [
-    include_str!("../../../raftwright-etcd/src/transport/json.rs"),
-    include_str!("../../../raftwright-etcd/src/services/auth/mod.rs"),
-];
+const METHODS: &str = include_str!("../../../raftwright-etcd/src/method.rs");
 const PAGES: [&str; 2] = [
     include_str!("../../../raftwright-http/src/routes.rs"),
     include_str!("../../../raftwright-cli/src/commands/server/api.rs"),
@@ -33,8 +30,8 @@ const PUBLIC: &str = "/ /all.js /all.css /icon.svg /version /metrics /health /li
 const SECRETS: [&str; 3] = ["s3cret", "czNjcmV0", "alice"];
 
 fn routes() -> BTreeSet<String> {
-    let calls = CALLS.iter().flat_map(|file| file.lines());
-    let calls = calls.filter_map(|line| line.strip_prefix("    (\"")?.split('"').next());
+    let lists = METHODS.lines().filter_map(|line| line.split_once("[\"")?.1.strip_suffix("\"]"));
+    let calls = lists.flat_map(|list| list.split("\", \""));
     let pages = PAGES.iter().flat_map(|file| file.split('"')).filter(|it| it.starts_with("/v1/"));
     let others = pages.chain(PUBLIC.split(' ')).map(String::from);
     let all = BTreeSet::from_iter(calls.map(|call| format!("/v3/{call}")).chain(others));
