@@ -103,8 +103,8 @@ pub struct Member {
     write_arrivals_us: Vec<u64>,
     /// Reports votes and leader changes to the operator.
     elections: ElectionEvents,
-    /// Deadline of the core at the end of the last step.
-    core_due: Option<Time>,
+    /// Time by which the next step is due. A much later one shows that this process was stalled.
+    step_due: Option<Time>,
     /// Deadline of the current phase of stopping; `None` until [`Self::stop`].
     stop_by: Option<Time>,
     /// Reason why this member ends, until [`Self::take_end`] returns it.
@@ -209,7 +209,7 @@ impl Member {
             actions: Vec::new(),
             counts: Counters::default(),
             write_arrivals_us: Vec::new(),
-            core_due: None,
+            step_due: None,
             stop_by: None,
             end: None,
         };
@@ -270,6 +270,7 @@ impl Member {
             self.transfers.next_deadline(),
             self.removed_peers.next_deadline(),
             self.moves.next_deadline(),
+            self.step_due,
             self.stop_by,
         ];
         deadlines.into_iter().flatten().min()
@@ -278,7 +279,7 @@ impl Member {
     /// Ends a step of the replica, which contains everything that arrived since the last one.
     /// Carries out its results, and handles timeouts.
     pub fn step(&mut self, now: Time, hooks: &mut impl ReplicaHooks) {
-        if self.core_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
+        if self.step_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
             self.replica.handle_input(now, Input::Resumed);
         }
         self.space.handle_timer(now, &mut self.actions);
@@ -311,8 +312,17 @@ impl Member {
         }
         self.tell_removed_peers(now);
         self.search_moved_members(now);
-        self.core_due = self.replica.raft().next_deadline().map(|due| due.max(now));
+        self.step_due = self.next_step_time(now);
         self.continue_stop(now);
+    }
+
+    /// A follower wakes up before its election timeout. Otherwise a stall that ends close to that timeout would look
+    /// like a silent leader.
+    fn next_step_time(&self, now: Time) -> Option<Time> {
+        let raft = self.replica.raft();
+        let due = raft.next_deadline()?.max(now);
+        let is_follower = raft.leader().is_some_and(|leader| leader != self.me.id);
+        Some(if is_follower { due.min(now + self.settings.election_timeout / 3) } else { due })
     }
 
     /// Carries out the results of a step of the replica, and gives waiting clients their turns.
