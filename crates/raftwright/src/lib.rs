@@ -111,9 +111,19 @@ pub use security::policy::PeerTrust;
 pub use security::secret::{Secret, new_secret_advice};
 #[cfg(feature = "tls")]
 pub use security::{
-    certificates::{CertificateFiles, common_name_in_certificate, name_in_certificate},
+    certificates::CertificateFiles,
     peers::AllowedPeers,
+    x509::fields::{common_name_in_certificate, name_in_certificate},
 };
+
+/// The checks of certificates, for the other TLS clients of the program `raft`. They are not a stable interface.
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod x509 {
+    pub use crate::security::x509::fields::issuer_of;
+    pub use crate::security::x509::keys::{own_certificate, verify_tls12, verify_tls13};
+    pub use crate::security::x509::trust::TrustedServers;
+}
 
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {

@@ -7,6 +7,7 @@
 
 mod backup;
 mod calls;
+mod certificate_kinds;
 mod client_certificates;
 mod client_port;
 mod client_urls;

@@ -4,28 +4,31 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftwright::x509::{TrustedServers, own_certificate, verify_tls12, verify_tls13};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::channel::Failure;
 
 /// Returns the settings of a client that trusts these issuers. `own` has the files of its certificate and its key.
 pub fn client_config(
-    issuers: RootCertStore,
+    issuers: Vec<CertificateDer<'static>>,
     own: Option<&(PathBuf, PathBuf)>,
 ) -> Result<ClientConfig, Failure> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(issuers);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedServers::new(issuers)));
     let mut config = match own {
         None => builder.with_no_client_auth(),
         Some((chain, file)) => {
             let key = PrivateKeyDer::from_pem_file(file).map_err(in_file(file))?;
-            builder.with_client_auth_cert(certificates(chain)?, key).map_err(in_file(file))?
+            let own = own_certificate(certificates(chain)?, key).map_err(in_file(file))?;
+            builder.with_client_cert_resolver(own)
         }
     };
     config.alpn_protocols = vec![b"h2".into()];
@@ -79,7 +82,7 @@ impl ServerCertVerifier for AnyServer {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        verify_tls12(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -88,7 +91,7 @@ impl ServerCertVerifier for AnyServer {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        verify_tls13(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

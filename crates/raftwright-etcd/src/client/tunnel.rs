@@ -14,7 +14,6 @@ use prost::Message;
 use raftwright::frontend::{DialError, Tunnel, TunnelConnection, TunnelFuture};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Answer, Reason, Reply, Request};
-use rustls::RootCertStore;
 use tokio_rustls::TlsConnector;
 
 use super::ClientUrl;
@@ -74,12 +73,11 @@ struct Indirect {
 
 impl Credentials {
     fn tls(&self, is_used: bool) -> Result<TlsConnector, Failure> {
-        let mut issuers = RootCertStore::empty();
-        issuers.add_parsable_certificates(match &self.ca {
+        let issuers = match &self.ca {
             Some(file) => certificates(file)?,
             None if is_used => rustls_native_certs::load_native_certs().certs,
             None => Vec::new(),
-        });
+        };
         let mut config = client_config(issuers, self.certificate.as_ref())?;
         if self.skips_verification {
             accept_any_server(&mut config, Box::new(|_, _, _| {}));

@@ -55,6 +55,7 @@ fn log_failed_handshake(peer: IpAddr, error: &io::Error) {
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
             "the client needs a valid certificate from an issuer in --client-ca"
         }
+        Some(TlsError::InvalidCertRevocationList(_)) => "check the lists in --client-crl",
         Some(TlsError::PeerIncompatible(_)) => "the client must speak TLS 1.2 or 1.3",
         Some(_) => "check that the client trusts the issuer of --cert, and uses a name in it",
     };

@@ -15,7 +15,7 @@ use raftwright_etcd::client::channel::{Channel, Failure, Messages, Metadata, Str
 use raftwright_etcd::client::tls::{certificates, client_config, in_file};
 use raftwright_etcd::messages::{AuthPasswordRequest, AuthenticateResponse};
 use raftwright_store::Store;
-use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -76,11 +76,9 @@ impl SourceConfig {
     }
 
     /// Returns the issuers of the source's certificates.
-    pub(super) fn issuers(&self) -> Result<RootCertStore, Failure> {
-        let mut issuers = RootCertStore::empty();
+    pub(super) fn issuers(&self) -> Result<Vec<CertificateDer<'static>>, Failure> {
         let ca = self.ca.as_deref().ok_or("https needs the issuer's certificate in --source-ca")?;
-        issuers.add_parsable_certificates(certificates(ca)?);
-        Ok(issuers)
+        certificates(ca)
     }
 
     fn tls(&self) -> Result<TlsConnector, Failure> {

@@ -5,17 +5,17 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftwright::x509::{TrustedServers, issuer_of};
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::client::channel::{Failure, Stream, dial};
 use raftwright_etcd::client::tls::{accept_any_server, client_config};
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
-use rustls::{RootCertStore, SignatureScheme};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use webpki::EndEntityCert;
 
 use super::SourceConfig;
 use super::connection::{TIMEOUT, within};
@@ -33,7 +33,7 @@ pub(super) struct TlsObservation {
 
 #[derive(Debug)]
 struct Recorder {
-    verifier: Option<Arc<WebPkiServerVerifier>>,
+    verifier: Option<TrustedServers>,
     own: Arc<dyn ResolvesClientCert>,
     shown: Mutex<TlsObservation>,
 }
@@ -45,11 +45,8 @@ pub(super) async fn shake_hands<S: Stream>(
     stream: S,
     shown: &mut TlsObservation,
 ) -> Result<TlsStream<S>, Failure> {
-    let mut tls = client_config(RootCertStore::empty(), config.certificate.as_ref())?;
-    let provider = Arc::clone(tls.crypto_provider());
-    let verifier = config.issuers().ok().and_then(|issuers| {
-        WebPkiServerVerifier::builder_with_provider(issuers.into(), provider).build().ok()
-    });
+    let mut tls = client_config(Vec::new(), config.certificate.as_ref())?;
+    let verifier = config.issuers().ok().map(TrustedServers::new);
     let own = tls.client_auth_cert_resolver;
     let recorder = Arc::new(Recorder { verifier, own, shown: Mutex::default() });
     tls.client_auth_cert_resolver = Arc::<Recorder>::clone(&recorder);
@@ -97,8 +94,7 @@ impl Recorder {
         name: &ServerName<'_>,
     ) {
         let mut shown = self.shown();
-        let issuer = EndEntityCert::try_from(certificate).map(|it| it.issuer().to_vec());
-        shown.issuer = Some(issuer.unwrap_or_default());
+        shown.issuer = Some(issuer_of(certificate).unwrap_or_default().to_vec());
         shown.distrust = match &self.verifier {
             Some(verifier) => {
                 let verdict =

@@ -15,19 +15,22 @@ use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use webpki::{EndEntityCert, KeyUsage};
 
 use crate::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
+use crate::security::x509::fields::{expiry_of, name_in_certificate};
+use crate::security::x509::keys::own_certificate;
+use crate::security::x509::revocation::RevocationLists;
+use crate::security::x509::trust::{TrustedClients, TrustedServers};
 use crate::threads::lock;
 
 /// Name of the protocol inside TLS for clients with certificates.
@@ -38,15 +41,6 @@ const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, PEER_PROTOCOL, b"h2", b"http/1.1"];
 
 /// Interval at which the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Type of the common name in DER: the object identifier 2.5.4.3.
-const COMMON_NAME: &[u8] = &[6, 3, 0x55, 4, 3];
-
-/// Type of the number of a revocation list in DER: the object identifier 2.5.29.20.
-const CRL_NUMBER: &[u8] = &[6, 3, 0x55, 0x1d, 20];
-
-/// Tags of the DER strings that are UTF-8 or ASCII.
-const TEXT_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 
 /// Files with certificates, in the format PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -117,19 +111,10 @@ impl CertificateFiles {
         let Some(client_ca) = &self.client_ca else {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
-        let issuers = Arc::new(root_store(read_certificates(client_ca)?));
+        let trusted = read_certificates(client_ca)?;
         let revoked = self.client_crl.as_deref().map(read_revocation_lists).transpose()?;
-        WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
-            .with_crls(revoked.unwrap_or_default())
-            // An issuer without a list has revoked nothing.
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|error| match (&error, &self.client_crl) {
-                (VerifierBuilderError::InvalidCrl(_), Some(file)) => {
-                    format!("{}: {error}", file.display())
-                }
-                _ => format!("{}: {error}", client_ca.display()),
-            })
+        let clients = TrustedClients::new(trusted, revoked.unwrap_or_default());
+        Ok(Arc::new(clients.map_err(|error| format!("{}: {error}", client_ca.display()))?))
     }
 
     /// Returns the cryptography for the HTTP address, which also serves TLS 1.2.
@@ -153,14 +138,16 @@ impl CertificateFiles {
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| explain_pem(&self.key, &error, "private key"))?;
         let verifier = self.client_verifier()?;
+        let own = own_certificate(chain.clone(), key.clone_key())
+            .map_err(|error| explain_pair(&self.certificate, &self.key, &error))?;
         let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
 
         let configure = |provider, versions: &[_]| {
             let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
                 .with_protocol_versions(versions)
-                .map(|builder| builder.with_client_cert_verifier(Arc::clone(&verifier)))
-                .and_then(|builder| builder.with_single_cert(chain.clone(), key.clone_key()))
-                .map_err(|error| explain_pair(&self.certificate, &self.key, &error))?;
+                .map_err(|error| error.to_string())?
+                .with_client_cert_verifier(Arc::clone(&verifier))
+                .with_cert_resolver(Arc::clone(&own) as _);
             // A resumed session would not check the certificate again, which may have expired.
             config.send_tls13_tickets = 0;
             config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -273,9 +260,10 @@ fn client_config(
 ) -> Result<Arc<ClientConfig>, String> {
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&[&TLS13])
-        .map(|builder| builder.with_root_certificates(root_store(issuers)))
-        .and_then(|builder| builder.with_client_auth_cert(chain, key))
-        .map_err(|error| error.to_string())?;
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedServers::new(issuers)))
+        .with_client_cert_resolver(own_certificate(chain, key).map_err(|error| error.to_string())?);
     config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -313,89 +301,9 @@ fn explain_pair(certificate: &Path, key: &Path, error: &rustls::Error) -> String
     }
 }
 
-fn read_revocation_lists(
-    file: &Path,
-) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
-    let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-    let bytes = fs::read(file).map_err(|error| problem(&error))?;
-    let lists = CertificateRevocationListDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
-    let mut lists = lists.map_err(|error| problem(&error))?;
-    // Only the first list of each issuer is looked at. If nothing tells two apart, the later one is newer.
-    lists.sort_by_cached_key(|list| version_of_list(list));
-    lists.reverse();
-    Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
-}
-
-/// Returns the number and the date of a revocation list (RFC 5280, 5.1), each with its length, so that those of a
-/// newer list are greater.
-fn version_of_list(list: &[u8]) -> Option<[(usize, Vec<u8>); 2]> {
-    let signed = der_contents(list).flat_map(der_contents).next()?;
-    // Version, algorithm and issuer come before the date, and the extensions last.
-    let date = der_contents(signed).nth(3)?;
-    let extensions = der_contents(signed).last()?;
-    let mut extensions = der_contents(extensions).flat_map(der_contents);
-    let value =
-        extensions.find_map(|extension| der_contents(extension.strip_prefix(CRL_NUMBER)?).last());
-    let number = value.and_then(|value| der_contents(value).next()).unwrap_or_default();
-    Some([number, date].map(|bytes| (bytes.len(), bytes.to_vec())))
-}
-
-/// Returns the issuers that can be used.
-fn root_store(certificates: Vec<CertificateDer<'static>>) -> RootCertStore {
-    let mut store = RootCertStore::empty();
-    store.add_parsable_certificates(certificates);
-    store
-}
-
-/// Returns the time at which a certificate expires. It verifies the certificate at the largest
-/// possible time, and takes the date from the `CertExpired` error.
-fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    let parsed = EndEntityCert::try_from(certificate).ok()?;
-    match parsed.verify_for_usage(&[], &[], &[], end, KeyUsage::server_auth(), None, None) {
-        Err(webpki::Error::CertExpired { not_after, .. }) => {
-            SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(not_after.as_secs()))
-        }
-        _ => None,
-    }
-}
-
-/// Returns the name in the certificate of a client: its first URI, or else its first DNS name. With
-/// [`CERTIFICATE_PREFIX`](raftwright_protocol::users::CERTIFICATE_PREFIX), it is the name of a user.
-#[must_use]
-pub fn name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = EndEntityCert::try_from(certificate).ok()?;
-    let name = parsed.valid_uri_names().next().or_else(|| parsed.valid_dns_names().next());
-    name.map(str::to_owned)
-}
-
-/// Returns the common name (CN) of a certificate's subject; the last one if there are several.
-#[must_use]
-pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = EndEntityCert::try_from(certificate).ok()?;
-    // The subject is a list of sets, whose elements have a type and a value.
-    let attributes = der_contents(parsed.subject()).flat_map(der_contents);
-    let value = attributes.filter_map(|attribute| attribute.strip_prefix(COMMON_NAME)).last()?;
-    let is_text = value.first().is_some_and(|tag| TEXT_TAGS.contains(tag));
-    let text = der_contents(value).next().filter(|_| is_text)?;
-    str::from_utf8(text).ok().map(str::to_owned)
-}
-
-/// Returns the contents of consecutive DER values, without their tags and lengths.
-fn der_contents(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let (length, rest) = match bytes {
-            [_, length @ 0..=0x7f, rest @ ..] => (usize::from(*length), rest),
-            [_, count @ 0x81..=0x84, rest @ ..] => {
-                let (digits, rest) = rest.split_at_checked(usize::from(count - 0x80))?;
-                (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
-            }
-            _ => return None,
-        };
-        let (content, rest) = rest.split_at_checked(length)?;
-        bytes = rest;
-        Some(content)
-    })
+fn read_revocation_lists(file: &Path) -> Result<RevocationLists, String> {
+    let bytes = fs::read(file).map_err(|error| error.to_string());
+    bytes.and_then(RevocationLists::parse).map_err(|why| format!("{}: {why}", file.display()))
 }
 
 /// Returns the user of a connection with this certificate.

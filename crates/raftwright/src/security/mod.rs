@@ -18,6 +18,8 @@ pub(crate) mod peers;
 mod proofs;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+#[cfg(feature = "tls")]
+pub(crate) mod x509;
 
 #[cfg(not(feature = "tls"))]
 pub(crate) mod without_tls;

@@ -15,12 +15,11 @@ use tokio::net::{TcpStream, lookup_host};
 use webpki::EndEntityCert;
 
 use crate::net::transport::NewConnection;
-use crate::security::certificates::{
-    CertificateFiles, ServerCertificates, common_name_in_certificate,
-};
+use crate::security::certificates::{CertificateFiles, ServerCertificates};
 use crate::security::handshake::SecuredSocket;
 use crate::security::policy::{denied, new_connection};
 use crate::security::tls::{self, TlsKey};
+use crate::security::x509::fields::{common_name_in_certificate, lacks_alternative_names};
 
 /// Name of the protocol inside TLS between members with certificates.
 pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
@@ -105,7 +104,10 @@ impl PeerCertificates {
 
         let certificate = socket.tls.peer_certificate()?;
         let from = stream.peer_addr()?.ip();
+        let checks_common_name = !self.allowed.common_names.is_empty();
         let checked = match self.check_allowed(certificate) {
+            // Only an allowed common name tells such a certificate from that of a client of the same issuer.
+            Ok(()) if checks_common_name && lacks_alternative_names(certificate) => Ok(()),
             Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
             refused => refused,
         };
@@ -151,6 +153,9 @@ async fn check_origin(
 ) -> io::Result<()> {
     if is_valid_for(certificate, &from.to_string()) {
         return Ok(());
+    }
+    if lacks_alternative_names(certificate) {
+        return Err(denied("its certificate names no host, so it needs an allowed common name"));
     }
     let parsed = EndEntityCert::try_from(certificate).map_err(io::Error::other)?;
     let names = [host].into_iter().chain(parsed.valid_dns_names());

@@ -372,6 +372,7 @@ pub(crate) fn invalid_data_error(error: rustls::Error) -> io::Error {
     use AlertDescription as Alert;
     let kind = match error {
         rustls::Error::InvalidCertificate(_)
+        | rustls::Error::InvalidCertRevocationList(_)
         | rustls::Error::NoCertificatesPresented
         | rustls::Error::AlertReceived(
             Alert::BadCertificate
