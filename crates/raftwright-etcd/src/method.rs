@@ -53,8 +53,8 @@ pub(crate) struct Row {
 }
 
 macro_rules! methods {
-    ($($name:ident $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
-        /// A gRPC method, with its name in `proto/`.
+    ($($name:ident $(($on_wire:literal))? $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
+        /// A gRPC method, with its name in `proto/`, unless two services share that name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "`proto/` describes them")]
         pub enum Method {
@@ -67,7 +67,7 @@ macro_rules! methods {
             pub(crate) const fn row(self) -> &'static Row {
                 match self {
                     $(Self::$name => &Row {
-                        name: stringify!($name),
+                        name: [$($on_wire,)? stringify!($name)][0],
                         service: Service::$service,
                         shape: Shape::$shape,
                         callers: Callers::$callers,
@@ -129,6 +129,7 @@ methods! {
     Resign                Election     Unary   Users           ["election/resign"]
     Observe               Election     Stream  Users           ["election/observe"]
     Check                 Health       Unary   Everybody       []
+    HealthWatch("Watch")  Health       Stream  Everybody       []
     KeyList               Console      Unary   Users           ["console/keys"]
     LeaseList             Console      Unary   Users           ["console/leases"]
     Connect               Admin        Unary   Users           []
@@ -187,8 +188,8 @@ impl Method {
 
     /// Returns `true` if a learner answers the method, as in etcd. A range must also be serializable.
     pub(crate) fn is_served_by_learners(self) -> bool {
-        matches!(self, Self::Check | Self::Range | Self::Status | Self::Snapshot)
-            || self.row().service == Service::Admin
+        matches!(self, Self::Range | Self::Status | Self::Snapshot)
+            || matches!(self.row().service, Service::Admin | Service::Health)
     }
 
     /// Returns `true` for a write that etcd's Go client sends again after a timeout, although a second one has an

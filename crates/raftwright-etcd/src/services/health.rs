@@ -59,6 +59,22 @@ impl HealthService<'_> {
         let status = ready.await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
         Ok(HealthCheckResponse { status: status.into() })
     }
+
+    /// Returns the next response of `Health/Watch`: the first that differs from the last one.
+    pub(crate) async fn next_change(
+        &self,
+        request: &HealthCheckRequest,
+        last: Option<HealthCheckResponse>,
+    ) -> HealthCheckResponse {
+        let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+        loop {
+            let response = self.check(request).await.unwrap_or(unknown);
+            if Some(response) != last {
+                return response;
+            }
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
 }
 
 impl Etcd {

@@ -14,8 +14,10 @@ use crate::call_counts::CountedCall;
 use crate::caller::RENEWALS_MAX;
 use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::messages::HealthCheckRequest;
 use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
+use crate::services::health::HealthService;
 use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::long_responses::chunks;
@@ -128,6 +130,7 @@ async fn answer_stream(
             let request = reader.only_message(&etcd).await?;
             charge.grow(request.len())?;
             match call {
+                Method::HealthWatch => watch_health(Arc::clone(&etcd), decode(request)?).boxed(),
                 Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
                 _ => snapshot(Arc::clone(&etcd), request)?.boxed(),
             }
@@ -194,6 +197,13 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
     };
     // A renewal does not wait for the answers to earlier ones, because its lease may end meanwhile.
     groups.map(renew).buffered(RENEWALS_MAX)
+}
+
+fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Item = Responses> {
+    stream::unfold((etcd, request, None), async |(etcd, request, last)| {
+        let next = HealthService { etcd: &etcd }.next_change(&request, last).await;
+        Some((Ok(vec![encode(&next)]), (etcd, request, Some(next))))
+    })
 }
 
 fn encoded_bytes(messages: &[impl prost::Message]) -> usize {

@@ -189,7 +189,7 @@ impl Api {
 
         let (user, is_authenticated) = match method {
             // The version and the health need no user.
-            None | Some(Method::Check) => (UserId::ANONYMOUS, false),
+            None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
             Some(call) => {
                 let found = self.any_service().find_user(call, &head.headers, client).await;
                 found.map_err(|status| lock::login_error(call, status))?

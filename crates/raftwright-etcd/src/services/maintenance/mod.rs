@@ -131,6 +131,8 @@ impl MaintenanceService<'_> {
         let status = self.etcd.node.status().await?;
         let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
+        // The file of etcd is never empty, and clients take a size of zero for a missing one.
+        let bytes = bytes.max(1);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.known_alarms(true).await?;
         let alarms = alarms
