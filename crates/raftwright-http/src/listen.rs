@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use raftwright_protocol::Address;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 use crate::access::{AccessError, AccessOptions, AccessPolicy};
 
@@ -153,7 +153,7 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
     } else {
         let host = address.host().unwrap_or_default();
         for socket in (host, address.port()).to_socket_addrs()? {
-            listeners.push(TcpListener::bind(socket)?);
+            listeners.push(bind_socket(socket)?);
         }
     }
     for listener in &listeners {
@@ -161,6 +161,17 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
         listener.set_nonblocking(true)?;
     }
     Ok(listeners)
+}
+
+fn bind_socket(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    if address.is_ipv6() {
+        // `[::]` includes IPv4, whatever the default of the system is.
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket.into())
 }
 
 impl HttpListeners {
@@ -270,7 +281,8 @@ impl Listener {
         match self {
             Self::Unix(listener) => listener.accept().await?.0.into_std().map(Accepted::Unix),
             Self::Tcp(listener) => {
-                let (stream, peer) = listener.accept().await?;
+                let (stream, mut peer) = listener.accept().await?;
+                peer.set_ip(peer.ip().to_canonical());
                 let probes =
                     TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
                 let socket = SockRef::from(&stream);

@@ -54,7 +54,8 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
         }
         assert_eq!(http::get(metrics, "/v1/members").status, 404);
         let status = ask(client, "maintenance/status", "{}");
-        assert_eq!(status["dbSizeQuota"], (2_u64 << 30).to_string());
+        let quota = (raftwright::budget::available_memory() / 3).min(2 << 30);
+        assert_eq!(status["dbSizeQuota"], quota.to_string());
         assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o700);
         let log = server.kill().err;
         let log: Vec<Value> = log.iter().map(|line| line.parse().expect("JSON")).collect();
@@ -120,6 +121,20 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     removed.wait_err("stopping, because this server was removed");
     assert_eq!(removed.wait_end().code(), Some(0));
     run(&test_dir, command(&test_dir, &flags.join(" "))).exits(0).says(["was removed"]);
+}
+
+#[test]
+fn the_settings_of_common_manifests_work() {
+    let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
+    let flags = format!("{} --wal-dir default.etcd/wal", urls(peer, client));
+    let mut command = command(&test_dir, &flags);
+    command.env("ETCD_ENABLE_V2", "true");
+    let server = Process::spawn(command, "etcd", &test_dir.record("etcd"));
+    for line in [READY, "the log is not in --wal-dir", "--enable-v2 is ignored"] {
+        server.wait_err(line);
+    }
+    assert_eq!(ask(client, "maintenance/status", "{}")["dbSize"], "1");
+    assert_eq!(put(client), "2");
 }
 
 #[test]

@@ -36,8 +36,12 @@ impl Isolated {
 
     /// The answer to an HTTP request to [`NOBODYS`], and its status code.
     fn ask(&self, test_dir: &TestDir, port: u16, request: &str) -> (u16, String) {
+        self.ask_at(test_dir, NOBODYS, port, request)
+    }
+
+    fn ask_at(&self, test_dir: &TestDir, host: &str, port: u16, request: &str) -> (u16, String) {
         let talk = format!(
-            "exec 3<>/dev/tcp/{NOBODYS}/{port}; printf '{request} HTTP/1.1\\r\\nhost: a.invalid\\r\\n\
+            "exec 3<>/dev/tcp/{host}/{port}; printf '{request} HTTP/1.1\\r\\nhost: a.invalid\\r\\n\
              connection: close\\r\\n\\r\\n' >&3; cat <&3"
         );
         let pid = self.0.pid();
@@ -46,6 +50,21 @@ impl Isolated {
         let answer = run(test_dir, command).exits(0).out;
         let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
         (code.unwrap_or_else(|| panic!("no status code: {answer}")), answer)
+    }
+}
+
+#[test]
+fn with_the_flags_of_etcd_the_wildcard_includes_ipv6() {
+    let test_dir = TestDir::new();
+    let flags =
+        "etcd --listen-client-urls http://0.0.0.0:2379 --listen-peer-urls http://0.0.0.0:2380";
+    let mut command = raft(flags.split(' '));
+    command.arg("--data-dir").arg(test_dir.join("data"));
+    let server = Isolated::start(&test_dir, &command);
+    server.0.wait_err("[::]:2380");
+    server.0.wait_err("ready to serve client requests");
+    for host in [NOBODYS, "::1"] {
+        assert_eq!(server.ask_at(&test_dir, host, 2379, "GET /livez").0, 200, "{host}");
     }
 }
 

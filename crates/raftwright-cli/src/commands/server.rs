@@ -128,8 +128,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
     let problem = |failure| server_problem(&failure, &config.options, selection.address(), &others);
-    let limits =
-        Limits { has_source: source.is_some(), ..store_limits(&config.options, notices, output) };
+    let limits = Limits { has_source: source.is_some(), ..store_limits(config, notices, output) };
     let store = move || Store::new(limits);
     let serves_commands =
         matches!(peers, PeerTrust::Secret) || !secret::cluster_secret().is_empty();
@@ -328,13 +327,15 @@ pub(crate) fn default_quota() -> u64 {
 }
 
 /// Returns the limits of the state machine, which depend on this machine's memory.
-fn store_limits(options: &ServerOptions, notices: &Notices, output: &Printer) -> Limits {
+fn store_limits(config: &ServerConfig, notices: &Notices, output: &Printer) -> Limits {
+    let options = &config.options;
     let mut limits = Limits::default();
     let memory = available_memory();
     let room = memory / STATE_SHARE;
     limits.memory_bytes_max = options.quota.is_none().then_some(room);
     limits.text_bytes_max = options.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
-    limits.map_bytes_max = options.quota.unwrap_or_else(default_quota);
+    let default = config.default_quota.unwrap_or(limits.map_bytes_max);
+    limits.map_bytes_max = options.quota.unwrap_or(default.min(room));
     limits.history = options.history.unwrap_or(limits.history);
     match options.quota {
         Some(quota) if quota > memory / 4 * 3 => notices.note(format!(

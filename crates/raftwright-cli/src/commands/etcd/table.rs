@@ -84,7 +84,7 @@ pub const OTHERS: &[Row] = &[
         "a member has one peer URL: the first; of several to listen at, the first that is not loopback"),
     row(Honoured, "initial-cluster initial-cluster-state=new", "the members of a new cluster, or of the existing one that this server joins"),
     row(Honoured, "election-timeout=1000", "in milliseconds"),
-    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history, all in memory; 0 means 2 GiB"),
+    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history, all in memory; 0 means 2 GiB, or a third of the memory if that is less"),
     row(Honoured, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
     row(Honoured, "watch-progress-notify-interval", "the interval of progress notifications for watchers"),
     row(Honoured, "corrupt-check-time", "the interval at which the leader compares the states of all members; 0 means an hour"),
@@ -96,6 +96,7 @@ pub const OTHERS: &[Row] = &[
     row(Ignored, "max-learners", "the number of learners has no limit of its own"),
     row(Ignored, "snapshot-count snapshot-catchup-entries max-snapshots max-wals",
         "a snapshot contains all data, so the size of the log decides when one is taken, and what is kept"),
+    row(Ignored, "wal-dir", "the log is part of the data directory; put --data-dir on the fast disk"),
     row(Ignored, "unsafe-no-fsync=false", "the log is always synced"),
     row(Ignored, "backend-batch-interval backend-batch-limit backend-bbolt-freelist-type memory-mlock=false \
         bootstrap-defrag-threshold-megabytes experimental-stop-grpc-service-on-defrag=false \
@@ -116,14 +117,14 @@ pub const OTHERS: &[Row] = &[
     row(Ignored, "enable-pprof=false enable-distributed-tracing=false distributed-tracing-address distributed-tracing-instance-id \
         distributed-tracing-sampling-rate distributed-tracing-service-name", "there are no profiles and no traces"),
     row(Ignored, "downgrade-check-time next-cluster-version-compatible=false", "there is no downgrade to another version of etcd"),
-    row(Ignored, "v2-deprecation proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval proxy-write-timeout", NO_V2),
+    row(Ignored, "enable-v2=false experimental-enable-v2v3 v2-deprecation \
+        proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval proxy-write-timeout", NO_V2),
     row(Ignored, "discovery-fallback discovery-proxy discovery-srv-name discovery-dial-timeout discovery-request-timeout \
         discovery-keepalive-time discovery-keepalive-timeout", "there is no discovery"),
     row(Refused, "discovery discovery-srv discovery-endpoints discovery-token", NO_DISCOVERY),
-    row(Refused, "enable-v2=false experimental-enable-v2v3 proxy=off", NO_V2),
+    row(Refused, "proxy=off", NO_V2),
     row(Refused, "force-new-cluster=false",
         "each restart with it would drop the other members; stop the server, and run raft recover once"),
-    row(Refused, "wal-dir", "the log is part of the data directory; put --data-dir on the fast disk"),
     row(Refused, "max-request-bytes=1572864 max-txn-ops=128", "all members have the same limits, which are etcd's defaults"),
 ];
 

@@ -36,9 +36,12 @@ struct PeerUrl {
     is_tls: bool,
 }
 
-pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem> {
+pub(super) fn server_config(mut settings: Settings) -> Result<ServerConfig, Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
+    if settings.is_given("wal-dir") {
+        settings.notes.push(format!("warning: the log is not in --wal-dir, but in {dir}"));
+    }
     let is_new = !is_data_dir(dir.as_ref());
     let (own, cluster) = members(&settings, &name, is_new)?;
     let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
@@ -59,8 +62,7 @@ pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem>
         election_timeout: settings
             .parse("election-timeout", milliseconds)?
             .or(variables.election_timeout),
-        // Below zero etcd has no quota, so the memory is the limit.
-        quota: if quota == 0 { Some(QUOTA) } else { quota.try_into().ok().or(variables.quota) },
+        quota: u64::try_from(quota).ok().filter(|quota| *quota > 0).or(variables.quota),
         client_url: settings
             .text("advertise-client-urls")
             .map(|urls| urls.replace(' ', ""))
@@ -91,6 +93,8 @@ pub(super) fn server_config(settings: Settings) -> Result<ServerConfig, Problem>
         client_urls,
         metrics_urls,
         tls12_suites,
+        // Below zero etcd has no quota, so the memory is the limit.
+        default_quota: (quota == 0).then_some(QUOTA),
         repairs_file_modes: true,
         logs_readiness: true,
         stops_when_removed: true,
@@ -161,7 +165,7 @@ fn listen_url(text: &str) -> Result<ListenUrl, String> {
             };
             // Here an address without a host is localhost, with IPv6 where it exists.
             let host = match host {
-                "" => "0.0.0.0",
+                "" | "0.0.0.0" => all_addresses(),
                 "localhost" => "",
                 host => host,
             };
@@ -170,6 +174,11 @@ fn listen_url(text: &str) -> Result<ListenUrl, String> {
         _ => return Err(format!("'{text}' is not a URL such as https://10.0.0.1:2379")),
     };
     Ok(ListenUrl { address, needs_tls: scheme.ends_with('s') })
+}
+
+/// Returns the host for all addresses of this machine. In Go, `0.0.0.0` includes IPv6.
+fn all_addresses() -> &'static str {
+    if TcpListener::bind("[::]:0").is_ok() { "[::]" } else { "0.0.0.0" }
 }
 
 fn peer_url(text: &str) -> Result<PeerUrl, String> {

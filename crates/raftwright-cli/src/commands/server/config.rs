@@ -23,6 +23,8 @@ pub(crate) struct ServerConfig {
     pub(crate) metrics_urls: Vec<ListenUrl>,
     /// Cipher suites that TLS 1.2 may use; `None` for all.
     pub(crate) tls12_suites: Option<Vec<String>>,
+    /// Quota without `--quota`, as far as the memory holds it; `None` for that of the store.
+    pub(crate) default_quota: Option<u64>,
     /// Takes the access to existing data away from other users, instead of refusing to start.
     pub(crate) repairs_file_modes: bool,
     /// Logs a line when the server can answer a read.
@@ -49,6 +51,7 @@ impl ServerArgs {
             client_urls: Vec::new(),
             metrics_urls: Vec::new(),
             tls12_suites: None,
+            default_quota: None,
             repairs_file_modes: false,
             logs_readiness: false,
             stops_when_removed: false,
