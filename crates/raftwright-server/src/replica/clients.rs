@@ -354,6 +354,14 @@ impl Replica {
             && self.overload().is_none()
     }
 
+    /// Returns `true` if entries pile up in this leader's memory, because the others commit them faster than its own
+    /// disk writes them.
+    pub(crate) fn has_disk_backlog(&self) -> bool {
+        self.raft.is_leader()
+            && self.raft.durable_index() < self.raft.commit_index()
+            && self.log.buffer.bytes() > self.limits.uncommitted_bytes_max / 2
+    }
+
     /// Returns the cause if so much work is in progress that the leader accepts no more.
     fn overload(&self) -> Option<&'static str> {
         let uncommitted = self.proposals.bytes();

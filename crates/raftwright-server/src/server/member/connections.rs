@@ -229,6 +229,10 @@ impl Connections {
         self.turns.has_next()
     }
 
+    pub(super) const fn set_disk_backlog(&mut self, has_backlog: bool) {
+        self.turns.has_disk_backlog = has_backlog;
+    }
+
     /// Returns the bytes that wait for a connection's socket.
     pub(super) fn waiting_bytes(&self, id: ConnectionId) -> usize {
         self.all.get(&id).map_or(0, |connection| connection.waiting)

@@ -51,6 +51,8 @@ pub(super) struct FairQueue {
     limits: ClientLimits,
     /// Units in progress beyond the reserves of their clients.
     shared: u32,
+    /// Answered requests still wait for the disk. Until it catches up, clients have only their reserves.
+    pub(super) has_disk_backlog: bool,
     queue: VecDeque<ClientKey>,
     /// Units by size of the forwarded requests that wait.
     forwarded: u32,
@@ -212,6 +214,6 @@ impl FairQueue {
     }
 
     const fn has_room(&self) -> bool {
-        self.shared < self.limits.shared_max
+        self.shared < self.limits.shared_max && !self.has_disk_backlog
     }
 }

@@ -312,6 +312,7 @@ impl Member {
         }
         self.tell_removed_peers(now);
         self.search_moved_members(now);
+        self.connections.set_disk_backlog(self.replica.has_disk_backlog());
         self.step_due = self.next_step_time(now);
         self.continue_stop(now);
     }
