@@ -165,7 +165,7 @@ fn members_share_one_certificate() {
         for commands in [ISSUED, SELF_SIGNED] {
             let case = Case::new(kind, commands);
             let peers = [case.ports, Peer::reserve()];
-            for server in peers.map(|peer| case.member(peer, &peers, "root", "")) {
+            for server in &peers.map(|peer| case.member(peer, &peers, "root", "")) {
                 server.wait_err("leads in term");
             }
         }
