@@ -154,16 +154,11 @@ func (r result) print(name string) {
 	}
 }
 
-// unreturned estimates the buffers that a server has freed, and that its allocator keeps for one more second.
-func (r result) unreturned() float64 {
-	return r.storeGrowth / r.duration.Seconds()
-}
-
 func (r result) judge() error {
 	errs := r.faults
 	if r.budget == 0 {
 		errs = append(errs, fmt.Errorf("the servers have no metric %s", cluster.ClientMemoryLimit))
-	} else if r.growth-r.storeGrowth-r.unreturned() > memoryMax*r.budget {
+	} else if r.growth-r.storeGrowth > memoryMax*r.budget {
 		errs = append(errs, fmt.Errorf("the memory beyond the store has grown by more than %v times the budget", memoryMax))
 	}
 	return errors.Join(errs...)

@@ -27,7 +27,6 @@ type result struct {
 	livez               time.Duration
 	growth, storeGrowth float64 // bytes
 	budget              float64 // bytes; 0 if the servers name none
-	duration            time.Duration
 	deadLease           time.Duration
 	faults              []error
 }
@@ -85,7 +84,6 @@ func (r *result) measureBeside(c *cluster.Cluster, leader *cluster.Member, s sce
 	if s.hasLeases {
 		duration = max(duration, 3*leaseTTL)
 	}
-	r.duration = duration
 	running, stop := context.WithTimeout(context.Background(), duration)
 	defer stop()
 	var group sync.WaitGroup
