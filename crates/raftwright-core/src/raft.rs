@@ -275,7 +275,7 @@ impl Raft {
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         let was = core::mem::replace(
             &mut self.role,
-            RoleState::Follower(Follower { leader, ..Follower::default() }),
+            RoleState::Follower(Follower { leader, answered: self.now, ..Follower::default() }),
         );
         if term > self.term() {
             self.enter_term(term, None);

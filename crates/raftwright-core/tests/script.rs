@@ -51,7 +51,7 @@ scripts! {
         follower_commits_what_it_verified, leader_counts_itself_late, majority_of_five,
         never_backwards, no_op_commits_the_past, one_round, restart_knows_a_bound,
         without_the_leaders_disk;
-    slowness: alone, equal_disks, one_fast_follower, stall, starved_voter, unreached_voter;
+    slowness: alone, equal_disks, one_fast_follower, stall, starved_voter, steady_writes, unreached_voter;
     durability: ack_in_parts, ack_never_beyond_verified, ack_waits_for_disk, alone_on_its_disk,
         confirmed_and_lost, held_before_is_no_progress, answer_dies_with_its_connection,
         bytes_are_progress, candidate_waits_for_its_tail, candidate_waits_for_its_vote,

@@ -41,6 +41,7 @@ impl Raft {
                 follower.owed = follower.owed.max(Some(last));
             }
         }
+        self.break_silence();
         self.limit_loss_to(append.commit_index);
         // "commitIndex = min(leaderCommit, index of last new entry)": what lies beyond this
         // message may still be another leader's (paper, figure 2, step 5).
@@ -118,6 +119,7 @@ impl Raft {
         }
         follower.acked = follower.acked.max(matched);
         follower.heartbeat_owed = false;
+        follower.answered = self.now;
         follower.owed = follower.owed.filter(|&owed| owed > matched);
         let response = AppendEntriesResponse {
             term: self.hard_state.term,
@@ -172,6 +174,7 @@ impl Raft {
     pub(crate) fn on_partial_message(&mut self, from: NodeId) {
         if self.follower().is_some_and(|follower| follower.leader == Some(from)) {
             self.restart_election_timeout();
+            self.break_silence();
         }
     }
 

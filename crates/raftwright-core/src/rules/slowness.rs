@@ -75,6 +75,15 @@ impl Raft {
         }
     }
 
+    /// Lets a follower answer without its disk if it has been silent for more than a heartbeat interval. A leader that
+    /// keeps sending entries sends no heartbeats, and would take slow disks for a lost quorum.
+    pub(crate) fn break_silence(&mut self) {
+        if let RoleState::Follower(follower) = &mut self.role {
+            follower.heartbeat_owed |=
+                self.now - follower.answered > self.config.heartbeat_interval;
+        }
+    }
+
     /// Gives the others time to speak after this process stood still, because they may have stood still with it. Each
     /// silence is excused only once, so that a machine that stalls all the time still notices a failure.
     pub(crate) fn on_resumed(&mut self) {

@@ -110,7 +110,10 @@ impl Raft {
         let durable = pending_writes.renumber_from_zero();
         normalize_replies(pending_replies, durable);
         match role {
-            RoleState::Follower(_) => *log_reads = 0,
+            RoleState::Follower(follower) => {
+                *log_reads = 0;
+                follower.answered = Time(0);
+            }
             RoleState::PreCandidate(campaign) | RoleState::Candidate(campaign) => {
                 *log_reads = 0;
                 normalize_campaign(campaign, durable);

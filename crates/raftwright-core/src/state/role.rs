@@ -30,8 +30,10 @@ pub(crate) struct Follower {
     pub(crate) acked: Index,
     /// Last index of the entries that arrived on this connection and are not acknowledged yet.
     pub(crate) owed: Option<Index>,
-    /// `true` if a heartbeat waits for its answer.
+    /// `true` if the leader is owed an answer that does not wait for the disk, as for a heartbeat.
     pub(crate) heartbeat_owed: bool,
+    /// Time of the last acknowledgement, or at which this member became a follower.
+    pub(crate) answered: Time,
     /// Newest round of reads that arrived on this connection.
     pub(crate) round: u64,
     /// Highest commit index that the leader returned for a read or a write. The log here may not reach it yet.

@@ -26,6 +26,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "silent-under-steady-writes",
+        what: "under steady writes, followers with slow disks answer nothing",
+        escaped: "this project, in release 0.3.0",
+        caught_by: "progress",
+        edits: &[Edit {
+            file: "raftwright-core/src/rules/slowness.rs",
+            find: "self.now - follower.answered",
+            replace: "!MUTATED && self.now - follower.answered",
+        }],
+    },
+    Mutant {
         name: "stall-is-silence",
         what: "a stall of all processes ends the leadership",
         escaped: "this project, in release 0.3.0",
