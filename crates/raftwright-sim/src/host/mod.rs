@@ -64,6 +64,8 @@ pub(crate) struct Host {
     pub paused_until: Time,
     /// `true` without power: the machine does not even refuse connections.
     pub dark: bool,
+    /// True time at which a crash point last ended the server.
+    pub(crate) crashed_at: Time,
     /// Number of starts so far. A start begins when a process starts, and when its server enters or
     /// leaves a cluster.
     starts: u64,
@@ -157,6 +159,7 @@ impl Host {
             process: None,
             paused_until: Time(0),
             dark: false,
+            crashed_at: Time(0),
             starts: 0,
             newest_format: NEWEST_FORMAT,
             is_upgraded: false,
@@ -311,6 +314,9 @@ impl Host {
     pub(crate) fn stop_server(&mut self, world: &mut World, dark: bool) {
         let how = if dark { "loses its power" } else { "is killed" };
         world.trace(format_args!("{} {how}", self.address));
+        if self.sim_disk.has_stopped() {
+            self.crashed_at = world.time();
+        }
         if let Some(mut process) = self.process.take() {
             self.is_upgraded |= process.is_upgraded();
             process.abandon_local_calls(world);

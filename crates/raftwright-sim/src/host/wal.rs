@@ -133,9 +133,14 @@ impl Process {
     /// Writes a block that proves the last group commit durable.
     fn write_attestation(&mut self, world: &mut World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
-        match wal.writer.attest() {
-            Ok(_) => world.checkers.log_attested(self.index),
-            Err(error) => wal.commits.handle_failure(world.now(), &error),
+        let before = wal.writer.counters();
+        if let Err(error) = wal.writer.attest() {
+            return wal.commits.handle_failure(world.now(), &error);
+        }
+        // Only a block that reaches its place is proof. The writer does not repeat one that was misdirected.
+        let has_written = wal.writer.counters() != before;
+        if has_written && !record_misdirected_write(world, self.index, &self.sim_disk) {
+            world.checkers.log_attested(self.index);
         }
     }
 

@@ -71,8 +71,8 @@ impl Cluster {
     /// Runs until all members follow one leader, and have applied an entry that is appended from now on.
     fn expect_progress(&mut self, when: &str) {
         let settings = &self.world.settings;
-        let give_up =
-            self.world.time() + 20 * (settings.t + settings.sync_min) + 4 * settings.lookup_time;
+        let time_limit = 20 * (settings.t + settings.sync_min) + 4 * settings.lookup_time;
+        let start = self.world.time();
         let last =
             self.hosts.iter().filter_map(|host| Some(host.raft()?.last_log_id().index)).max();
         loop {
@@ -86,7 +86,9 @@ impl Cluster {
                 })
             };
             let Some(behind) = self.hosts.iter().find(is_behind) else { return };
-            if self.world.time() > give_up {
+            // A restarted server may meet a crash point, and then needs all its name lookups once more.
+            let last_fault = self.hosts.iter().map(|host| host.crashed_at).fold(start, Ord::max);
+            if self.world.time() > last_fault + time_limit {
                 self.world
                     .checkers
                     .fail(CHECKER, format!("{} applies nothing new {when}", behind.address));
