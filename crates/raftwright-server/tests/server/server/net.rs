@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use raftwright_core::{Config, NodeId, Time};
+use raftwright_core::{Config, NodeId, Time, WriteId};
 use raftwright_log::{
     DataDir, Log, MemberIdentity, NodeState, Options, PeerBoot, RecoveredLog, SpareSegmentError,
 };
@@ -159,6 +159,8 @@ pub struct Net {
     /// Consensus messages from the first to the second address are lost, although the connections
     /// remain.
     pub lost: Vec<(String, String)>,
+    /// The server whose disk hangs, and the last write that waits for it.
+    pub hung_disk: Option<(String, Option<WriteId>)>,
     /// The servers that learned about their removal.
     pub removed: Vec<String>,
     /// The logs of the servers that have a data directory.
@@ -226,6 +228,14 @@ impl Net {
         others.iter().for_each(|other| self.part(address, other));
     }
 
+    /// Lets the hung disk finish its writes.
+    pub fn resume_disk(&mut self) {
+        if let Some((address, Some(write_id))) = self.hung_disk.take() {
+            let now = self.now;
+            self.member_at(&address).handle_persisted(now, write_id, ROOM);
+        }
+    }
+
     /// Advances the time in steps of ten milliseconds.
     pub fn run(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
@@ -289,7 +299,10 @@ impl Net {
                 if let Some((log, _)) = self.logs.get_mut(address) {
                     log.writer.write(&[write]).expect("a disk");
                 }
-                if let Some(write_id) = write_id {
+                if let Some((_, waiting)) = self.hung_disk.as_mut().filter(|(of, _)| of == address)
+                {
+                    *waiting = write_id.or(*waiting);
+                } else if let Some(write_id) = write_id {
                     self.member_at(address).handle_persisted(now, write_id, ROOM);
                 }
             }

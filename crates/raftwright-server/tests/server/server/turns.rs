@@ -5,6 +5,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use raftwright_core::{NodeId, Time, WriteId};
+use raftwright_log::MemberIdentity;
 use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
@@ -16,8 +17,8 @@ use raftwright_server::server::{
 };
 use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot, StateMachine};
 
-use super::net::{NO_KEY, ROOM, finish_job, member_with, settings, take};
-use super::{hello, identity};
+use super::net::{NO_KEY, Net, ROOM, T, finish_job, member_with, settings, take};
+use super::{LIST, hello, identity};
 
 /// The size of each answer.
 const ANSWER_BYTES: usize = 1 << 20;
@@ -233,6 +234,46 @@ fn large_requests_get_the_same_units_as_small_ones() {
     let asked = leader.step();
     let count = |id| asked.iter().filter(|it| **it == id).count();
     assert!(count(6) > 10 && (100 * count(6)).abs_diff(count(7)) < 200, "{}", count(6));
+}
+
+#[test]
+fn a_heavy_client_waits_while_entries_pile_up_before_the_disk_of_the_leader() {
+    const REQUESTS: u64 = 4000;
+    let clients = ClientLimits { shared_max: 64, ..ClientLimits::default() };
+    let limits = Limits { clients, uncommitted_bytes_max: 64 * 1024, ..Limits::default() };
+    let mut net = Net::default();
+    for (id, address) in (1..).zip(LIST) {
+        let me = MemberIdentity {
+            id: NodeId(id),
+            incarnation: id.into(),
+            address: address.into(),
+            ..identity(&LIST)
+        };
+        let machine = (Box::new(Hosted::new(|| Talker)) as _, limits.clone());
+        let server = member_with(&settings(address, &LIST), me, machine, net.now);
+        net.servers.insert(address.into(), server);
+    }
+    net.run(2 * T);
+    let leader = format!(":{}", net.leader(":1").expect("a leader").0);
+    let committed = |net: &Net| {
+        net.servers[&leader].member().expect("a member").replica().raft().commit_index().0
+    };
+    let before = committed(&net);
+
+    net.hung_disk = Some((leader.clone(), None));
+    let client = ConnectionId(1000);
+    let server = net.servers.get_mut(&leader).expect("the leader");
+    server.handle_inbound_connection(net.now, client, NO_KEY);
+    server.handle_frames(net.now, client, vec![hello(Role::Client, PeerIdentity::default())], 0);
+    let requests = (0..REQUESTS).map(|id| Frame::Request { id, request: write() }).collect();
+    server.handle_frames(net.now, client, requests, 0);
+    net.run(T / 2);
+    let piled_up = committed(&net) - before;
+    assert!((100..REQUESTS / 2).contains(&piled_up), "{piled_up}");
+
+    net.resume_disk();
+    net.run(T / 2);
+    assert_eq!(committed(&net) - before, REQUESTS, "no request is refused");
 }
 
 fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
