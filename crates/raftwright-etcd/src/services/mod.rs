@@ -435,7 +435,10 @@ impl Etcd {
     /// Sends a command to the leader. A refusal of the store is an error.
     pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
         let counted = self.counters.begin_write();
-        let response = self.node.write(command.encode()).await.map_err(Status::from);
+        let pending = self.node.write(command.encode());
+        // The command may hold the last reference to the buffer of its request.
+        drop(command);
+        let response = pending.await.map_err(Status::from);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
         match Answer::decode(&response?) {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),

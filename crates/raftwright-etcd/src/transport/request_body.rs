@@ -23,7 +23,7 @@ const STREAMED_BYTES_MAX: usize = 64 * 1024;
 /// Bytes before each message: a byte for the compression, and the length.
 const HEAD_BYTES: usize = 5;
 
-/// Copies of a request that exist while it is in progress: as it arrived, and as a command.
+/// Copies of a request that exist while it is in progress, at most: as it arrived, and as a command.
 const COPIES: usize = 2;
 
 /// Work for a byte that gzip produces.
