@@ -3,7 +3,7 @@
 use raftwright_protocol::bootstrap::InitialMember;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Domain of this hash: separates it from other hashes, and from other versions of itself.
+/// Prefix of the hashed bytes. It keeps this hash distinct from other hashes, and from other versions of this one.
 const CLUSTER_ID_DOMAIN: &[u8] = b"raft cluster id, version 1\0";
 
 /// Computes the id of a cluster: a hash of the initial members' sorted addresses and their sorted

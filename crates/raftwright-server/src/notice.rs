@@ -33,7 +33,7 @@ pub enum Notice {
         /// Address of this server.
         address: String,
     },
-    /// This server has no cluster. One with another secret looks for a member at its address.
+    /// This server has no cluster, and a member of a cluster with another secret has dialled its address.
     #[display(
         "a cluster exists already: {by} looks for one of its members at this address, but \
          this server has neither the data of that member nor the secret of the cluster"
@@ -54,12 +54,12 @@ pub enum Notice {
         /// The replacement of this member.
         remedy: Remedy,
     },
-    /// This member's log or snapshots have this damage.
+    /// This member's log or snapshots are damaged. The text describes the damage.
     #[display(
         "{_0}; this member neither serves nor votes, and changes nothing until a leader repairs it"
     )]
     Damaged(String),
-    /// This member's last write is damaged.
+    /// This member's last log write is damaged, and may have contained entries that the member acknowledged.
     #[display(
         "the last write of this member is damaged, and it may have acknowledged {_0}: it votes only for \
          a log that reaches so far"
@@ -165,12 +165,12 @@ impl Notice {
     }
 }
 
-/// A change of the members that solves a problem. The program knows how its operator makes one.
+/// A membership change that solves a problem. The program turns it into instructions for its operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
     /// Address of the server that is to become a member.
     pub server: String,
-    /// Id or address of the member whose place it takes; `None` if it is only added.
+    /// Id or address of the member that `server` replaces; `None` if it replaces no member.
     pub replaces: Option<String>,
     /// Addresses of members that can make the change, with commas between them.
     pub contact: String,

@@ -16,7 +16,7 @@ use raftwright_protocol::{Reason, fill};
 /// members.
 const AUDIT_RECORDS_MAX: usize = 10_000;
 
-/// Approximate bytes of the audit records in one answer, at most. It must fit into a frame.
+/// Approximate maximum bytes of the audit records in one answer, which must fit into a frame.
 const LISTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Maximum number of users, and of roles.
@@ -51,10 +51,10 @@ impl Users {
         users
     }
 
-    /// Takes over users and roles that were made elsewhere.
+    /// Validates users and roles that were created elsewhere, and takes them over.
     ///
     /// # Errors
-    /// The user or role that no command could have made, and why.
+    /// A user or role is invalid. The text names it, and says why.
     pub fn checked(view: UsersView) -> Result<Self, String> {
         let mut trial = Self::default();
         for (name, role) in &view.roles {
@@ -103,7 +103,8 @@ impl Users {
         self.view.audit_records.iter().rev().find(is_change).map_or(Index(0), |record| record.at)
     }
 
-    /// Checks that a user may do everything, or has the permissions that `permits` needs.
+    /// Checks that a user is root, or has permissions for which `permits` returns `true`. The anonymous user passes
+    /// while logins are not required.
     ///
     /// # Errors
     /// [`Reason::Denied`].
@@ -134,11 +135,11 @@ impl Users {
         }
     }
 
-    /// Ends all tokens, because a member that knows their key leaves at this entry. Deterministic code cannot create
-    /// a key that this member does not know, so the next login does that.
+    /// Revokes all login tokens, because a member that knows their key leaves at this entry. The key is only cleared:
+    /// every member could compute a key that `apply` derives, so the next login creates the new one.
     pub(crate) fn revoke_tokens(&mut self, at: Index) {
         if self.view.token_key.is_some() {
-            // A configuration has no date. The last audit record is usually the request to change it.
+            // A configuration entry has no date. The last audit record is usually that of the membership change.
             let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
             let _never_refused =
                 self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
@@ -148,7 +149,8 @@ impl Users {
     /// Carries out a command of an administrator, and records it. The command is in the entry at `at`.
     ///
     /// # Errors
-    /// The reason why nothing was changed, as text for people.
+    /// The reason why the command was refused, as text for people. In an [`AdminCommand::IfUnchanged`], the commands
+    /// before the refused one stay applied.
     pub(crate) fn apply(
         &mut self,
         at: Index,
@@ -166,8 +168,8 @@ impl Users {
         commands.into_iter().try_for_each(|command| self.apply_one(at, date_ms, user, command))
     }
 
-    /// Refuses to change the user or the role `root`, which need no entry. Only etcd's API distinguishes between a
-    /// `root` with an entry and one without.
+    /// Refuses to change the user or the role `root`, which exist without being stored. Only etcd's API distinguishes
+    /// between a `root` that is stored and one that is not.
     fn refuse_root(&self, command: &AdminCommand) -> Result<(), String> {
         let what = match command {
             AdminCommand::SetUser { name, .. } if name == ROOT_ROLE => "user",
@@ -211,7 +213,7 @@ impl Users {
             AdminCommand::SetPassword { name, hash } => {
                 let user = self.view.users.get_mut(name);
                 let user = user.ok_or_else(|| format!("there is no user {name}"))?;
-                // The list of audit records does not contain it.
+                // Taking the hash out of the command keeps it out of the audit record.
                 user.password_hash = mem::take(hash);
             }
             AdminCommand::RequireLogins { token_key } => {
@@ -250,7 +252,7 @@ impl Users {
         Ok(())
     }
 
-    /// Sets the permissions of a role. Returns those before.
+    /// Sets the permissions of a role. Returns its previous permissions.
     fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<Permissions, String> {
         check_name("role", name, &self.view.roles)?;
         if permissions.len() > PERMISSIONS_MAX {
@@ -261,8 +263,7 @@ impl Users {
         Ok(before.unwrap_or_default())
     }
 
-    /// Updates all users with a role that has changed. A role that does not exist any more is taken
-    /// from them.
+    /// Updates the logins of all users that have this role. If the role no longer exists, it is removed from them.
     fn update_users_with(&mut self, role: &str) {
         let has_role = |(_, user): &(&String, &User)| user.roles.contains(role);
         let changed: Vec<String> =
@@ -290,9 +291,11 @@ impl Users {
     }
 }
 
-/// Returns the change of a role for its audit record, if that is shorter than all its permissions.
+/// Returns the difference between a role's old and new permissions for its audit record, if that is shorter than the
+/// new permissions.
 fn shorter_change(name: &str, before: &[Permission], now: &[Permission]) -> Option<AdminCommand> {
-    // The keys share their memory with the whole command, which the record must not keep.
+    // The keys are slices of the whole command's buffer. They are copied, so that the record does not keep that
+    // buffer alive.
     let copy = |permission: &&Permission| {
         let copy = |key: &Bytes| Bytes::copy_from_slice(key);
         let scope = match &permission.scope {

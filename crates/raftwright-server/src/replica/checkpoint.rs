@@ -13,16 +13,17 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::frozen_state::invalid_data;
 use super::machine::Machine;
 
-/// The cluster and the last entry of a database, with the part of a snapshot that precedes the state machine's data.
+/// Decoded checkpoint: the cluster id, the last entry in the database, and the replica's own state at that entry.
 #[derive(Debug)]
 pub struct Checkpoint {
     pub(crate) cluster: u128,
     /// Last entry in the database.
     pub at: LogId,
+    /// Configuration, sessions and users, encoded as at the start of a snapshot.
     pub(crate) own: Bytes,
-    /// A recovery has applied entries that this cluster may never commit.
+    /// A recovery wrote this checkpoint. The database then has entries that the old cluster may never commit.
     pub(crate) is_recovered: bool,
-    /// The number by which the first snapshot of the recovered cluster names this checkpoint.
+    /// Hash of the encoded checkpoint. The first snapshot of a recovered cluster refers to the checkpoint by it.
     pub(crate) hash: u64,
 }
 
@@ -40,7 +41,7 @@ struct CheckpointBody {
     is_recovered: bool,
 }
 
-/// The database of a state machine, once it is known to fit the log.
+/// What the replica knows about the database of its state machine, after the check that it matches the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Database {
     pub(crate) cluster: u128,
@@ -50,10 +51,10 @@ pub(crate) struct Database {
 }
 
 impl Checkpoint {
-    /// Decodes what a state machine was given to commit.
+    /// Decodes the bytes that were passed to [`DiskStateMachine::commit`](crate::DiskStateMachine::commit).
     ///
     /// # Errors
-    /// The bytes are no checkpoint.
+    /// The bytes are not a valid checkpoint.
     pub fn decode(bytes: Bytes) -> io::Result<Self> {
         let unknown = || invalid_data("`committed` returns other bytes than `commit` was given");
         let hash = xxh3_64(&bytes);
@@ -89,7 +90,7 @@ impl Machine {
     pub(crate) fn commit(&mut self, is: &Snapshot) -> io::Result<()> {
         let database = self.database.filter(|database| database.at != is.at);
         let Some(Database { cluster, .. }) = database else { return Ok(()) };
-        // The next start would skip the entries in between.
+        // The next start would skip the entries between the applied index and the checkpoint.
         assert!(is.at.index <= self.applied(), "a checkpoint names an entry that is not applied");
 
         let checkpoint = self.encode_checkpoint(cluster, is.clone(), false);
@@ -100,9 +101,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Commits the database of a survivor that has applied its whole log, up to `at`: only committed changes are
-    /// certain to be in a snapshot. The old cluster refuses the database from then on. Returns the hash of the
-    /// checkpoint; `None` if there is no database.
+    /// Commits the database for a recovery, after the whole log up to `at` was applied. The commit is needed because
+    /// a snapshot is only certain to contain committed changes. The old data directory refuses the database from then
+    /// on. Returns the hash of the checkpoint; `None` if there is no database.
     pub(crate) fn commit_as_recovered(&self, at: LogId) -> io::Result<Option<u64>> {
         let Some(Database { cluster, .. }) = self.database else { return Ok(None) };
         let (membership_index, membership) = self.final_membership();
@@ -112,8 +113,8 @@ impl Machine {
         Ok(Some(xxh3_64(&checkpoint)))
     }
 
-    /// Fills the database from a verified snapshot, whose other part this machine has already, and commits it. The
-    /// program cannot read the state meanwhile, nor after an error.
+    /// Restores the database from a verified snapshot, and commits it. The sessions and the configuration must
+    /// already be restored from that snapshot. The program cannot read the state meanwhile, nor after an error.
     pub(crate) fn fill_database(&mut self, file: &SnapshotReader) -> Result<(), FillError> {
         let Some(is) = self.base.clone() else { return Ok(()) };
         self.apply.make_current(&self.users, true);

@@ -21,7 +21,7 @@ impl Replica {
     /// Handles a request of a client, or of a member for its client. The reply may come later.
     pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
         self.begin_call(now);
-        // Requests keep the order of their arrival.
+        // Postponed requests go first, so that requests are handled in order of arrival.
         self.continue_postponed_requests(now);
         let request_kind = request.rules().asked;
         self.dispatch_request(now, origin, request);
@@ -32,7 +32,7 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
         self.receive_hash(now, from, request, &reply.answer);
-        // The answer proves that its entry is committed, before the leader's next message says so.
+        // The reply proves that the entry is committed. The core need not wait for the next `AppendEntries`.
         if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
             self.step_core(now, Input::Committed { from, at: *at });
         }
@@ -56,8 +56,8 @@ impl Replica {
         self.queries.hold_answers(connection, hold);
     }
 
-    /// Returns the units of work that a request costs the state machine besides its bytes; `None` if that depends
-    /// on a state that is in use.
+    /// Returns the units of work that a request costs the state machine, in addition to its bytes. Returns `None` if
+    /// the cost depends on the state, and a job is using the state.
     pub(crate) fn command_cost(&self, request: &Request) -> Option<u32> {
         let Request::Write { command, .. } = request else { return Some(0) };
         let cost = self.idle_machine().and_then(|machine| machine.apply.cost(command));
@@ -69,7 +69,7 @@ impl Replica {
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
-        // A server that serves nothing else still reports why.
+        // This comes before the checks below, so that a diverged or stopping member still reports its status.
         if let Request::Report(sections) = request {
             let report = Box::new(self.report(now, sections));
             return self.ready.reply(origin, Answer::Report(report));
@@ -175,8 +175,7 @@ impl Replica {
         self.ready.refuse(origin, Outcome::NotApplied, refusal);
     }
 
-    /// Keeps a client's request until the state machine has finished its work, or refuses it if too
-    /// many wait.
+    /// Postpones a client's request until the running job has finished, or refuses it if too many bytes wait.
     fn postpone_request(&mut self, origin: Origin, request: Request) {
         let bytes_max = self.limits.uncommitted_bytes_max;
         if !self.postponed.add(origin, request, self.clock.time(), bytes_max) {
@@ -199,7 +198,7 @@ impl Replica {
         self.note_refusals(now, Asked::Write);
     }
 
-    /// Opens a session for a client, to which it belongs if the client has a secret.
+    /// Queues the entry that opens a session. If the client has a secret, only that client can use the session.
     fn register_session(&mut self, origin: Origin, one_shot: bool) {
         let owner = origin.owner;
         let change = match (owner.is_known(), one_shot) {
@@ -241,7 +240,8 @@ impl Replica {
         Some(Answer::Written { at, response })
     }
 
-    /// Answers a client's question about the outcome of a write: its own, or one whose secret it knows.
+    /// Answers a client that asks for the outcome of a write. The client must own the write's session, or present the
+    /// owner's secret.
     fn answer_write_result(&mut self, origin: Origin, RequestToken { name, secret }: RequestToken) {
         let owner = if secret == 0 { origin.owner } else { ClientId::of_secret(secret) };
         match self.check_session_owner(Origin { owner, ..origin }, name.session) {
@@ -286,8 +286,8 @@ impl Replica {
         self.queue_request(QueuedRequest { origin, kind: Kind::ADMIN, header, command });
     }
 
-    /// Encodes the header of a command, with the cluster time and the date. The time is no later than the
-    /// arrival of the oldest postponed request, so that the command cannot expire a lease whose renewal waits.
+    /// Encodes the header of a command, with the cluster time and the date. The time is no later than the arrival of
+    /// the oldest postponed request. Otherwise the command could expire a lease whose renewal is postponed.
     fn command_header(&self, position: SessionPosition) -> EntryHeader {
         let SessionPosition { session, sequence, lowest_unacknowledged } = position;
         let time = self.postponed.first_arrival().unwrap_or(self.clock.time());
@@ -343,7 +343,8 @@ impl Replica {
         self.overload().map_or(Ok(()), |what| Err(Reason::Busy { what: what.into() }))
     }
 
-    /// Returns `true` if this member leads, and does not refuse all entries.
+    /// Returns `true` if this member leads and can append entries: it is not stopping, transferring leadership,
+    /// diverged, out of disk space or overloaded.
     #[must_use]
     pub fn accepts_entries(&self) -> bool {
         let is_leaving = self.stopping || self.raft.handing_over().is_some();
@@ -354,8 +355,8 @@ impl Replica {
             && self.overload().is_none()
     }
 
-    /// Returns `true` if entries pile up in this leader's memory, because the others commit them faster than its own
-    /// disk writes them.
+    /// Returns `true` if entries pile up in this leader's memory, because the followers make them durable faster than
+    /// the leader's own disk does.
     pub(crate) fn has_disk_backlog(&self) -> bool {
         self.raft.is_leader()
             && self.raft.durable_index() < self.raft.commit_index()
@@ -399,7 +400,8 @@ impl Replica {
         }
     }
 
-    /// Answers all requests that wait for this leader, because it no longer is one.
+    /// Fails all requests that only a leader can complete, because this member has lost leadership or stopped
+    /// serving.
     pub(super) fn fail_pending_requests(&mut self) {
         self.proposals.fail_pending_requests(&mut self.ready);
         self.members.fail_meetings(&mut self.ready);

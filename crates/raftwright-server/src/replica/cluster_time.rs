@@ -1,8 +1,8 @@
 //! Cluster time: milliseconds that only the leader's monotonic clock advances.
 //!
-//! The leader writes the time into each command, and sends it with its heartbeats. A new leader goes
-//! on from there. The time of the applied entries never goes back, and no wall clock can push it. The
-//! leader's date is written beside it, for display.
+//! The leader writes the time into each command, and sends it with its heartbeats. A new leader continues from the
+//! last time that it has received. The time of the applied entries never goes back, and no wall clock affects it.
+//! Each entry also has the leader's date, for display.
 //!
 //! A lease may end only if its holder could have renewed it. So the time stands still in three cases:
 //!
@@ -11,8 +11,8 @@
 //! - The leader refuses all entries, for example because the disks are full.
 //! - Entries wait, and the commit index or the applied index has not moved for [`STALL`].
 //!
-//! Nothing overtakes a request that has reached the leader: it gets the time of its arrival, and later
-//! times reach neither the log nor the followers before it does.
+//! A request that has reached the leader gets the cluster time of its arrival. No later time reaches the log or the
+//! followers before that request does, so a lease cannot expire while its renewal waits at the leader.
 //!
 //! A member takes the time only from the leader that wrote its last log entry. The time stands still
 //! during an election, so a deposed leader may be ahead of its successor. Its time would make the
@@ -31,16 +31,16 @@ use super::{Machine, Origin, Replica};
 /// Shortest cluster time between two entries that only wake the state machine, in milliseconds.
 const WAKE_INTERVAL: u64 = 10;
 
-/// Cluster time after which such an entry is appended again if it is not applied, in milliseconds.
+/// Cluster time after which another wake-up entry is appended if the last one is not applied, in milliseconds.
 const RETRY: u64 = 1000;
 
-/// Milliseconds without progress after which the cluster time stands still. Anything faster is slow
-/// progress, which counts. This is half of the shortest lease of etcd's API, whose holders renew after a
-/// third; a longer election timeout must not cost them more.
+/// Milliseconds without progress of the commit index or the applied index after which the cluster time stands still.
+/// This is half of the shortest lease of etcd's API, whose holders renew after a third. It is a constant, so that a
+/// longer election timeout does not take more time from a lease.
 const STALL: u64 = 1000;
 
-/// Longest sleep of a leader whose cluster time runs, in milliseconds. If it wakes after more than twice
-/// this time, it was suspended, and the rest does not count.
+/// Longest interval between two steps of a leader whose cluster time runs, in milliseconds. A gap of more than twice
+/// this time means that the process was suspended, and the excess is not added to the cluster time.
 const TICK: u64 = 200;
 
 /// A member's knowledge of the cluster time.
@@ -49,13 +49,14 @@ pub(super) struct ClusterClock {
     /// Cluster time at `now`, in milliseconds.
     time: u64,
     now: Time,
-    /// Latest cluster time that no request waits behind. The next leader goes on from it, so a renewal
-    /// that is lost with this leader is not too late when it is sent again.
+    /// Latest cluster time at which the leader had no uncommitted entry and no postponed request. Followers get this
+    /// time, and the next leader continues from it. So a renewal that is lost with this leader is still in time when
+    /// the client sends it again.
     settled: u64,
-    /// Term of the last log entry. The time comes from its leader, or from an applied entry.
+    /// Term of the last log entry. Only the leader of this term and applied entries can advance the time.
     term: Term,
     leads: bool,
-    /// The cluster time follows this member's clock up to here.
+    /// Local time up to which the cluster time advances with this member's monotonic clock.
     runs_until: Time,
     /// Time of the next step, if the cluster time runs.
     tick: Option<Time>,
@@ -67,7 +68,7 @@ pub(super) struct ClusterClock {
     woken: u64,
 }
 
-/// Notices that an index does not move while entries wait for it.
+/// Detects a stall: an index that does not advance although entries wait for it.
 #[derive(Debug, Default)]
 struct ProgressWatch {
     index: Index,
@@ -75,7 +76,7 @@ struct ProgressWatch {
 }
 
 impl ProgressWatch {
-    /// Records the index. Returns the time at which it is stalled unless it moves, if entries wait.
+    /// Records the index. If entries wait, returns the time at which the index counts as stalled unless it advances.
     fn stalls_at(&mut self, now: Time, index: Index, entries_wait: bool) -> Option<Time> {
         let since = self.waits_since.filter(|_| index == self.index).unwrap_or(now);
         *self = Self { index, waits_since: entries_wait.then_some(since) };
@@ -110,8 +111,8 @@ impl ClusterClock {
         }
     }
 
-    /// Records the term of the last log entry. If another leader wrote that entry, the time of the one
-    /// before no longer counts. `applied` is the cluster time of the last applied entry.
+    /// Records the term of the last log entry. If the term has changed, a follower discards the time of the former
+    /// leader, and falls back to `applied`, the cluster time of the last applied entry.
     pub(super) fn follow_log(&mut self, term: Term, applied: u64) {
         if term != self.term && !self.leads {
             self.time = applied;
@@ -143,7 +144,7 @@ impl ClusterClock {
     /// `applied` is the cluster time of the last applied entry.
     fn wake_time(&self, wanted: Option<u64>, applied: u64) -> Option<u64> {
         let wanted = wanted.filter(|_| self.leads)?;
-        // The last entry may still be on its way.
+        // The last wake-up entry may not be applied yet. A second one follows only after `RETRY`.
         let is_unapplied = applied < self.woken;
         let earliest = if is_unapplied {
             self.woken.saturating_add(RETRY)
@@ -169,8 +170,7 @@ impl ClusterClock {
         }
     }
 
-    /// Returns the time of the next step that the cluster time needs, if it runs. `machine` is `None`
-    /// while it works.
+    /// Returns the time of the next step that the cluster time needs, if it runs. `machine` is `None` during a job.
     pub(super) fn next_deadline(&self, machine: Option<&Machine>) -> Option<Time> {
         let tick = self.tick?;
         let wake = self.time_until_wake(machine).map(|left| self.now + left.clamp(1, TICK));

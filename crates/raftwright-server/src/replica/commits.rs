@@ -1,8 +1,8 @@
 //! When a [state machine on disk](crate::DiskStateMachine) commits, and how long its snapshot files are kept.
 //!
-//! The database takes the place of the newest snapshot, and a commit follows the same rules: it contains only
-//! entries that are durable in this member's log, and the log is compacted only behind it. A file is written only for
-//! a peer or a backup.
+//! The database takes the place of the newest snapshot, and a commit follows the same rules: it contains only entries
+//! that are durable in this member's log, and the log is compacted only up to the last commit. A snapshot file is
+//! written only for a peer or a backup.
 
 use raftwright_core::{Index, LogId, Time};
 
@@ -10,15 +10,15 @@ use super::Replica;
 
 /// Bytes of a checkpoint that add one interval to the time between two commits.
 const CHECKPOINT_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
-/// Commit intervals for which a snapshot file is kept after it was last needed. A transfer that broke
-/// continues with it, and a backup has the time to open it.
+/// Commit intervals for which a snapshot file is kept after it was last needed. An interrupted transfer can then
+/// resume with the same file, and a backup has time to open it.
 const KEEP_INTERVALS: u64 = 60;
-/// Commit intervals from a snapshot file that found no room to the next attempt.
+/// Commit intervals before a snapshot file is written again after the disk had no room for it.
 pub(super) const RETRY_INTERVALS: u64 = 3;
 /// Commit intervals for which a stop waits for the last commit.
 const STOP_INTERVALS: u64 = 10;
 
-/// Commits that scans can cause in one commit interval. Commands wait during each.
+/// Maximum number of early commits that scans can cause in one commit interval. Commands wait during each commit.
 const HURRIED_PER_INTERVAL: u64 = 20;
 
 /// The commits of a state machine on disk, and its snapshot files.
@@ -30,14 +30,14 @@ pub(super) struct Commits {
     due: Option<Time>,
     /// Bytes of the entries that were given to the state machine since the last commit.
     pub(super) bytes: u64,
-    /// The member stops: nothing is applied any more.
+    /// The member is stopping: the next commit is its last, and it applies no more entries.
     pub(super) is_final: bool,
     /// Snapshot file that this member wrote, while it is kept.
     pub(super) file: Option<LogId>,
-    /// Times until which a backup and a peer may need that file.
+    /// Times until which the file is kept for a backup, and for a peer.
     pub(super) backup_until: Time,
     pub(super) peer_until: Time,
-    /// There may be files that the database has made needless.
+    /// The data directory may contain snapshot files that the database has made obsolete.
     pub(super) has_files: bool,
 }
 
@@ -49,7 +49,7 @@ impl Commits {
 }
 
 impl Replica {
-    /// Returns the time until which a snapshot file is kept that is needed now.
+    /// Returns the time until which a snapshot file is kept if it was last needed at `now`.
     pub(super) fn keep_file_until(&self, now: Time) -> Time {
         now + KEEP_INTERVALS * self.limits.commit_interval
     }
@@ -79,8 +79,8 @@ impl Replica {
         (!self.snapshots.uses_files()).then(|| commits.backup_until.max(commits.peer_until))
     }
 
-    /// Returns the time of the next step that commits and snapshot files need. The disk and the state machine
-    /// cause a step of their own when they are done.
+    /// Returns the time of the next commit or removal of snapshot files. A commit that waits for the disk or for a
+    /// job needs no deadline, because the end of that work causes a step.
     pub(super) fn next_commit_deadline(&self) -> Option<Time> {
         if self.needs_step {
             return None;
@@ -114,20 +114,21 @@ impl Replica {
         }
     }
 
-    /// Removes the snapshot files once nobody needs them, and the log that was kept for them.
+    /// Removes the snapshot files once no peer and no backup needs them, and compacts the log that was kept for them.
     pub(super) fn expire_files(&mut self, now: Time) {
         let is_due = self.files_expire_at().is_some_and(|at| at <= now);
         let Some(commits) = self.commits.as_mut().filter(|_| is_due) else { return };
         commits.has_files = false;
-        // A newer file is one from a leader. The log depends on it until it is in the database.
+        // A file beyond this index is a leader's snapshot. The log depends on it until the database is filled from
+        // it.
         self.ready.discarded = Some(commits.at.index);
         if commits.file.take().is_some() {
             self.compact_log();
         }
     }
 
-    /// Returns `true` if there is a snapshot to send to a peer. Otherwise orders one, which is sent when the core
-    /// asks again.
+    /// Returns `true` if there is a snapshot file to send to a peer. Otherwise requests one, which is sent when the
+    /// core next asks for a transfer.
     pub fn prepare_snapshot_to_send(&mut self) -> bool {
         let first = self.raft.log_start().index.max(Index(1));
         let is_ready = self.commits.is_none() || self.snapshot_to_send().index >= first;
@@ -158,7 +159,7 @@ impl Replica {
         self.commits.as_ref().is_some_and(|commits| commits.is_final)
     }
 
-    /// Returns `true` if the state machine is on disk, and works or has changes that it can commit.
+    /// Returns `true` if the state machine is on disk, and is running a job or has uncommitted changes.
     pub(crate) fn has_changes_to_commit(&self) -> bool {
         let has_changes = |commits: &Commits| commits.due.is_some() || self.is_machine_busy();
         self.diverged_at.is_none() && self.commits.as_ref().is_some_and(has_changes)

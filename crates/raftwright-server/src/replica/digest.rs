@@ -9,14 +9,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Replica;
 
-/// A difference between this member and others, with the index at which it was found.
+/// A difference between this member and other members, with the index at which it was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Divergence {
-    /// Its log differs from the leader's, although it is committed. It stops serving.
+    /// This member's log differs from the leader's at a committed index. The member stops serving.
     Log(Index),
-    /// Its state differs from that of a majority of the voters. It stops serving until it is refilled.
+    /// This member's state differs from that of a majority of the voters. The member stops serving until it is
+    /// refilled.
     State(Index),
-    /// Its state differs from that of another member, and none has a majority. It goes on serving.
+    /// This member's state differs from another member's, and no state has a majority. The member keeps serving.
     Undecided(Index),
 }
 
@@ -45,7 +46,8 @@ impl Replica {
             return;
         }
         self.clock.observe_leader(term, digest.time);
-        // If each digest replaced the one before, a member that lags would never compare any.
+        // A digest that is not compared yet is kept. If each one replaced the last, a lagging member would compare
+        // none.
         let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !waits {
             self.expected = Some(digest);
@@ -65,14 +67,14 @@ impl Replica {
         }
     }
 
-    /// Stops applying entries and answering clients. From now on this member sends and receives no message of
-    /// consensus, as if it were cut off. So it may safely go on from a leader's snapshot.
+    /// Stops applying entries and answering clients. From now on this member neither sends nor receives Raft
+    /// messages, as if it were partitioned. So it can safely resume later from a leader's snapshot.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
         let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
         self.diverged_at = Some(at);
         self.expected = None;
         self.verifier.differs_at = (divergence != Divergence::Log(at)).then_some(at);
-        // The program must not read the state either.
+        // Hides the state from the program's direct reads, too.
         self.machine.apply.make_current(&self.machine.users, true);
         // This member will not learn the outcome of these requests.
         self.fail_pending_requests();

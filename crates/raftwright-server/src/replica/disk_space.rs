@@ -10,7 +10,7 @@ use raftwright_core::{Input, NodeId, Raft, Time, WriteId};
 use super::Replica;
 use super::peers::Peers;
 
-/// Bytes of log reserved for votes. They suffice for a few dozen, so that the members can elect a
+/// Bytes of log reserved for the term and vote. They suffice for a few dozen votes, so that the members can elect a
 /// leader even if all their disks are full.
 const VOTES_BYTES: u64 = 64 * 1024;
 
@@ -18,7 +18,7 @@ const VOTES_BYTES: u64 = 64 * 1024;
 #[derive(Debug)]
 pub(super) struct DiskSpace {
     pub(super) own_free: u64,
-    /// By peer, from its last message.
+    /// Free bytes of each peer, as stated in its last message.
     pub(super) free: BTreeMap<NodeId, u64>,
     /// Bytes that were submitted to the log but are not written yet, by write id. Until then the disk
     /// reports their space as free.
@@ -48,9 +48,9 @@ impl DiskSpace {
         while self.unwritten.pop_front_if(|(write_id, _)| *write_id <= through).is_some() {}
     }
 
-    /// Returns `true` if a leader's entries fit on the disk without the space reserved for votes.
-    /// If not, they are treated as lost, and the leader sends them again. This concerns only a
-    /// minority of the members, because the leader checks that a quorum has more space than this.
+    /// Returns `true` if a leader's entries fit on the disk without the space reserved for votes. Entries that do not
+    /// fit are dropped like a lost message, and the leader sends them again. Only a minority of the members drops
+    /// entries, because the leader checks that a quorum has more space than this.
     pub(super) fn has_space_for_entries(&self, bytes: u64) -> bool {
         let unwritten = self.unwritten.iter().map(|(_, bytes)| bytes);
         bytes == 0 || self.own_free >= bytes + unwritten.sum::<u64>() + VOTES_BYTES
@@ -95,9 +95,9 @@ impl Replica {
         Some(to)
     }
 
-    /// Transfers leadership to the chosen voter with more disk space. Usually a refused write has
-    /// chosen it. If the state machine has a timer, the voter is chosen here, because the cluster time
-    /// stands still under a leader without space.
+    /// Transfers leadership to a voter with more disk space. Usually `admit_request` has chosen that voter when it
+    /// refused a write. If the state machine has a timer, the voter is chosen here without a write: the cluster time
+    /// stands still under a leader without space, so the timer would never fire.
     pub(super) fn transfer_for_space(&mut self, now: Time) {
         let chosen = self.space.successor.take().or_else(|| {
             self.machine.next_wake?;

@@ -7,7 +7,8 @@ use raftwright_protocol::{Answer, Outcome, Reason, Reply, Request};
 
 use super::{Forward, LOCAL, Origin, Ready};
 
-/// Bit that tells the clients inside this process from those with a connection. [`URGENT`](super::URGENT) has it.
+/// Bit in a forwarded client number that marks a client inside this process, so that its number cannot collide with a
+/// connection id. [`URGENT`](super::URGENT) has this bit set.
 const INSIDE: u64 = 1 << 63;
 
 /// Forwarded requests without a reply, by number. Each is answered once: with the leader's reply,
@@ -29,7 +30,7 @@ impl Forwards {
         self.0.is_empty()
     }
 
-    /// Records a request until the leader `to` replies. Returns the order to send it.
+    /// Records a request until the leader `to` replies. Returns the [`Forward`] that the driver must send.
     pub(super) fn add(
         &mut self,
         number: u64,
@@ -83,6 +84,7 @@ impl Forwards {
         ready: &mut Ready,
     ) {
         let Some((leader, address)) = leader else {
+            // A transfer stays pending while there is no leader, because the next leader decides its result.
             return self.give_up_forwards(|forwarded| forwarded.transfer.is_none(), ready);
         };
         let meant = |wanted: &Option<String>| wanted.as_ref().is_none_or(|to| *to == address);

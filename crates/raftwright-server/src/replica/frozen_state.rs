@@ -29,7 +29,7 @@ pub struct FrozenState {
     pub(super) time: u64,
     pub(super) users: Arc<Users>,
     pub(super) awaits_bump: bool,
-    /// Hash of the checkpoint from which a cluster was recovered; only in its first snapshot.
+    /// Hash of the checkpoint from which the cluster was recovered. Only the first snapshot of that cluster has it.
     pub(crate) supersedes: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct ReplicaStateBody {
     supersedes: Option<u64>,
 }
 
-/// The one field of [`ReplicaStateBody`] that is read before all others.
+/// The field of [`ReplicaStateBody`] that names the state machine. It is decoded and checked before the other fields.
 #[derive(Clone, PartialEq, prost::Message)]
 struct StateMachineBody {
     #[prost(string, optional, tag = "12")]
@@ -92,7 +92,7 @@ impl FrozenState {
     /// Any error of the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
-        // Members that different programs have restored from one backup have different formats, and the same state.
+        // Members that different releases have restored from one backup have the same state, but different formats.
         hasher.write_all(&ReplicaStateBody { format: 0, ..self.body() }.encode_to_vec())?;
         self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
@@ -139,7 +139,7 @@ pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>
     Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
 }
 
-/// Returns the hash of the checkpoint that a snapshot may replace although it is of another cluster.
+/// Returns the hash of the checkpoint that this snapshot may replace, although the checkpoint is of another cluster.
 pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
     Ok(decode_replica_state(own)?.supersedes)
 }

@@ -1,4 +1,4 @@
-//! Work for the state machine, done beside consensus.
+//! Jobs: work of the state machine, which runs outside the steps of consensus.
 //!
 //! A command or a query may take long, and this member must meanwhile send heartbeats, vote and
 //! replicate. So the replica never calls these functions of the state machine itself. It puts them
@@ -31,7 +31,7 @@ pub struct MachineJob {
     entries: Vec<Entry>,
     reads: Vec<(ReadNumber, PendingRead)>,
     snapshot: Option<Snapshot>,
-    /// That snapshot is to be written or hashed. Otherwise a database only commits there.
+    /// The job must copy the state at `snapshot`, to be written or hashed. If `false`, it only commits the database.
     wants_file: bool,
     /// Time at which the job was created.
     now: Time,
@@ -60,11 +60,11 @@ pub(super) struct Jobs {
     last_number: u64,
     /// The last job has not finished, and owns the state machine.
     is_working: bool,
-    /// A snapshot has replaced the state machine that works.
+    /// A leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
     /// The empty machine that the replica has during a job, kept here for reuse between jobs.
     placeholder: Option<Box<Machine>>,
-    /// A committed entry cannot be applied, so none after it may be.
+    /// A committed entry could not be applied, so no later entry may be applied.
     halted: bool,
 }
 
@@ -99,7 +99,7 @@ impl MachineJob {
         let mut lines = Vec::new();
         let mut halt = self.update_state(&mut applied, &mut lines).err();
 
-        // After a failure the state may have half of a change. It must be neither saved nor read.
+        // After a failure the state may contain a partial change. It must be neither saved nor read.
         let mut frozen = None;
         if halt.is_none() {
             match self.save_state() {
@@ -119,7 +119,8 @@ impl MachineJob {
         MachineResult { number, machine, applied, lines, reads, frozen, halt }
     }
 
-    /// Fills the database if a snapshot waits for that, and applies the entries. Adds their results and lines.
+    /// Fills the database from a pending snapshot, if any, and applies the entries. Appends their results to
+    /// `applied`, and their output to `lines`.
     fn update_state(
         &mut self,
         applied: &mut Vec<AppliedEntry>,
@@ -146,7 +147,7 @@ impl MachineJob {
         })
     }
 
-    /// Commits the database and copies the state, as far as this job asks for that.
+    /// Commits the database if the job has a snapshot position, and copies the state if `wants_file` is set.
     fn save_state(&mut self) -> Result<Option<FrozenState>, Halt> {
         let Some(position) = self.snapshot.take() else { return Ok(None) };
         let doing = if self.wants_file { "taking a snapshot" } else { "committing the database" };
@@ -194,8 +195,8 @@ impl Halt {
 }
 
 impl Jobs {
-    /// Records that a snapshot replaced the state machine. If the previous one is at work, the new one
-    /// has to wait: only one works at a time, so that a thread is left for consensus.
+    /// Records that a snapshot replaced the state machine. If a job of the old state machine is still running, the
+    /// new one must wait for it: only one job runs at a time, so that a thread is left for consensus.
     pub(super) fn note_replacement(&mut self) {
         self.is_replaced = self.is_working;
         // The placeholder machine would keep the old state in memory.
@@ -210,20 +211,20 @@ impl Replica {
         self.jobs.next.take()
     }
 
-    /// Returns `true` if the state machine works on this job. It does not if a snapshot has replaced it
-    /// since.
+    /// Returns `true` if this job is running, and no snapshot has replaced its state machine since it began.
     #[must_use]
     pub fn is_working_on(&self, job: &MachineJob) -> bool {
         self.jobs.is_working && self.jobs.last_number == job.number && !self.jobs.is_replaced
     }
 
-    /// Returns `true` while the state machine works, or its database waits to be filled from a snapshot.
+    /// Returns `true` while a job runs, or while the database waits to be filled from a snapshot.
     #[must_use]
     pub const fn is_machine_busy(&self) -> bool {
         self.jobs.is_working || self.machine.unloaded.is_some()
     }
 
-    /// Returns `true` if the database can be filled from a snapshot now. It must never be ahead of the log on disk.
+    /// Returns `true` if the database can be filled from a snapshot now. The reset of the log must be durable first,
+    /// because the database must never be ahead of the log on disk.
     fn can_fill_database(&self) -> bool {
         self.machine.unloaded.is_some()
             && !self.jobs.is_working
@@ -334,7 +335,7 @@ impl Replica {
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
         let applied = self.machine.applied();
         let bound = self.apply_bound(now);
-        // All members must hash their states at the same index.
+        // Applying pauses at the index of a requested hash, because all members must hash their states there.
         let bound = self.verifier.hash_request.map_or(bound, |(index, _)| index.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
@@ -355,7 +356,7 @@ impl Replica {
         self.jobs.is_working = false;
 
         if std::mem::take(&mut self.jobs.is_replaced) {
-            // A leader's snapshot replaced the state machine meanwhile. The new one answers.
+            // A leader's snapshot replaced the state machine during the job. The new one answers the reads.
             self.queries.put_back(reads);
             // The new state machine uses the same database, in which a failed job may have left a partial change.
             self.halt_if(halt.filter(|_| self.commits.is_some()));
@@ -384,7 +385,7 @@ impl Replica {
         self.take_ready(now, ready);
     }
 
-    /// Answers the proposals of applied entries, up to one that shows that this member has diverged.
+    /// Answers the proposals of the applied entries. Stops after an entry that shows that this member has diverged.
     fn finish_entries(&mut self, now: Time, applied: Vec<AppliedEntry>) {
         for mut entry in applied {
             let verified = entry.answer.take_if(|it| matches!(it, Answer::Verified(_)));
@@ -399,7 +400,7 @@ impl Replica {
         }
     }
 
-    /// Stops this member if a job has given a reason.
+    /// Stops applying entries for good if a job has failed, and reports the reason.
     fn halt_if(&mut self, halt: Option<Halt>) {
         if let Some(why) = halt {
             self.jobs.halted = true;

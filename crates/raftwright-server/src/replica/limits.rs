@@ -9,10 +9,11 @@ use super::SnapshotLimits;
 /// [cost](crate::Admission::cost) of its command.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Units that a client gets in each turn, and that it may have in progress whatever the others do; not zero.
+    /// Units that a client gets in each turn, and that it may always have in progress. Must not be zero.
     pub quantum: u32,
-    /// Units that all clients together may have in progress beyond that. The default is an eighth of what may be
-    /// uncommitted. If a commit takes 100 ms, it allows 20,000 requests or 80 MiB a second.
+    /// Units that all clients together may have in progress beyond their quanta. The default is an eighth of the
+    /// default [`Limits::uncommitted_bytes_max`]. If a commit takes 100 ms, it allows 20,000 requests or 80 MiB a
+    /// second.
     pub shared_max: u32,
     /// Bytes of answers that clients have not read yet, for all clients together.
     pub unread_bytes_max: usize,
@@ -47,19 +48,21 @@ pub struct Limits {
     /// Bytes of log reserved for entries that must always be written: votes, no-ops,
     /// configurations.
     pub reserved_log_bytes: u64,
-    /// Bytes of log that must be free beyond the reserve to admit an entry, however small it is. A full
-    /// disk so refuses all entries up to this size together: an entry that ends a lease does not fit
-    /// where its renewal did not.
+    /// Bytes of log that must be free beyond the reserve to admit an entry, however small it is. So a full disk
+    /// refuses all entries up to this size alike. Otherwise the entry that expires a lease could fit after its
+    /// renewal was refused.
     pub entry_room_min: u64,
     /// Limits of the work that clients may have in progress.
     pub clients: ClientLimits,
     /// Limits for taking snapshots and compacting the log.
     pub snapshots: SnapshotLimits,
-    /// Milliseconds between two comparisons of the members' states that a leader begins by itself; not zero.
+    /// Milliseconds between two automatic comparisons of the members' states; `None` turns them off. Must not be
+    /// zero.
     pub verify_interval: Option<u64>,
     /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
     pub commit_interval: u64,
-    /// Bytes of applied entries after which it commits at once, because its changes may be in memory until then.
+    /// Bytes of applied entries after which a state machine on disk commits at once. Until the commit, their changes
+    /// may be held in memory.
     pub commit_bytes: u64,
 }
 

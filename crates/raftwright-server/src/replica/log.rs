@@ -1,5 +1,4 @@
-//! The log as a replica sees it: the bytes of the entries that the core decides about, in memory, on
-//! their way to the disk, and read back from it.
+//! The payloads of the log, which the core does not see: entries in memory, their next write, and reads from disk.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,15 +17,15 @@ pub(super) struct ReplicaLog {
     pub(super) merged: MergedPersist,
     /// Highest index that was handed to the log for writing.
     handed: Index,
-    /// Index up to which entries may be applied.
+    /// Index up to which entries are committed, and so may be applied.
     pub(super) bound: Index,
     /// Committed entries that were read in advance.
     ahead: VecDeque<Entry>,
     /// Number of the last read from disk.
     last_read: u64,
-    /// Reads for replication: the core's request number by the number of the read.
+    /// Pending reads for replication: the core's request number by the number of the read.
     for_peers: BTreeMap<u64, u64>,
-    /// The read for the state machine.
+    /// Number of the pending read for the state machine.
     for_machine: Option<u64>,
 }
 
@@ -91,8 +90,8 @@ impl ReplicaLog {
             .unwrap_or_else(|| panic!("entries {first} to {last} are neither held nor just read"))
     }
 
-    /// Skips all entries up to `index`, because an installed snapshot covers them. Those after it are
-    /// dropped too, unless they are `kept`.
+    /// Skips all entries up to `index`, because an installed snapshot covers them. Later entries are dropped too,
+    /// unless `kept` is set.
     pub(super) fn skip_to(&mut self, index: Index, kept: bool) {
         self.allow_apply(index);
         self.ahead.clear();
@@ -128,7 +127,7 @@ impl ReplicaLog {
     /// Takes the result of a read from disk. Returns it with the core's number if it is for a peer.
     pub(super) fn end_read(&mut self, number: u64, chunk: Chunk) -> Option<(u64, Chunk)> {
         if self.for_machine != Some(number) {
-            // Nobody waits for the state machine's read if a snapshot was installed meanwhile.
+            // A read for the state machine is in neither place if a snapshot was installed meanwhile. It is dropped.
             let request = self.for_peers.remove(&number)?;
             return Some((request, chunk));
         }
@@ -146,8 +145,8 @@ impl ReplicaLog {
         self.bound = self.bound.max(through);
     }
 
-    /// Returns the committed entries after `applied` and up to `bound`, within a budget of bytes. If
-    /// they are no longer in memory, it orders a read: they never change, so any time is good for it.
+    /// Returns the committed entries after `applied` and up to `bound`, within about `bytes_max`. If they are no
+    /// longer in memory, requests a read from disk. Committed entries never change, so that read cannot become stale.
     pub(super) fn entries_to_apply(
         &mut self,
         applied: Index,

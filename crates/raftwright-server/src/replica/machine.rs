@@ -35,13 +35,13 @@ pub struct Machine {
     final_membership: (Index, Arc<Membership>),
     /// Snapshot that this state was restored from, or the last commit of its database.
     pub(super) base: Option<Snapshot>,
-    /// Bytes of its file.
+    /// Size of that snapshot's file in bytes.
     pub(crate) base_bytes: u64,
     /// The database of a state machine on disk.
     pub(crate) database: Option<Database>,
-    /// The file of that snapshot, while the database still has an older state.
+    /// File of the snapshot `base`, until the database is filled from it.
     pub(crate) unloaded: Option<SnapshotReader>,
-    /// What an earlier start has found to be wrong. A replica that starts with it serves nobody.
+    /// Divergence that an earlier run has found. A replica that starts with one serves no requests.
     pub(crate) divergence: Option<super::Divergence>,
     /// The last applied entry and its configuration, between two runs of a member in one process.
     pub(crate) position: Option<Snapshot>,
@@ -55,16 +55,16 @@ pub struct Machine {
     pub(super) time: u64,
     /// Users and roles.
     pub(super) users: Arc<Users>,
-    /// The state comes from another cluster, whose clients may have seen later writes. It serves nobody until
-    /// the first leader's entry has bumped its revision: see [`crate::storage::recovery`].
+    /// The state was restored from another cluster, whose clients may have seen later writes. It answers no read
+    /// until the first leader's entry has bumped its revision: see [`crate::storage::recovery`].
     pub(super) awaits_bump: bool,
-    /// Version of the state, and the time at which the state machine wants to be woken, after its last
-    /// work.
+    /// Version of the state after the last job.
     pub(super) version: u64,
+    /// Cluster time at which the state machine wants to be woken, as of the last job.
     pub(super) next_wake: Option<u64>,
-    /// The state machine was full after its last work or refusal.
+    /// The state machine was full after its last job, or when it last refused a command.
     pub(super) was_full: bool,
-    /// The state machine has local work left.
+    /// [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left, so another job is due.
     pub(super) is_untidy: bool,
 }
 
@@ -154,7 +154,7 @@ impl Machine {
         self.apply.query(query)
     }
 
-    /// Calls `edit` with the state of a machine that no server runs. Returns `None` if the state is no `M`.
+    /// Calls `edit` with the state, which no server may be using. Returns `None` if the state is not of type `M`.
     pub fn edit<M: 'static, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
         let mut edit = Some(edit);
         let mut result = None;
@@ -164,8 +164,8 @@ impl Machine {
         result
     }
 
-    /// Lets the state machine tidy up, and asks for its version and its next time to be woken. Must be called after its
-    /// work, on the thread that did it: the program may be reading the state.
+    /// Lets the state machine reclaim memory, and caches its version, its next wake-up time and whether it is full.
+    /// Must be called at the end of each job, on the job's thread, because it takes the lock of the state.
     pub(crate) fn refresh(&mut self) {
         self.is_untidy = self.apply.reclaim();
         self.version = self.apply.version(self.applied);
@@ -222,14 +222,14 @@ impl Machine {
         self.apply.make_current(&self.users, self.awaits_bump);
     }
 
-    /// Returns an empty state machine of the same kind, to be restored from a snapshot. One on disk has the same
-    /// database as this one.
+    /// Returns an empty state machine of the same kind, to be restored from a snapshot. A state machine on disk is
+    /// not empty, but shares the database with `self`.
     #[must_use]
     pub fn fresh(&self) -> Self {
         self.empty_around(self.apply.fresh())
     }
 
-    /// Returns a machine without sessions that takes the place of this one while it works.
+    /// Returns the machine without sessions that the replica holds while a job owns `self`.
     pub(super) fn placeholder(&self) -> Self {
         self.empty_around(self.apply.share())
     }
@@ -266,7 +266,7 @@ impl Machine {
         Ok(self.freeze_with(is, self.apply.snapshot()?))
     }
 
-    /// Copies everything but the state machine's own data, for which `state` stands.
+    /// Like [`Self::freeze`], but takes the state machine's own data from `state`.
     pub(super) fn freeze_with(
         &self,
         is: Snapshot,
@@ -288,8 +288,8 @@ impl Machine {
         }
     }
 
-    /// Returns the revisions with which a new cluster continues from this state. They cannot be kept if the
-    /// state is that of a restored cluster which never had a leader.
+    /// Returns the revisions with which a new cluster continues from this state. A state that still awaits a bump is
+    /// always bumped, whatever is `wanted`.
     #[must_use]
     pub const fn revisions_of_new_cluster(&self, wanted: Revisions) -> Revisions {
         if self.awaits_bump { Revisions::Bump } else { wanted }
@@ -308,7 +308,7 @@ impl Machine {
         revisions: Revisions,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
-        // The members of the old cluster are out.
+        // The members of the old cluster know the key of the login tokens, and are not members of the new one.
         let mut users = Arc::clone(&self.users);
         Arc::make_mut(&mut users).revoke_tokens(at.index);
         let is = Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) };
@@ -433,7 +433,7 @@ impl Machine {
                     })
                 };
                 match session {
-                    // Nobody waits for the leader's own command, or sends it again.
+                    // Session 0 marks the leader's own command. No client waits for it or repeats it.
                     0 => apply(self).map(|_| None)?,
                     _ => Some(self.apply_once(at, request, lowest_unacknowledged, apply)?),
                 }
@@ -521,7 +521,7 @@ impl Machine {
                 }
             },
             Admission::Duplicate { at, response } => Answer::Written { at, response },
-            // It is no longer known here if an earlier attempt was applied.
+            // The session is gone, so it is unknown whether an earlier attempt was applied. This attempt is not.
             Admission::Expired => Refusal::not_applied(Reason::SessionExpired { session }).into(),
             Admission::Forgotten => {
                 Refusal::unknown(Reason::AnswerForgotten { session, sequence }).into()
@@ -545,6 +545,7 @@ impl Machine {
         }
 
         if !membership.is_joint() {
+            // A removed member still knows the key of the login tokens, so its removal revokes them.
             let mut before = self.final_membership.1.members.keys();
             if before.any(|id| !membership.members.contains_key(id)) {
                 self.change_users(|users| users.revoke_tokens(index));

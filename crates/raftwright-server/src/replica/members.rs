@@ -27,7 +27,7 @@ const INVITATIONS_MAX: usize = 16;
 /// Membership changes and transfers of leadership that clients wait for at this leader.
 #[derive(Debug, Default)]
 pub(super) struct MemberRequests {
-    /// Changes that wait until the new server has told its identity, by the number of that question.
+    /// Changes that wait for the new server to report its identity, by the number of the identity request.
     meetings: BTreeMap<u64, ChangeRequest>,
     /// Proposed changes by request id: the change, and the requests that wait for its result.
     changes: BTreeMap<RequestId, (MemberChange, Vec<Origin>)>,
@@ -61,7 +61,7 @@ impl MemberRequests {
         Self { transfer_pause: 2 * election_timeout, ..Self::default() }
     }
 
-    /// Records that a leader hands over to this member.
+    /// Records that a leader is transferring leadership to this member.
     pub(super) const fn note_transfer(&mut self, now: Time) {
         self.transferred = Some(now);
     }
@@ -91,8 +91,7 @@ impl MemberRequests {
     ) {
         for (origin, wanted) in self.transfers.drain(..) {
             match &to {
-                // Another transfer was in progress. The client can repeat this one at the next
-                // leader.
+                // A concurrent transfer chose another target. The client can repeat its request at that leader.
                 Some(to) if wanted.is_some_and(|wanted| wanted != *to) => {
                     let leader = Some(to.clone());
                     ready.refuse(origin, Outcome::NotApplied, Reason::NotLeader { leader });
@@ -162,8 +161,8 @@ impl Replica {
             // The core finds the request by its id and ignores the other fields.
             _ if self.is_known_change(asked.request) => Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => match self.member_at(address) {
-                // The identity of a connected member is certain. At the address of any other one, there
-                // may be a server with a new data directory by now.
+                // The identity of a connected member is certain. A disconnected member may have a new data directory
+                // by now, so its address is asked first.
                 Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
                     Core(Change::Add(member.clone()))
                 }
@@ -201,8 +200,8 @@ impl Replica {
             || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
     }
 
-    /// Lets a new server with this incarnation take the place of the invited member `id`, if this member leads.
-    /// Nobody waits for the result: the server connects again until it is a member.
+    /// Gives the invited member `id` the incarnation of the server that has connected, if this member leads. The
+    /// result is not reported: the server keeps connecting until it is a member.
     pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {
         self.begin_call(now);
         let membership = self.membership();
@@ -237,8 +236,8 @@ impl Replica {
         }
     }
 
-    /// Returns the address if it can be used in this cluster. Members with addresses
-    /// without a host run on one machine, so a member on another machine could not reach them.
+    /// Checks that an address is in canonical form, and usable in this cluster. Members whose addresses have no host
+    /// run on one machine, so a member on another machine could not reach them.
     fn checked_address(&self, address: &str) -> Result<String, Reason> {
         let hostless = |text: &str| text.parse::<Address>().is_ok_and(|a| a.is_hostless());
         let cluster = self.membership().members.values().any(|member| hostless(&member.address));
@@ -261,7 +260,7 @@ impl Replica {
         let Some(asked) = self.members.meetings.remove(&number) else { return };
         let origin = asked.origin;
         let core = if self.raft.is_leader() {
-            // The server may have taken seconds to answer, and the user may be gone by now.
+            // The server may have taken seconds to answer, and the user may have lost the permission by now.
             let checked = self.machine.check_administrator(origin.user);
             checked.and_then(|()| self.change_after_meeting(&asked.change, result))
         } else {
@@ -296,7 +295,7 @@ impl Replica {
                 let (id, _) = self.member_named(old)?;
                 Ok(Change::Replace { old: id, new: at(new, met?) })
             }
-            // These changes ask no server.
+            // These changes make no identity request, so they never get here.
             MemberChange::Invite { .. }
             | MemberChange::Remove(_)
             | MemberChange::Demote(_)
@@ -312,7 +311,7 @@ impl Replica {
             self.members.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
         origins.push(origin);
         self.step_core(now, Input::ChangeMembership { request, change });
-        // The request is gone if the core has answered it at once.
+        // A change that the core has answered at once is no longer in `changes`, and gets no audit record.
         if let Some(record) = record
             && self.members.changes.contains_key(&request)
         {
@@ -392,7 +391,7 @@ impl Replica {
             target = Some(id);
         }
 
-        // A request during a transfer joins it.
+        // A request during a transfer joins that transfer, so the pause between transfers does not apply.
         let pause = self.members.transfer_pause;
         self.members.transferred.take_if(|last| *last + pause <= now);
         if self.members.transferred.is_some() && self.raft.handing_over().is_none() {
@@ -403,7 +402,7 @@ impl Replica {
         if self.raft.handing_over().is_none() {
             let to = wanted.as_deref().unwrap_or("another member");
             self.audit(origin, format!("transfer leadership to {to}"));
-            // During the transfer, nothing can be appended.
+            // The core appends nothing during a transfer, so the audit record is proposed first.
             self.propose_queued_requests(now);
         }
         self.members.transfers.push((origin, wanted));
@@ -511,7 +510,7 @@ fn answer_of_outcome(outcome: ChangeOutcome) -> Changed {
     }
 }
 
-/// Returns the reason to refuse a change of a server that is no member.
+/// Returns the reason to refuse a change of a server that is not a member.
 fn not_member_reason(name: &MemberName) -> Reason {
     Reason::NotMember { address: name.to_string() }
 }

@@ -110,7 +110,7 @@ pub struct Replica {
     limits: Limits,
     /// Index of the no-op entry of this member's last leadership.
     leads_from: Index,
-    /// Index of that entry, or of the last command that the state machine has wanted since.
+    /// Index of that no-op, or of the last command that the state machine has proposed since.
     own_command_at: Index,
     /// This member is about to stop, and admits no new requests.
     stopping: bool,
@@ -122,13 +122,13 @@ pub struct Replica {
     outputs: Vec<Output>,
     /// Results since the last step.
     ready: Ready,
-    /// Number of the replies in `ready` that were searched for refusals.
+    /// Number of the replies in `ready` that `note_refusals` has already checked.
     noted: usize,
     /// There were calls since the last step.
     needs_step: bool,
     /// Deadline of the core's timer after the last step or job.
     core_due: Option<Time>,
-    /// The leader's digest, kept until this member has applied as much of the log.
+    /// The leader's digest, kept until this member has applied the log up to its index.
     expected: Option<LogDigest>,
     /// Set if this member has stopped serving: see [`Self::stop_serving`].
     diverged_at: Option<Index>,
@@ -150,8 +150,8 @@ impl Replica {
         clock.observe(machine.time);
 
         let last = recovered.last_index;
-        // A machine kept from an earlier run may have applied more than the log's commit hint
-        // covers.
+        // A machine kept from an earlier run may have applied more than the log's commit hint covers. Applied entries
+        // are committed, so they raise the commit index.
         let applied = machine.applied().min(last);
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
@@ -238,6 +238,7 @@ impl Replica {
 
         if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
             write.is_log_complete = self.raft.lost_through().is_none();
+            // Release 0.3.0 cannot read sector trailers, so they are written only after the upgrade is finished.
             if !allows_first_release(self.machine.format()) {
                 write.layout = Layout::Trailers;
             }
@@ -305,8 +306,8 @@ impl Replica {
         self.machine.applied()
     }
 
-    /// Returns the state machine with its sessions. While it works, only its position is known: see
-    /// [`Self::is_machine_busy`].
+    /// Returns the state machine with its sessions. During a job this is a placeholder that has only the position:
+    /// see [`Self::is_machine_busy`].
     #[must_use]
     pub const fn machine(&self) -> &Machine {
         &self.machine
@@ -319,8 +320,8 @@ impl Replica {
         *self.machine
     }
 
-    /// Returns the last applied configuration that is not joint, and its index. Only this one tells
-    /// reliably which members were removed.
+    /// Returns the last applied configuration that is not joint, and its index. Only this configuration tells
+    /// reliably which members were removed: a later one may still be rolled back.
     #[must_use]
     pub fn final_membership(&self) -> (Index, &Membership) {
         self.machine.final_membership()
@@ -343,7 +344,7 @@ impl Replica {
 
     /// Handles the time returned by [`Self::next_deadline`].
     pub fn handle_timer(&mut self, now: Time) {
-        // If the time is that of a read or of the state machine, `finish_step` handles it.
+        // Only the core's timer is handled here. `finish_step` handles the other deadlines.
         if self.raft.next_deadline().is_some_and(|deadline| deadline <= now) {
             self.handle_input(now, Input::Timer);
         }
@@ -447,7 +448,7 @@ impl Replica {
         self.stopping
     }
 
-    /// Transfers leadership to the most suitable member, if this one leads.
+    /// Transfers leadership to the most suitable voter, if this member leads.
     pub fn give_up_leadership(&mut self, now: Time) {
         self.begin_call(now);
         if self.raft.is_leader() {
@@ -565,8 +566,8 @@ impl Replica {
         Reason::HandingOver { to: self.address_of(to).unwrap_or_default().to_owned() }
     }
 
-    /// Returns `true` if this member has applied the first entry of its last leadership. It then knows
-    /// all sessions and users of earlier leaders.
+    /// Returns `true` if this member has applied the first entry of its last term as leader. It then knows all
+    /// sessions and users that earlier leaders have committed.
     fn is_current(&self) -> bool {
         self.machine.applied() >= self.leads_from
     }

@@ -1,4 +1,4 @@
-//! Requests that need permission, and those of administrators.
+//! Authorization of requests, and the commands that administer users and roles.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl Replica {
         }
     }
 
-    /// Writes an administrative change into the log.
+    /// Queues an audit record of an administrative change, in the name of the request's user.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
         self.queue_admin(origin, SessionPosition::NONE, &AdminCommand::Note(what));
@@ -48,7 +48,7 @@ impl Replica {
         let view = self.machine.users().view(audit_records as usize);
         let size = encode_users(&view).len();
         if size > RESPONSE_BYTES_MAX {
-            // The other end would close the connection, even if it is a member.
+            // The receiver would close the connection on an oversized frame, even a connection between members.
             let what = format!(
                 "the users and roles have {size} bytes, and an answer at most \
                  {RESPONSE_BYTES_MAX}: remove some roles"
@@ -73,7 +73,7 @@ impl Machine {
         self
     }
 
-    /// Checks that a user may apply a command to the present state. May wait for the state machine.
+    /// Checks that a user may apply a command to the current state. Takes the read lock of the state.
     pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
         self.users.check(user, |permissions| self.apply.permits_now(permissions, command))
     }
@@ -85,10 +85,12 @@ impl Machine {
 
     /// Checks that a user may administer the cluster.
     pub(super) fn check_administrator(&self, user: UserId) -> Result<(), Reason> {
+        // No permission suffices: only root and users with the role `root` pass.
         self.users.check(user, |_| false)
     }
 
-    /// Changes the users and tells the program, which must not read later data with earlier rights.
+    /// Changes the users and publishes them at once, so that the program never reads newer data with older
+    /// permissions.
     pub(super) fn change_users<T>(&mut self, change: impl FnOnce(&mut Users) -> T) -> T {
         let result = change(Arc::make_mut(&mut self.users));
         self.apply.set_users(&self.users);
@@ -110,7 +112,7 @@ impl Machine {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
         if request.session == 0 {
-            // Nobody waits for an answer to a note.
+            // Session 0 marks an audit record of the leader. No client waits for an answer.
             let _noted = change(self);
             return Ok(None);
         }
@@ -118,7 +120,7 @@ impl Machine {
             if let Err(reason) = machine.check_administrator(user) {
                 return Ok(Err(reason));
             }
-            // The answer to a command that changed something is empty.
+            // The response is empty on success, and otherwise the text of the error.
             let response = change(machine).err().unwrap_or_default();
             Ok(Ok(response.into()))
         });

@@ -1,5 +1,4 @@
-//! Client requests that wait until the state machine has finished its work. They need the client
-//! sessions, which are away with it.
+//! Client requests that wait for the end of the running job. They need the session table, which the job owns.
 
 use raftwright_protocol::Request;
 
@@ -13,7 +12,7 @@ const REQUEST_BYTES: u64 = 256;
 pub(super) struct PostponedRequests {
     requests: Vec<PostponedRequest>,
     bytes: u64,
-    /// Arrival of the request that has left the list and is being handled.
+    /// Cluster time of arrival of the request that was taken from the list and is being handled.
     pub(super) continued: Option<u64>,
 }
 
@@ -42,7 +41,8 @@ impl PostponedRequests {
         self.bytes = self.requests.iter().map(|postponed| bytes(&postponed.request)).sum();
     }
 
-    /// Keeps a request that arrived at this cluster time. Returns `false` if too many bytes wait.
+    /// Keeps a request that arrived at this cluster time. Returns `false` if that would exceed `max` bytes. An urgent
+    /// request is always kept.
     pub(super) fn add(&mut self, origin: Origin, request: Request, arrival: u64, max: u64) -> bool {
         let has_room = self.bytes + bytes(&request) <= max || origin.is_urgent();
         if has_room {

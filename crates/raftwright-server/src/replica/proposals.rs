@@ -42,7 +42,7 @@ pub(super) struct SessionPosition {
 }
 
 impl SessionPosition {
-    /// Position of the leader's own commands, which nobody waits for or repeats.
+    /// Position of the leader's own commands. They have no session, because no client waits for them or repeats them.
     pub(super) const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
 }
 
@@ -74,7 +74,7 @@ pub(super) struct EntryHeader {
 }
 
 impl Proposals {
-    /// Returns the size of the log entries of all requests.
+    /// Returns the bytes of the log entries of all queued and pending requests.
     pub(super) const fn bytes(&self) -> u64 {
         self.pending_bytes
     }

@@ -58,7 +58,7 @@ pub(super) struct Queries {
     slow_connections: BTreeSet<u64>,
     /// Reads held back for these connections.
     held_back: BTreeMap<HeldBackKey, PendingRead>,
-    /// Connections that were closed while the state machine worked, which may have some of their reads.
+    /// Connections that were closed during the running job. The job may still hold some of their reads.
     closed_connections: BTreeSet<u64>,
     /// Bytes of all reads, including those in a job.
     bytes: u64,
@@ -99,7 +99,7 @@ pub(super) enum ReadResult {
     Refused(Reason),
     /// The read waits for changes, and there are none yet.
     NoChanges,
-    /// The answers of this job have too many bytes already.
+    /// The job has used up its budget of answer bytes. The next job answers the read.
     Postponed,
 }
 
@@ -221,7 +221,7 @@ impl Queries {
         if self.waiting_bytes_with(read) > bytes_max / WAITING_SHARE {
             return busy("too many reads of this client wait for changes");
         }
-        // Other reads must always be possible.
+        // Reads that wait for changes get at most half of the memory, so that ordinary reads stay possible.
         if read.request.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
             return busy("too many reads wait for changes");
         }
@@ -399,7 +399,7 @@ impl Queries {
         taken
     }
 
-    /// Puts client reads back that a state machine could not answer before it was replaced.
+    /// Requeues the reads of a job whose state machine was replaced by a snapshot. Their results are discarded.
     pub(super) fn put_back(&mut self, reads: Vec<(ReadNumber, PendingRead, ReadResult)>) {
         let closed_connections = std::mem::take(&mut self.closed_connections);
         for (number, read, _) in reads {

@@ -14,8 +14,8 @@ use super::jobs::Halt;
 use super::snapshots::Compaction;
 use crate::state_machine::Show;
 
-/// Number of the client that sends the urgent requests of a member's own program, such as renewals of
-/// leases. They do not wait for other clients. The window of that client limits their size.
+/// Client number for the urgent requests of a member's own program, such as lease renewals. They bypass the fair
+/// queue. The session window of that client limits how many are in progress.
 pub const URGENT: u64 = u64::MAX;
 
 /// Connection number of all clients inside the process of the server.
@@ -34,7 +34,7 @@ pub struct Origin {
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,
-    /// Number of further reads of the client that share this one. Each counts as a request, and costs a unit.
+    /// Number of further reads of the client that this read also answers. Each counts as a request, and costs a unit.
     pub sharers: u32,
     /// Time of arrival in microseconds, for measurements. The replica only passes it back.
     pub since_us: u64,
@@ -45,7 +45,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Origin of a request that the replica makes itself. Nobody waits for the reply.
+    /// Origin of a request that the replica makes itself. No client waits for the reply.
     pub(super) const NOBODY: Self = Self {
         connection: u64::MAX,
         request: 0,
@@ -64,7 +64,7 @@ impl Origin {
     }
 }
 
-/// Results of a step: the work that the replica orders from its driver.
+/// Results of a step: the work that the driver must do for the replica.
 ///
 /// The driver must carry out the fields in the order in which they stand here, and each list in its
 /// order. Nothing here has to wait until `write` is durable, so messages may be sent while the log is
@@ -93,11 +93,12 @@ pub struct Ready {
     pub frozen: Option<Box<FrozenState>>,
     /// State to hash. Answered by [`super::Replica::handle_state_hashed`].
     pub to_hash: Option<Box<FrozenState>>,
-    /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
+    /// The log now durably continues from this snapshot. The driver removes all older snapshots but one.
     pub pruned: Option<LogId>,
-    /// The state before that snapshot. Freeing a large one takes seconds, so consensus must not do it.
+    /// The state that this snapshot replaced. Freeing a large state takes seconds, so another thread must drop it.
     pub replaced: Option<Box<super::Machine>>,
-    /// The database has all entries up to this index, and nobody needs the snapshot files up to there.
+    /// Index up to which snapshot files can be removed: the database has these entries, and no peer or backup needs
+    /// the files.
     pub discarded: Option<Index>,
     /// Answer to the leader that sent a snapshot.
     pub snapshot_answer: Option<SnapshotAnswer>,
@@ -120,7 +121,7 @@ pub struct Ready {
     pub alarms: Vec<(NodeId, &'static str)>,
     /// Index of the configuration that removed this member from the cluster.
     pub removed: Option<Index>,
-    /// This member has learned that it differs from others.
+    /// This member has found that its log or state differs from that of other members.
     pub divergence: Option<Divergence>,
     /// This member cannot apply a committed entry: stop, and report the reason.
     pub halt: Option<Halt>,
@@ -170,7 +171,7 @@ pub struct LogRead {
     pub bytes_max: u64,
 }
 
-/// A client's request that must be forwarded to the leader, or a leader's question for a hash.
+/// A request to send to a peer: a client's request for the leader, or the leader's request for a state hash.
 #[derive(Debug)]
 pub struct Forward {
     /// The receiver.

@@ -1,6 +1,6 @@
-//! The replica's part in repairs: see [`crate::storage::repair`] for the whole.
+//! The leader's steps in the repair of a damaged member. [`crate::storage::repair`] describes the whole procedure.
 //!
-//! The configuration alone says how far a repair has come, so each leader continues it.
+//! The progress of a repair follows from the configuration alone, so a new leader continues it.
 
 use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
 use raftwright_protocol::format::allows_first_release;
@@ -11,14 +11,14 @@ use super::{Origin, Replica};
 impl Replica {
     /// Gives the server of a damaged member a new id, if this member leads.
     pub(crate) fn begin_repair(&mut self, now: Time, id: NodeId) {
-        // Release 0.3.0 would take its old id again, without its votes.
+        // A server that runs release 0.3.0 would accept its old id again, although it has lost that id's votes.
         if !allows_first_release(self.machine.format()) {
             self.begin_call(now);
             self.propose_repair_step(now, Change::Readmit(id));
         }
     }
 
-    /// Takes the new id back, because the server runs as the old member: its files are intact again.
+    /// Removes the learner `new` that a repair has added, because the server runs as `old` again with intact files.
     pub(crate) fn cancel_repair(&mut self, now: Time, old: NodeId, new: NodeId) {
         if self.membership().readmitted_as(old) == Some(new) {
             self.begin_call(now);
@@ -26,7 +26,8 @@ impl Replica {
         }
     }
 
-    /// Ends the old id of a server that has caught up under a new one.
+    /// Finishes a repair once the new id has caught up: the new id replaces a voter's old id, and a learner's old id
+    /// is removed.
     pub(super) fn continue_repair(&mut self, now: Time) {
         let membership = self.membership();
         let has_learners = membership.members.len() > membership.voters.len();
@@ -34,7 +35,7 @@ impl Replica {
             return;
         }
         let step = membership.members.keys().find_map(|&old| {
-            // A pending change blocks all others, so it begins only when it can end soon.
+            // A pending change blocks all other changes, so this one begins only once the new id has caught up.
             let new = membership.readmitted_as(old).filter(|new| self.has_configuration(*new))?;
             Some(match membership.is_voter(old) {
                 true => Change::Replace { old, new: membership.members.get(&new)?.clone() },
@@ -56,7 +57,8 @@ impl Replica {
                 .any(|it| it.id == id && it.match_index >= status.membership_index)
     }
 
-    /// Nobody waits for the result: the cause of a step that is refused comes again.
+    /// Proposes a membership change for a repair. A refusal is ignored: the event that caused the step recurs, and
+    /// the step is then proposed again.
     fn propose_repair_step(&mut self, now: Time, change: Change) {
         let last = self.raft.last_log_id();
         let request = RequestId(u128::from(last.term.0) << 64 | u128::from(last.index.0));
@@ -69,7 +71,7 @@ impl Replica {
     pub(crate) fn lost_entries(&self) -> Option<LostEntries> {
         let lost = self.raft.lost_through()?;
         let own = self.raft.last_log_id();
-        // Entries of a later term may have replaced all that are not committed.
+        // Lost entries of a later term may have replaced every uncommitted entry of this log.
         let certain = if own.term == lost.term { own.index } else { self.raft.commit_index() };
         let last = Some(lost.index).filter(|index| *index != Index::MAX);
         Some(fill!(LostEntries { first: certain.next().min(lost.index), last, term: lost.term }))

@@ -48,7 +48,8 @@ impl Replica {
         // During a job, `self.machine` is an empty placeholder, so the usage is unknown.
         let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.apply.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
-        // The core of a member that has stopped serving still campaigns, or leads for a moment, but sends nothing.
+        // The core of a diverged member still campaigns, or leads for a moment, but its messages are dropped. So the
+        // status shows a follower without a leader.
         let (role, leader) = match self.diverged_at {
             Some(_) => (RoleKind::Follower, None),
             None => (status.role, status.leader),

@@ -18,13 +18,13 @@ use super::{InstalledSnapshot, Origin, Replica};
 /// Milliseconds from a failed snapshot to the next attempt.
 const RETRY: u64 = 10_000;
 
-/// The log grows by this multiple of the last snapshot's size before the next one: large snapshots
-/// are taken less often.
+/// The log grows by this multiple of the last snapshot's size before the next snapshot, so that large snapshots are
+/// taken less often.
 const LOG_PER_SNAPSHOT: u64 = 4;
 /// Upper bound of that growth, as a multiple of [`SnapshotLimits::bytes`].
 const STRETCH_MAX: u64 = 4;
-/// Bytes of a snapshot above which that bound grows with it. Otherwise a state of 10 GB would be written ten times
-/// as fast as its log.
+/// Size of a snapshot in bytes above which that upper bound grows with the snapshot. Otherwise a state of 10 GB would
+/// cause ten bytes of snapshot for each byte of log.
 const LARGE: u64 = 1024 * 1024 * 1024;
 /// Lower bound of that growth on a full disk, as a divisor of [`SnapshotLimits::bytes`].
 const SCARCE_SHARE: u64 = 16;
@@ -33,15 +33,15 @@ const SCARCE_SHARE: u64 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotLimits {
-    /// Bytes of new log after which a snapshot is taken. Up to four times as many if the last
-    /// snapshot was large, and half of what it had above 1 GiB; fewer if the disk is nearly full.
+    /// Bytes of new log after which a snapshot is taken. After a large snapshot, the threshold is up to four times as
+    /// high, plus half of that snapshot's size above 1 GiB. It is lower if the disk is nearly full.
     pub bytes: u64,
     /// Number of new entries after which a snapshot is taken in any case.
     pub entries: u64,
     /// Bytes of log kept below a snapshot, for members that lag a little.
     pub keep_bytes: u64,
-    /// Size of the log in bytes above which entries are removed even if a peer still needs them. What the last
-    /// snapshot has above 1 GiB is added.
+    /// Size of the log in bytes above which entries are removed even if a peer still needs them. If the last snapshot
+    /// exceeds 1 GiB, the excess is added to this limit.
     pub log_bytes_max: u64,
     /// Approximate limit for sending snapshots, in bytes per second. There is none by default.
     pub rate: u64,
@@ -113,12 +113,14 @@ pub(super) struct ReplicaSnapshots {
     /// A new snapshot is needed although the last one is recent: a peer could not use the newest
     /// one, or writing one failed.
     is_file_needed: bool,
-    /// Last snapshot written for that reason. If a peer cannot use it either, it is not replaced.
+    /// Last snapshot that was written because of `is_file_needed`. If a peer cannot use it either, it is not written
+    /// again.
     anew: LogId,
     /// Client requests for a snapshot that has not been started.
     requesters: Vec<Origin>,
     /// Client requests for the snapshot that is being written.
     waiting: Vec<Origin>,
+    /// Earliest time for the next attempt after a failed snapshot.
     not_before: Time,
     /// A snapshot is due, but applied entries are not durable here yet.
     pub(super) awaits_durable_log: bool,
@@ -128,7 +130,7 @@ pub(super) struct ReplicaSnapshots {
     /// Installed snapshot of a leader whose log reset is not durable yet: the last
     /// entry, and the write id of the write.
     installing: Option<(LogId, WriteId)>,
-    /// Snapshot that the current call delivered.
+    /// Machine restored from a leader's snapshot. Set only while the core decides whether to install it.
     arrived: Option<Machine>,
     /// State that an installed snapshot has replaced. It is freed with the older snapshots.
     replaced: Option<Box<Machine>>,
@@ -178,7 +180,7 @@ impl ReplicaSnapshots {
         self.is_file_needed |= self.writing.is_none();
     }
 
-    /// Returns the time from which a snapshot file of a database must be written, if anybody needs one.
+    /// Returns the time from which a snapshot file of a database must be written, if a peer or a client needs one.
     pub(super) fn file_due_at(&self) -> Option<Time> {
         let for_peer = self.is_file_needed.then_some(self.not_before);
         let due = if self.requesters.is_empty() { for_peer } else { Some(Time(0)) };
@@ -289,7 +291,7 @@ impl Replica {
 
     /// Orders the disk to write a snapshot that the state machine has taken.
     pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
-        // The end of the earlier write would compact the log up to this snapshot, before it is durable.
+        // When the earlier write ended, the log would be compacted up to this snapshot, which is not durable yet.
         assert!(self.snapshots.writing.is_none(), "two snapshots are written at the same time");
 
         let at = frozen.at();
@@ -325,7 +327,8 @@ impl Replica {
                 self.compact_log();
             }
             Err(_) => {
-                // The log of a database needs no file. A peer that needs one has no older one to use, and asks again.
+                // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
+                // has no older one to use, so the pause is shorter, and the core asks again.
                 let has_database = self.commits.is_some();
                 let pause = if has_database {
                     RETRY_INTERVALS * self.limits.commit_interval
@@ -444,7 +447,7 @@ impl Replica {
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
         if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
-            // The operator must decide which history is right.
+            // The logs have diverged. Installing the snapshot would discard a history that the operator may need.
             let answer = SnapshotAnswer::Useless("its log has another history".into());
             self.ready.snapshot_answer = Some(answer);
             return;
@@ -466,7 +469,7 @@ impl Replica {
         self.diverged_at = None;
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
-        // A database still has the old state. `fill_database` makes it current.
+        // A database still has the old state. `fill_database` shows the new state to the program later.
         if self.machine.unloaded.is_none() {
             self.machine.make_current();
         }

@@ -1,9 +1,10 @@
-//! Comparison of the members' states, and the refill of a member whose state is wrong.
+//! Comparison of the members' states, and the refill: a leader's snapshot replaces the state of a member that
+//! differs.
 //!
-//! The leader asks each member for the hash of its state at the last index of the log. The question travels before
-//! any later entry, so no member has applied more. It is no entry itself, so a member that replays its log hashes
-//! nothing. The result is an entry: a member that it outvotes stops there, and at once at each start, until a
-//! leader's snapshot replaces its state. That member keeps its id, its vote and its log.
+//! The leader asks each member for the hash of its state at the last index of the log. The request is sent before any
+//! later entry, so no member has applied beyond that index. The request is not a log entry, so a member that replays
+//! its log hashes nothing. The result is a log entry. A member whose hash differs from the majority's stops serving
+//! when it applies that entry, and again at each start, until it is refilled. It keeps its id, its vote and its log.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +17,8 @@ use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, U
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Divergence, Forward, FrozenState, Origin, Replica, URGENT};
 
-/// After its own hash, the leader waits for the others this many times as long as that took, and [`WAIT_MIN`]
-/// milliseconds more.
+/// The leader waits for the other members' hashes this many times as long as its own hash took, plus [`WAIT_MIN`]
+/// milliseconds.
 const WAIT_FACTOR: u64 = 3;
 const WAIT_MIN: u64 = 10_000;
 
@@ -27,19 +28,19 @@ const HASHING_MAX: usize = 2;
 /// State of the comparisons and refills at one member.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
-    /// Time of the last comparison that this member knows of, or of its start.
+    /// Time of the last comparison that this member knows of, or else the time at which the member started.
     last: Time,
     /// Clients that wait for the next comparison.
     requesters: Vec<Origin>,
     round: Option<Round>,
     refills: BTreeMap<NodeId, Refill>,
-    /// Question for this member's hash at an index. Nothing after it is applied before the state is captured.
+    /// Request for this member's hash at an index. No later entry is applied before the state is captured.
     pub(super) hash_request: Option<(Index, Origin)>,
-    /// Question whose state the state machine captures in its present job.
+    /// Hash request whose state the running job captures.
     pub(super) capturing: Option<Origin>,
-    /// Questions whose states are with the snapshot thread, in order.
+    /// Hash requests whose states the snapshot thread is hashing, oldest first.
     hashing: Vec<Origin>,
-    /// Index at which this member's state was last found to differ from another one.
+    /// Index at which this member's state was last found to differ from another member's.
     pub(super) differs_at: Option<Index>,
 }
 
@@ -47,7 +48,7 @@ pub(super) struct Verifier {
 #[derive(Debug)]
 struct Round {
     index: Index,
-    /// Number of the questions to the members.
+    /// Request number of the hash requests of this round.
     number: u64,
     began: Time,
     /// End of the wait for answers; `None` before the leader's own hash, and after the wait.
@@ -61,7 +62,8 @@ struct Round {
 /// A refill that this leader runs.
 #[derive(Debug)]
 struct Refill {
-    /// An entry that the stopped member does not have. It installs only a snapshot that is newer than its log.
+    /// Index of an entry that the stopped member lacks. The snapshot must cover it, because the member installs only
+    /// a snapshot that is newer than its log.
     after: Index,
     is_sent: bool,
     clients: Vec<Origin>,
@@ -83,7 +85,7 @@ impl Verifier {
 impl Replica {
     // ---- the hash of this member ----------------------------------------------------------------
 
-    /// Handles a question for the hash of the state at an index. It takes the place of an earlier one.
+    /// Handles a request for the hash of the state at an index. An earlier pending request is refused.
     pub(super) fn handle_hash_request(&mut self, now: Time, origin: Origin, index: Index) {
         if let Some((_, earlier)) = self.verifier.hash_request.replace((index, origin)) {
             self.refuse_hash(now, earlier, "another comparison has begun");
@@ -95,7 +97,8 @@ impl Replica {
         self.verifier.hash_request.is_some_and(|(index, _)| index <= self.machine.applied())
     }
 
-    /// Returns `true` if that state can be captured. A database commits first, which must not take it past the log.
+    /// Returns `true` if the state for the requested hash can be captured. A database commits before the capture, so
+    /// the applied entries must be durable in the log.
     fn can_capture(&self) -> bool {
         let is_durable = self.raft.durable_index() >= self.machine.applied();
         self.is_at_wanted_hash() && (self.commits.is_none() || is_durable)
@@ -104,6 +107,7 @@ impl Replica {
     /// Returns the position at which the next job of the state machine must capture the state for a hash.
     /// Refuses a request for a hash that cannot be served.
     pub(super) fn prepare_hash(&mut self, now: Time) -> Option<Snapshot> {
+        // `use_frozen_state` clears `capturing`. It is still set only if the job's result was discarded.
         if let Some(origin) = self.verifier.capturing.take() {
             self.refuse_hash(now, origin, "a snapshot has replaced its state");
         }
@@ -161,7 +165,8 @@ impl Replica {
 
     // ---- the comparison -------------------------------------------------------------------------
 
-    /// Queues a client's request for the next comparison. One that is under way may be older than the request.
+    /// Queues a client's request for the next comparison. The running comparison may be of a state before the
+    /// request.
     pub(super) fn queue_verification(&mut self, origin: Origin) {
         match self.accepts_entries() {
             true => self.verifier.requesters.push(origin),
@@ -250,7 +255,8 @@ impl Replica {
         self.verifier.note_answer(from, answer);
     }
 
-    /// Proposes the result of the comparison, once all members have answered or are late, and the log takes entries.
+    /// Proposes the result of the comparison once all members have answered or timed out, and the log accepts
+    /// entries.
     fn end_round(&mut self, is_late: bool) {
         if is_late && let Some(round) = &mut self.verifier.round {
             round.deadline = None;
@@ -375,7 +381,7 @@ impl Replica {
         self.ready.reply_all(refill.clients, &answer);
     }
 
-    /// Refuses the refills that wait for a snapshot, for which there is no room.
+    /// Refuses the refills that wait for a snapshot, because the disk has no room for it.
     pub(super) fn refuse_refills(&mut self) {
         let waiting = self.verifier.refills.extract_if(.., |_, refill| !refill.is_sent);
         let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();

@@ -15,7 +15,7 @@ use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
 
-/// Result of an attempt to connect: the connection, and what the other end has proven.
+/// Result of a dial: the connection, and the credential with which the other end has authenticated itself.
 pub type DialResult = Result<(ConnectionId, Credential), NoConnection>;
 
 /// Number of an attempt to connect to another server. Unique within one run of a server.
@@ -36,8 +36,8 @@ pub enum NoConnection {
     Failed(String),
 }
 
-/// Write status of a connection: the bytes that still wait for the socket, and the log entries that
-/// it has taken.
+/// Write status of a connection: the bytes that still wait for the socket, and the log entries that the socket has
+/// taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteStatus {
     /// Bytes that wait because the socket is full.
@@ -90,14 +90,14 @@ pub enum Action {
     },
     /// Read entries back from the log.
     ReadLog(LogRead),
-    /// Run a job on snapshots.
+    /// Run a file operation on the snapshot thread.
     Snapshot(SnapshotJob),
     /// Free the part of the log that is no longer needed, before anything that follows is written.
     /// Report where the log begins afterwards.
     Compact(Compaction),
     /// Create a spare segment, if the log needs one.
     MakeSegment,
-    /// Check how full the disk is.
+    /// Measure the free disk space, and report it.
     PollDisk,
     /// Write this node state into the data directory, durably, before any later action.
     Store(NodeState),

@@ -1,17 +1,15 @@
 //! Binding of a peer's connections to one start of that peer.
 //!
-//! A connection is bound to (node id, incarnation, boot epoch). A reply is only valid on the
-//! connection of its request. A new epoch is not accepted while the old connection answers a ping
-//! within T/2, where T is the election timeout: then two processes run with the same identity, on
-//! copies of one directory. Both are refused, with an error that names the other, until one of them
-//! ends. If the old connection does not answer, the old process is gone: its connections are
-//! closed, and the new one is accepted. An epoch below the last one seen belongs to an older copy,
-//! and is always refused.
+//! A connection is bound to (node id, incarnation, boot epoch). A reply is only valid on the connection of its
+//! request. When a peer connects with a new epoch, its old connections are pinged. If one answers within half an
+//! election timeout, two processes run with the same identity, on copies of one data directory. Both are refused,
+//! with an error that names the other, until one of them ends. If no old connection answers, the old process is gone:
+//! its connections are closed, and the new one is accepted. An epoch below the last one seen belongs to an older
+//! copy, and is always refused.
 //!
-//! The same epoch with another nonce is no restart either, but a copy that was started equally
-//! often. If the known start still runs, both are refused; otherwise each of the two might be the
-//! member for some of the other members, and vote twice. If it does not run, only the copy is
-//! refused: it does not replace the known start.
+//! The same epoch with another nonce is not a restart, but a copy of the directory that was started equally often. If
+//! the known start still runs, both are refused. Otherwise each process could be accepted by different peers, and the
+//! member could vote twice in a term. If the known start does not run, only the copy is refused.
 //!
 //! A copy that was started more often than the known start is refused earlier, by
 //! [`raftwright_protocol::earlier_starts`].
@@ -51,11 +49,12 @@ pub enum Output {
 #[derive(Debug)]
 pub struct ConnectionBindings {
     peers: BTreeMap<NodeId, Peer>,
-    /// Milliseconds in which an old connection must answer a ping: T/2.
+    /// Milliseconds in which an old connection must answer a ping: half an election timeout.
     time_limit: u64,
     /// Milliseconds without a hello after which one of two processes with the same identity has
     /// ended. A refused dialler tries again every second.
     silence: u64,
+    /// Nonce of the last ping.
     pings: u64,
 }
 
@@ -132,7 +131,7 @@ impl ConnectionBindings {
                 out.push(Output::Refuse(connection, peer.replace_duplicate_reason(reason)))
             }
             Ok(false) if matches!(peer.doubt, DuplicateSuspicion::Asked { .. }) => {
-                // The old start still runs, because it dials.
+                // The old start has just dialled, so it still runs, as if it had answered the ping.
                 out.push(Output::Refuse(connection, peer.newest_start().duplicate()));
                 peer.refuse_both_processes(now, out);
             }
@@ -222,9 +221,9 @@ impl Peer {
         }
     }
 
-    /// Returns the other one of two processes with the same identity if it still runs when `boot`
-    /// sends a hello. If it was silent for too long, it has ended: `boot` then becomes the known
-    /// start.
+    /// Handles a hello from `boot` while two processes with the same identity are refused. Returns the other process
+    /// if it still runs. If the other process has sent no hello for `silence` milliseconds, it counts as ended, and
+    /// `boot` becomes the known start.
     fn find_running_duplicate(
         &mut self,
         now: Time,
@@ -279,7 +278,7 @@ impl Peer {
         out.push(Output::Accept(connection));
     }
 
-    /// Pings the peer's old connections, and lets the connection of its other start wait for the
+    /// Pings the peer's old connections to learn if the known start still runs. The new connection waits for the
     /// result.
     fn ask(
         &mut self,
@@ -300,7 +299,7 @@ impl Peer {
                     out.push(Output::Refuse(connection, reason));
                     return;
                 }
-                // This start is newer still: the connections that wait belong to a process that is
+                // This start is newer than the waiting one, so the waiting connections belong to a process that is
                 // gone.
                 Ok(true) => {
                     let reason = HelloReason::EpochRegressed { known: boot.epoch };

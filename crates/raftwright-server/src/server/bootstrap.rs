@@ -1,16 +1,15 @@
 //! Bootstrap: the initial members form a cluster.
 //!
-//! Each initial member sends its list of addresses to all others, on live connections, with the
-//! incarnations that it has met there. An initial member is done when **every** member of its list
-//! reports exactly the same list, and has seen this initial member's current revision of it. Then
-//! no two initial members can end with different lists, because an initial member that reports one
-//! list as its latest has not finished with another. The echo (`seen`) covers the case of two
-//! reports that cross.
+//! Each initial member sends its list of addresses to all other initial members, with the incarnation that it has met
+//! at each address. An initial member forms the cluster when **every** member of its list reports exactly the same
+//! list on a live connection, and has seen this member's current revision of the list. So no two initial members can
+//! form clusters with different lists: a member that reports one list as its latest has not formed a cluster with
+//! another. The echoed revision (`seen`) covers two reports that cross in transit.
 //!
-//! An initial member that is done informs the others. An initial member that meets a member whose
-//! list contains its own incarnation and address adopts that list. A server that is missing in the
-//! list of a formed cluster never votes: it waits to be added. The same applies to an initial
-//! member whose directory was lost, because its votes were lost with it.
+//! An initial member that has formed the cluster informs the other initial members. An initial member that meets a
+//! member whose list contains its own incarnation and address adopts that list. A server that is missing in the list
+//! of a formed cluster never votes: it waits to be added. The same applies to an initial member whose directory was
+//! lost, because its votes were lost with it.
 //!
 //! Sans-I/O: connections and reports go in, reports and obstacles come out.
 
@@ -97,6 +96,7 @@ pub struct Bootstrap {
     /// List of this server. If it does not contain the server itself, the server is no initial
     /// member and waits to be added.
     list: BTreeMap<String, Option<u128>>,
+    /// Revision of `list`. It rises whenever an incarnation in the list changes.
     revision: u64,
     links: BTreeMap<ConnectionId, BootstrapConnection>,
     formed: Option<Formed>,
@@ -268,7 +268,7 @@ impl Bootstrap {
         } else if formed.initial_members.contains(&self.own) {
             self.form_cluster(formed, out);
         } else if self.left_out.as_ref().is_none_or(|(known, _)| *known < address_use.at) {
-            // The members may have changed since the bootstrap, and may change while this server waits.
+            // Members may report different configurations, so only the newest report counts.
             let address = self.own.address.clone();
             let obstacle = if address_use.is_taken {
                 Obstacle::Replaced { address, member }
@@ -357,7 +357,7 @@ impl Obstacle {
         Notice::ChangeNeeded { text, remedy }
     }
 
-    /// Returns the command that makes this server a member of a cluster that was formed without it.
+    /// Returns the membership change that adds this server to a cluster that was formed without it.
     fn suggested_membership_change(&self) -> Option<Remedy> {
         match self {
             Self::Replaced { address, member } => Some(Remedy::replace(address, address, member)),

@@ -1,13 +1,12 @@
 //! Address claims: evidence that another cluster has a member at the address of this server, or of
 //! one of its peers.
 //!
-//! Members dial each other for ever. So a server that has lost its data hears from its old cluster
-//! within seconds, and two clusters with a common address meet again and again. A claim ends when
-//! it is not repeated.
+//! Members never stop dialling each other. So a server that has lost its data hears from its old cluster within
+//! seconds, and two clusters that share an address keep dialling each other. A claim expires unless it is repeated.
 //!
-//! A claim stops the creation of a cluster, and is reported. In general it stops no member: a member
-//! cannot tell which of two clusters is the right one, and anybody can make a claim. The exception is a server that
-//! has created a cluster of one by itself, and gets a hello from a trusted peer.
+//! A claim prevents the creation of a cluster, and is shown in the status. In general it does not stop a member: a
+//! member cannot tell which of two clusters is the right one, and any host can make a claim. The exception is a
+//! server that has created a cluster of one by itself, and gets a hello from a trusted peer.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +31,8 @@ pub(super) struct Claims {
     own: PeerIdentity,
 }
 
-/// Tells the operator what a server that was to create a cluster of one does instead, after a claim of `by`.
+/// Returns the warning for a server that was to create a cluster of one, but whose address the member `by` claims.
+/// `consequence` says what the server does instead.
 pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
     Notice::Warning(format!(
         "this server {consequence}: {by} belongs to another cluster, which has a member at this address; remove that \
@@ -55,7 +55,7 @@ impl Claims {
         let (Some(cluster), Ok(by)) = (from.cluster, from.address.parse::<Address>()) else {
             return false;
         };
-        // A cluster also dials a new server that it has just added.
+        // A cluster also dials a new server that it has just added. That is not a claim.
         let is_added = self.own.cluster.is_none() && to.matches(&self.own);
         let is_claim = *role == Role::Peer && credential.allows(from.incarnation) && !is_added;
         if is_claim {
@@ -66,14 +66,13 @@ impl Claims {
         is_claim && Some(cluster) != self.own.cluster
     }
 
-    /// Records that a member of this cluster dialled this server from the IP address `by`, with
-    /// another secret.
+    /// Records that a member of `cluster` dialled this server from the IP address `by`, with another secret.
     pub(super) fn note_denied_member(&mut self, now: Time, cluster: u128, by: String) {
         let address = self.own.address.clone();
         self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
     }
 
-    /// Records that a member of this cluster answers at the address of a peer.
+    /// Records that a member of `cluster` answers at the address of one of this server's peers.
     pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
         let by = address.clone();
         self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));

@@ -25,9 +25,9 @@ const PAUSE_MAX: u64 = 1000;
 /// runtime gives up on a silent machine after an election timeout, so a new attempt soon follows a partition.
 const DIAL_MAX: u64 = 30_000;
 
-/// Milliseconds of failed dials after which the operator is told why. Shorter gaps are part of each restart.
+/// Milliseconds of failed dials after which the reason is logged. Every restart of a peer causes a shorter gap.
 const LOG_AFTER: u64 = 3000;
-/// Number of reasons that are told, at most. The other end can invent them.
+/// Maximum number of distinct reasons that are logged for one outage. The other end can cause any number of them.
 const LOGGED_FAILURES_MAX: usize = 8;
 
 /// Returns the milliseconds within which a running member dials a peer again: one attempt that
@@ -40,7 +40,7 @@ pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
 #[derive(Debug)]
 pub(super) struct Dials {
     own: PeerIdentity,
-    /// The format versions that are offered to others.
+    /// The format versions that this server offers in handshakes.
     pub(super) formats: Protocols,
     /// Latest earlier starts of this server.
     starts: Vec<raftwright_log::Boot>,
@@ -50,8 +50,10 @@ pub(super) struct Dials {
     /// Peers to stay connected to, by the number that the caller gives them.
     persistent_peers: BTreeMap<u64, PersistentPeer>,
     under_way: BTreeMap<DialId, Attempt>,
+    /// Connections on which the hello was sent, and whose handshake is not complete.
     talks: BTreeMap<ConnectionId, DialHandshake>,
-    /// Connections that peers have opened for this server. Each replaces the next dial, unless the peer closes it before.
+    /// Connections that peers have opened on this server's request. The next dial to such a peer uses its connection
+    /// instead of opening one.
     spares: BTreeMap<NodeId, (ConnectionId, Credential)>,
 }
 
@@ -71,7 +73,7 @@ pub(super) enum DialPurpose {
     Keep(u64),
     /// Ask a server for its identity.
     Meet { request: u64, address: String },
-    /// Tell a server its identity as a member. If that fails, its next refusal leads to another dial.
+    /// Tell a new server its identity as a member. If that fails, the server's next refusal causes another attempt.
     Admit(NodeId, Box<Admit>),
     /// Send a snapshot to a member.
     SendSnapshot(NodeId, Box<ExpectedIdentity>),
@@ -90,19 +92,20 @@ impl DialPurpose {
     }
 }
 
-/// Another server to which this one stays connected.
+/// A server to which this server stays connected.
 #[derive(Debug)]
 struct PersistentPeer {
     role: Role,
     to: ExpectedIdentity,
     pause: u64,
     state: DialState,
-    /// Time since which there is no connection, and the reasons that the operator was told since then.
+    /// Time since which there is no connection.
     missed_since: Time,
+    /// Reasons for failed dials that were logged since then.
     logged_failures: BTreeSet<String>,
 }
 
-/// State of the connection to a server to which this one stays connected.
+/// State of the connection to a [`PersistentPeer`].
 #[derive(Clone, Copy, Debug)]
 enum DialState {
     /// A dial is under way, or its welcome has not arrived yet.
@@ -142,14 +145,15 @@ pub(super) enum DialOutcome {
     NoSnapshotPath { peer: NodeId },
     /// Answer of a server that was asked for its identity. The caller must close the connection.
     Met { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
-    /// A dial to a member takes long, and goes on.
+    /// A dial to a member is slow, and still under way.
     Slow { peer: NodeId },
     /// The connection that a peer has asked for, which belongs to the caller from now on.
     DialledBack { peer: NodeId, connection: ConnectionId, credential: Credential },
 }
 
 impl DialOutcome {
-    /// Returns the member that a dial has not reached. A stale name may lead to another server, which refuses.
+    /// Returns the member that a dial has not reached. A refusal counts too, because a stale DNS name may lead to
+    /// another server.
     pub(super) const fn unreached_peer(&self) -> Option<NodeId> {
         match self {
             Self::Failed { number, .. } | Self::Unwelcome { number, .. } => Some(NodeId(*number)),
@@ -223,7 +227,7 @@ impl Dials {
         }
     }
 
-    /// Records that a peer has another start. Later hellos to this peer ask for that start.
+    /// Records a peer's new start. Later hellos to this peer name it as the expected start.
     pub(super) fn note_peer_start(&mut self, number: u64, start: raftwright_log::Boot) {
         if let Some(peer) = self.persistent_peers.get_mut(&number) {
             peer.to.start = Some(start);
@@ -241,7 +245,7 @@ impl Dials {
         self.cancel_dials(|of| matches!(of, DialPurpose::SendSnapshot(to, _) if *to == peer), out);
     }
 
-    /// Cancels the attempts to connect that have such a purpose.
+    /// Cancels the dials and handshakes whose purpose matches `is_its`.
     fn cancel_dials(&mut self, is_its: impl Fn(&DialPurpose) -> bool, out: &mut Vec<Action>) {
         let dials = self.under_way.extract_if(.., |_, attempt| is_its(&attempt.purpose));
         out.extend(dials.map(|(dial, _)| Action::CancelDial(dial)));
@@ -337,7 +341,8 @@ impl Dials {
     ) {
         let hello = Box::new(self.create_hello(&purpose));
         out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
-        // A round trip takes up to T, and the other end may wait T/2 for an earlier start of this server.
+        // With the election timeout T: a round trip takes up to T, and the other end may wait T/2 for a pong from an
+        // earlier start of this server.
         let deadline = now + self.election_timeout * 3 / 2;
         let talk = DialHandshake { purpose, credential, hello, admitted: false, deadline };
         self.talks.insert(connection, talk);
@@ -372,7 +377,7 @@ impl Dials {
             || self.spares.values().any(|(spare, _)| *spare == connection)
     }
 
-    /// Handles the first frame from a server to which this one has connected.
+    /// Handles the first frame on a connection that this server has dialled.
     pub(super) fn handle_frame(
         &mut self,
         now: Time,
@@ -392,7 +397,7 @@ impl Dials {
                 let refuser = self.own.clone();
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
             }
-            // A leader acts on a former id, so only the server with that key may state one.
+            // A former id makes the leader begin a repair, so it counts only from a server that has proved its key.
             Frame::Refused(mut refused) if !credential.allows(refused.refuser.incarnation) => {
                 refused.refuser.former_id = None;
                 Frame::Refused(refused)
@@ -468,7 +473,7 @@ impl Dials {
         }
     }
 
-    /// Tells the operator why a peer cannot be dialled, once for each reason until it can.
+    /// Logs why a peer cannot be dialled, once for each reason until the peer is connected again.
     fn log_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
         if now - peer.missed_since >= LOG_AFTER
@@ -504,8 +509,8 @@ impl Dials {
         }
     }
 
-    /// Handles the end of a lasting connection to another server. Connects again at once if it was
-    /// useful and lasted long enough.
+    /// Handles the end of a lasting connection. Dials again at once if `was_of_use` is set and the connection lasted
+    /// at least [`PAUSE_MAX`]; otherwise after a pause.
     pub(super) fn handle_lost_connection(
         &mut self,
         now: Time,

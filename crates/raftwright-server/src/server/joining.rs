@@ -29,20 +29,20 @@ use crate::server::binding::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::storage::repair::Damage;
 
-/// Milliseconds before this server reports that it waits for others.
+/// Milliseconds before this server first logs what it waits for, and between later checks for a change.
 const REPORT_DELAY: u64 = 500;
 
 /// Election timeouts for which a server listens for former peers before it creates a cluster without a request.
 const LISTENING_TIMEOUTS: u64 = 3;
 
-/// A server that is no member of a cluster yet, or was removed from one. It waits until a cluster
-/// is formed with it, or adds it.
+/// A server that is not a member of a cluster yet, or was removed from one. It waits until a cluster is formed with
+/// it, or adds it.
 #[derive(Debug)]
 pub struct Joining {
     settings: Settings,
     own: PeerIdentity,
     membership_state: MembershipState,
-    /// Address of another initial member, which may still be a member; used by a removed server.
+    /// For a removed server: the address of another initial member, which its notice suggests as a contact.
     other_initial_member: Option<String>,
     bootstrap: Option<Bootstrap>,
     damage: Option<Damage>,
@@ -52,33 +52,33 @@ pub struct Joining {
     /// Clusters of the members that this server dialled, by the members' place in the list.
     clusters: BTreeMap<u64, u128>,
     pub(super) claims: Claims,
-    /// Time by which every running cluster with a member at this address has dialled it; `None`
-    /// once it has passed.
+    /// Time by which every running cluster with a member at this address will have dialled this server; `None` once
+    /// that time has passed.
     claims_due: Option<Time>,
-    /// A request to create a cluster, which waits for that time.
+    /// A request to create a cluster, which waits until `claims_due`.
     init: Option<Origin>,
-    /// This server creates a cluster at that time, without a request.
+    /// This server creates a cluster at `claims_due`, without a request.
     creates: bool,
     pub(super) actions: Vec<Action>,
     report_at: Time,
     reported: Option<Notice>,
     end: Option<End>,
-    /// Time at which this server ends after an error: the others receive its report before.
+    /// Time at which this server ends after a mismatch. The delay lets its report reach the other initial members.
     leave_at: Option<Time>,
 }
 
-/// An inbound connection of a server that is no member, or its connection to another initial
-/// member.
+/// An inbound connection of this server, or one that it has dialled to another initial member.
 #[derive(Debug)]
 struct OpenConnection {
     party: RemoteRole,
     since: Time,
+    /// Bytes that wait for the socket.
     waiting: usize,
     /// Nothing is read from the connection until the other end has read its replies.
     paused: bool,
 }
 
-/// Role of the other end of a connection to a server that is no member.
+/// Role of the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RemoteRole {
     /// Unknown: no hello has arrived yet.
@@ -86,7 +86,9 @@ enum RemoteRole {
     Client(UserId),
     /// An initial member, with its place in the list if this server dialled it.
     InitialMember(Option<u64>),
+    /// A member that asks for this server's identity, or admits it.
     Admission,
+    /// The connection is closed after the reply to its hello.
     Leaving,
 }
 
@@ -167,12 +169,11 @@ impl Joining {
         }
     }
 
-    /// Handles a new inbound connection to this server, which is no member.
+    /// Handles a new inbound connection.
     pub fn handle_inbound_connection(&mut self, now: Time, id: ConnectionId, proof: Credential) {
         self.add_connection(now, id, RemoteRole::UnknownPeer(proof));
     }
 
-    /// Records a new connection, and the time at which it began.
     fn add_connection(&mut self, since: Time, id: ConnectionId, party: RemoteRole) {
         self.connections.insert(id, OpenConnection { party, since, waiting: 0, paused: false });
     }
@@ -311,17 +312,18 @@ impl Joining {
         self.actions.push(action);
     }
 
-    /// Answers a client's request for the status or for a new cluster, and refuses any other,
-    /// because this server is no member.
+    /// Answers a client's request for the status or for a new cluster. Refuses all other requests, because this
+    /// server is not a member.
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let reason = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
-            // The status lists the members, and a damaged server does not know who may see them.
+            // The status lists the members. A damaged server has no table of users, so only root may see it.
             (Request::Report(_), _) if self.damage.is_some() && !origin.user.is_root() => {
                 Reason::NotReady
             }
             (Request::Report(sections), _) => {
-                // A removed server still has keys, but cannot tell who is an administrator.
+                // A removed server still has the data of clients, but cannot tell who is an administrator. So the
+                // sections that show such data are left out.
                 let sections = fill!(Sections { top_seconds: 0, inspection: false, ..*sections });
                 let answer = Answer::Report(Box::new(ServerReport::of(self.status(), sections)));
                 let reply = Box::new(Reply { answer, forwarded_to: None });
@@ -338,7 +340,6 @@ impl Joining {
         self.send(Action::reply(origin, Reply { answer, forwarded_to: None }));
     }
 
-    /// Returns the status of this server, which is no member of a cluster.
     fn status(&self) -> NodeStatus {
         let mut status = fill!(NodeStatus {
             address: self.own.address.clone(),
@@ -355,7 +356,7 @@ impl Joining {
             claims: self.claims.iter().cloned().collect()
         });
         if let Some(damage) = &self.damage {
-            // To its operator, it is still the member that the others know.
+            // The status shows a damaged server as the member that its peers still know.
             status.id = Some(damage.me.id);
             status.membership_state = MembershipState::Member;
             status.members = known_members(&damage.membership);
@@ -393,7 +394,7 @@ impl Joining {
         self.close(now, id);
     }
 
-    /// Closes a connection of this server, which is no member.
+    /// Closes a connection, and drops what depends on it. A dialled initial member is dialled again.
     fn close(&mut self, now: Time, id: ConnectionId) {
         let Some(OpenConnection { party, .. }) = self.connections.remove(&id) else { return };
         self.actions.push(Action::Close(id));
@@ -463,8 +464,8 @@ impl Joining {
         self.become_member(cluster, NodeId(place as u64 + 1), initial_members);
     }
 
-    /// Returns `true` if this server can be added to that cluster. It cannot if the servers at the
-    /// addresses of `-c` are members of other clusters only.
+    /// Returns `true` if this server can be added to `cluster`. A former member can only return to its own cluster. A
+    /// new server cannot join if the servers in [`Settings::cluster`] are members of other clusters only.
     #[must_use]
     pub fn may_join(&self, cluster: u128) -> bool {
         if let Some(own) = self.own.cluster {
@@ -485,7 +486,7 @@ impl Joining {
         }
         let is_stale =
             matches!(self.membership_state, MembershipState::Removed { at } if admit.at < at);
-        // Under an earlier id, this server may have given votes that a repair has moved aside.
+        // An earlier id must not be reused: a repair may have moved aside the votes that were given under it.
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
             self.refuse_waiting_init(InitObstacle::Joining);
@@ -493,8 +494,8 @@ impl Joining {
         }
     }
 
-    /// Makes this server a member, also after a restart. The member keeps the address that this
-    /// server was started with, because the operator may have added it by another name.
+    /// Stores this server's identity as a member, and ends this run. The identity has the address that this server
+    /// was started with, because the operator may have added it by another name.
     fn become_member(&mut self, cluster: u128, id: NodeId, initial_members: Vec<InitialMember>) {
         let me = MemberIdentity {
             incarnation: self.own.incarnation,
@@ -520,7 +521,7 @@ impl Joining {
         }
     }
 
-    /// Stops this server, which is no member of a cluster.
+    /// Stops this server at once.
     pub fn stop(&mut self) {
         self.end = Some(End::Stopped);
         self.leave_at = None;
@@ -556,8 +557,7 @@ impl Joining {
         self.leave_at.into_iter().chain(self.dials.next_deadline()).chain([self.report_at]).min()
     }
 
-    /// Returns the reason why this server stopped waiting for a cluster, such as that it became a
-    /// member, once its last actions are taken.
+    /// Returns the reason why this run has ended, once its last actions are taken.
     pub fn take_end(&mut self) -> Option<End> {
         let stays = self.leave_at.is_some() || !self.actions.is_empty();
         self.end.take_if(|_| !stays)
@@ -566,7 +566,7 @@ impl Joining {
     /// Reports what this server waits for, if that has changed since the last report.
     fn report_waiting(&mut self) {
         let notice = match (&self.bootstrap, self.membership_state) {
-            // The servers of a list say themselves what is missing.
+            // This server's list names no other server, so the notice depends on the claims.
             (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
                 self.lone_waiting_notice(bootstrap)
             }
@@ -586,7 +586,7 @@ impl Joining {
         }
     }
 
-    /// Returns what a new server waits for that knows no other server.
+    /// Returns the notice about what a new server waits for if its list names no other server.
     fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
         let address = self.own.address.clone();
         match self.claims.iter().min_by_key(|claim| claim.member.is_none()) {
@@ -608,7 +608,8 @@ impl Joining {
         }
     }
 
-    /// Closes inbound connections whose other end never said hello, or does not hang up.
+    /// Closes inbound connections whose other end has sent no hello in time, or has not closed them after its
+    /// exchange.
     fn close_temporary_connections(&mut self, now: Time) {
         let time_limit = self.settings.idle_connection_timeout();
         let is_late = |connection: &OpenConnection| match connection.party {
@@ -661,8 +662,8 @@ impl Joining {
         self.answer(origin, Answer::Initialized { cluster });
     }
 
-    /// Creates a cluster without a request, once no former peer has dialled in time. After a claim, this run
-    /// creates none, even if that cluster falls silent.
+    /// Creates a cluster without a request if no former peer has dialled by `claims_due`. After a claim, this run
+    /// creates no cluster, even if the claim expires.
     fn continue_creation(&mut self) {
         if !self.creates || self.end.is_some() {
             return;

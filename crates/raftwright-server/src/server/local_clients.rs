@@ -3,9 +3,9 @@
 //! Their operations enter the server like those of a client with a socket: with a client and a user, through
 //! [`Server::handle_request`]. [`ClientCore`] numbers the writes and repeats what was refused.
 //!
-//! A session has a window, so a write that waits for its turn would delay later writes of the same session. A client
-//! therefore borrows a session while it has writes in progress. A session for each connection would cost a log entry
-//! for each.
+//! A session limits its writes in progress, so a write that waits for its turn would delay later writes of the same
+//! session. A session for each connection would avoid that, but cost a log entry for each. So there is a pool of
+//! *lanes*, each a [`ClientCore`] with one session. A client borrows a lane while it has writes in progress.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -20,15 +20,17 @@ use raftwright_protocol::{ClientId, Outcome, Reply, Request, UserId};
 use super::{LOCAL, Server};
 use crate::replica::{Origin, URGENT};
 
-/// Maximum number of lanes. Further clients share them.
+/// Maximum number of lanes. If more clients write at the same time, they share lanes.
 const LANES_MAX: usize = 64;
 
-/// Lanes for the client [`URGENT`], and for all operations that need no session. The others are for writes.
+/// Index of the lane for the client [`URGENT`].
 const URGENT_LANE: usize = 0;
+/// Index of the lane for all operations that need no session.
 const READ_LANE: usize = 1;
+/// Index of the first lane that clients borrow for writes.
 const FIRST_WRITE_LANE: usize = 2;
 
-/// Bit in the number of a relayed request. The other bits are the number of its operation.
+/// Bit that marks the number of a relayed request. The other bits are the number of its operation.
 const RELAYED: u64 = 1 << 63;
 
 /// Milliseconds from which a lane derives the interval of its pings. Each operation has a time limit of its own.
@@ -39,20 +41,20 @@ const LANE_TIMEOUT: u64 = 5000;
 pub struct Operation {
     /// Number of the operation. No number is used twice.
     pub id: OpId,
-    /// What is to be done.
+    /// The operation to carry out.
     pub op: Op,
-    /// Number of the client, for its turns: from 1 to 2^62, or [`URGENT`].
+    /// Number of the client in the fair queue: from 1 to 2^62, or [`URGENT`].
     pub client: u64,
-    /// User whose permissions it needs.
+    /// User whose permissions apply.
     pub user: UserId,
     /// Time limit in milliseconds.
     pub timeout: u64,
     /// `true` if the client may ask for the result of a write after an unknown outcome.
     pub wants_token: bool,
-    /// Number of further reads of the client that share this one.
+    /// Number of further reads of the client that this read also answers.
     pub sharers: u32,
-    /// A client in another process, whose [`Op::Send`] this is. It has its own sessions, time limit and retries. So the
-    /// request is sent once, and any reply is a success.
+    /// Set if this is an [`Op::Send`] on behalf of a client in another process. That client has its own sessions,
+    /// time limit and retries. So the request is sent once, and any reply counts as a success.
     pub relayed_for: Option<ClientId>,
 }
 
@@ -64,16 +66,17 @@ pub struct LocalClients<T> {
     owner: ClientId,
     random: Random,
     lanes: Vec<ClientCore>,
-    /// Lane of each client with writes in progress, and their number.
+    /// For each client with writes in progress: its lane, and the number of these writes.
     writers: BTreeMap<u64, (usize, usize)>,
     open: BTreeMap<OpId, Open<T>>,
     relayed: BTreeMap<OpId, (T, Origin)>,
     outputs: Vec<Output>,
-    /// Requests for the server. `None` withdraws one.
+    /// Requests for the server. `None` withdraws the earlier request with that origin.
     requests: Vec<(Origin, Option<Request>)>,
     done: Vec<(T, Result<Success, ClientError>)>,
 }
 
+/// An operation in progress on a lane.
 #[derive(Debug)]
 struct Open<T> {
     token: T,
@@ -83,7 +86,8 @@ struct Open<T> {
 }
 
 impl<T> LocalClients<T> {
-    /// Creates the clients of the server at `address`. `secret` must be random: it owns their sessions.
+    /// Creates the clients of the server at `address`. `secret` must be random: it identifies the owner of their
+    /// sessions.
     #[must_use]
     pub fn new(address: String, secret: u128, seed: u64) -> Self {
         let mut clients = Self {
@@ -129,7 +133,7 @@ impl<T> LocalClients<T> {
         }
     }
 
-    /// Ends an operation whose caller has gone. It is not carried out if it still waits for its turn.
+    /// Cancels an operation whose caller has gone. It is not carried out if it still waits for its turn.
     pub fn cancel(&mut self, now: Time, id: OpId) {
         if let Some((_, origin)) = self.relayed.remove(&id) {
             self.requests.push((origin, None));
@@ -151,7 +155,8 @@ impl<T> LocalClients<T> {
         self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
     }
 
-    /// Repeats the open requests, because a new server does not know them.
+    /// Repeats the open requests after a new run of the server has begun, because that run does not know them.
+    /// Relayed requests fail with an unknown outcome instead.
     pub fn handle_new_server(&mut self, now: Time) {
         self.requests.clear();
         for (token, _) in mem::take(&mut self.relayed).into_values() {
@@ -161,7 +166,8 @@ impl<T> LocalClients<T> {
         self.in_busy_lanes(now, |core, out| core.disconnected(now, out));
     }
 
-    /// Repeats the refused requests at once, because the cluster time is about to run again.
+    /// Repeats the refused requests at once. The cluster time runs again under the new leader, so a lease renewal
+    /// must not wait for its backoff.
     pub fn handle_new_leader(&mut self, now: Time) {
         self.in_busy_lanes(now, |core, out| core.retry_now(now, out));
     }
@@ -178,7 +184,7 @@ impl<T> LocalClients<T> {
         !self.requests.is_empty()
     }
 
-    /// Returns the origins of the requests that the server has not got yet, for checkers.
+    /// Returns the origins of the requests that were not passed to the server yet, for the simulator's checks.
     pub fn unsent_requests(&self) -> impl Iterator<Item = &Origin> {
         self.requests.iter().filter_map(|(origin, request)| request.as_ref().and(Some(origin)))
     }
@@ -219,7 +225,7 @@ impl<T> LocalClients<T> {
         }));
     }
 
-    /// Returns the lane for another write of a client: the one that it has, or else the one with the least work.
+    /// Returns the lane for another write of a client: the lane that it has borrowed, or else the least busy one.
     fn borrow_lane(&mut self, client: u64) -> usize {
         if let Some((lane, writes)) = self.writers.get_mut(&client) {
             *writes += 1;
@@ -243,7 +249,8 @@ impl<T> LocalClients<T> {
         }
     }
 
-    /// Calls the logic of a lane, and carries out its outputs. The server is always reachable.
+    /// Calls `act` with the [`ClientCore`] of a lane, and carries out its outputs. Dials and pings succeed at once,
+    /// because the server is in this process.
     fn in_lane(
         &mut self,
         now: Time,
@@ -272,7 +279,7 @@ impl<T> LocalClients<T> {
     }
 
     fn send(&mut self, request: u64, body: Request, op: Option<OpId>) {
-        // Sessions belong to this process, whoever writes in them.
+        // A request without an operation, such as a registration, is sent as this process, which owns all sessions.
         let mut own = self.origin();
         let open = op.and_then(|op| self.open.get_mut(&op));
         let origin = open.map_or(&mut own, |open| &mut open.origin);

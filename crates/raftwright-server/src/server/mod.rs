@@ -46,10 +46,10 @@ pub struct Settings {
     pub address: Address,
     /// Address at which the server listens, if it differs from `address`.
     pub bind: Option<Address>,
-    /// Initial members as given with `-c`; empty for a server that waits to be added. See
-    /// [`Self::needs_init`] for a list of one.
+    /// Addresses of the initial members; empty for a server that waits to be added. See [`Self::needs_init`] for a
+    /// list of one.
     pub cluster: Vec<Address>,
-    /// What the operator says about the cluster of these initial members.
+    /// Whether the cluster of these initial members is new or exists already, if the operator has said so.
     pub cluster_state: Option<ClusterState>,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
@@ -60,15 +60,16 @@ pub struct Settings {
     /// `true` if the operator says that the member of this data directory has moved to `address`.
     /// Other members may have moved too, so they are also looked for at the addresses in `cluster`.
     pub moved: bool,
-    /// Data that this server tells each member that it connects with.
+    /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
 }
 
 /// What a server with an empty data directory is to do with its list of initial members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// Create the cluster without a request, even alone and reachable. Such a server first listens for the members of
-    /// a former cluster, for three election timeouts or more. It stops serving if one of them dials it later.
+    /// Create the cluster without a request, even if this server is its only member and other machines can reach it.
+    /// Such a server first listens for the members of a former cluster, for three election timeouts or more. It stops
+    /// serving if one of them dials it later.
     New,
     /// Create no cluster, but join that of the other servers in the list, when it is invited or added.
     Existing,
@@ -83,7 +84,7 @@ pub enum End {
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
-    /// The server does not fit the cluster that it was to found; the text says why.
+    /// The server's settings conflict with those of another initial member; the text says how.
     Mismatch(String),
     /// The files of the member are damaged; the text says where.
     Damaged(String),
@@ -97,14 +98,14 @@ pub enum Next {
     /// The server ends normally. The state of a removed member must be written into the data
     /// directory first.
     Stop(Option<Box<NodeState>>),
-    /// The server must end, because it does not fit the cluster that it was to found.
+    /// The server must end, because its settings conflict with those of another initial member.
     Mismatch(String),
     /// The server must end: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
     /// The server must end: its files are damaged, and it has no peer that could repair it.
     Damaged(String),
-    /// The member has found this damage in its log. The next run waits for a repair, and the one after it takes over
-    /// the state machine.
+    /// The member has found this damage in its log. The next run waits for a repair, and the run after that takes
+    /// over the state machine.
     Repair(String, Box<Machine>),
     /// Another run begins, according to the data directory. If a member was removed, its new state
     /// must be written there first. The next run takes over the state machine that its log built.
@@ -126,9 +127,9 @@ impl Settings {
     /// it creates its cluster: it is the only initial member, other machines can reach it, and
     /// there is no [`ClusterState`].
     ///
-    /// Such a server cannot tell its first start from one after the loss of its disk, and no other
-    /// initial member can tell it. Its cluster may have grown, and still run on other machines. A
-    /// server on loopback has never had a peer there.
+    /// Such a server cannot tell its first start from a start after the loss of its disk, and has no other initial
+    /// member to ask. Its former cluster may have grown, and still run on other machines. A server on loopback is
+    /// exempt, because it has never had a peer on another machine.
     #[must_use]
     pub fn needs_init(&self) -> bool {
         self.is_alone_and_reachable() && self.cluster_state.is_none()
@@ -143,7 +144,8 @@ impl Settings {
         matches!(&self.cluster[..], [only] if only.is_same_address(&self.address))
     }
 
-    /// Returns the list with which a new server begins its bootstrap. Without its own address, it forms no cluster.
+    /// Returns the list with which a new server begins its bootstrap. The server's own address is left out if it must
+    /// wait, because a server that is not in its list forms no cluster.
     fn bootstrap_list(&self) -> Vec<String> {
         let joins = self.cluster_state == Some(ClusterState::Existing);
         let waits = joins || self.is_alone_and_reachable();
@@ -196,10 +198,11 @@ impl Settings {
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
-        // A restored directory has joined nobody.
+        // A server that has joined an existing cluster has another list than its initial members. A restored
+        // directory has not joined, so it is warned.
         let joins =
             self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
-        // A program may name only itself whenever it has no join token.
+        // A program without a join token may always list only its own address. That needs no warning.
         let names_others = self.cluster.iter().any(|other| !other.is_same_address(&self.address));
         let ignored = (names_others && !is_same && !joins).then(|| {
             Notice::Warning(format!(
@@ -212,8 +215,8 @@ impl Settings {
     }
 }
 
-/// Lets [`UserId::PEER`] ask only for the status, which has no data of clients. Members show each other's state.
-/// Other users' requests pass unchanged.
+/// Restricts [`UserId::PEER`] to the status, which has no data of clients and which members fetch from each other.
+/// Requests of other users pass unchanged.
 fn limit_request_of_peer(
     origin: Origin,
     request: Request,

@@ -113,7 +113,8 @@ impl SessionClass {
         for body in image {
             let id = body.id;
             let session = ClientSession::from_image(body)?;
-            // Each entry uses one session at most, and a session begins at the index that is its id.
+            // Each entry uses at most one session, so `last_use` is unique. A session's id is the index of its
+            // registration, so no use precedes it.
             let is_repeated =
                 class.sessions.contains_key(&id) || class.by_use.contains_key(&session.last_use);
             if is_repeated || session.last_use < Index(id) {

@@ -7,11 +7,11 @@
 //! them. A repeated write gets the first answer and is not applied again. Concurrent requests may
 //! be applied in any order.
 //!
-//! The number of sessions and the bytes of their answers are limited. Above a limit, whole sessions
-//! are removed, the least recently used by log index first. So a session either keeps all answers
-//! that it must keep, or is *expired* and applies nothing any more. For the limit of bytes, only
-//! sessions with at least the average bytes expire, even if one exceeds it alone. One-shot sessions (a command typed into a shell) have limits
-//! of their own, so that a loop in a script cannot expire the session of a long-lived client.
+//! The number of sessions and the bytes of their answers are limited. Above a limit, whole sessions are removed, the
+//! least recently used by log index first. So a session either keeps all answers that it must keep, or is *expired*
+//! and applies nothing any more. For the limit of bytes, only sessions with at least the average number of bytes
+//! expire. A session that exceeds the limit by itself expires too. One-shot sessions (a command typed into a shell)
+//! have limits of their own, so that a loop in a script cannot expire the session of a long-lived client.
 //!
 //! Only the client that registered a session can use it.
 //! A client generates a random secret and sends it in the hello of each connection. Members store
@@ -93,8 +93,8 @@ pub enum Admission {
 struct SessionClass {
     limits: Limits,
     sessions: BTreeMap<u64, ClientSession>,
-    /// Sessions by the index of one of their uses. The index is updated only when the entry is the
-    /// oldest, so most uses cost nothing here.
+    /// Sessions by the index of one of their uses, for LRU expiry. A key is updated only when `expire_oldest` reaches
+    /// it, so most uses cost nothing here.
     by_use: BTreeMap<Index, u64>,
     answer_bytes: u64,
 }
@@ -263,8 +263,8 @@ impl SessionClass {
         }
     }
 
-    /// Removes sessions until the answers are within their limit. Small sessions stay, so that a client with large
-    /// answers cannot end those of the others.
+    /// Removes sessions until the answers are within their limit. Sessions below the average size stay, so that a
+    /// client with large answers cannot expire the sessions of other clients.
     fn expire_large_sessions(&mut self) {
         while self.answer_bytes > self.limits.answer_bytes_max {
             let average = self.answer_bytes.div_ceil(self.sessions.len().max(1) as u64);
@@ -325,8 +325,8 @@ impl ClientSession {
     }
 }
 
-/// Compares only the state that is equal on all replicas. `by_use` depends on the time at which the
-/// process started.
+/// Compares only the state that is equal on all replicas. `by_use` is left out, because it is rebuilt when a snapshot
+/// is restored.
 impl PartialEq for SessionClass {
     fn eq(&self, other: &Self) -> bool {
         let Self { limits, sessions, by_use: _, answer_bytes } = self;

@@ -44,7 +44,8 @@ impl Sessions {
             return Ok(WriteResult::Withdrawn { at: *at });
         }
 
-        // It may be beyond the window: the write that would have moved the window may be the lost one.
+        // The sequence number may be beyond the window, because the lost write may be the one that would have
+        // advanced the window.
         session.withdrawn.insert(sequence, at);
         session.answer_bytes += ANSWER_OVERHEAD_BYTES;
         class.answer_bytes += ANSWER_OVERHEAD_BYTES;

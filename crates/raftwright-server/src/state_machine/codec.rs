@@ -81,8 +81,8 @@ impl Codec for () {
     }
 }
 
-/// Encodes a value as JSON, for [`json_codec`](crate::json_codec). A value that cannot be encoded, such as
-/// a map whose keys are no strings, gives no bytes, and so an invalid command.
+/// Encodes a value as JSON, for [`json_codec`](crate::json_codec). A value that cannot be encoded, such as a map
+/// whose keys are not strings, gives empty bytes, and so an invalid command.
 #[cfg(feature = "serde")]
 pub fn to_json<T: serde::Serialize>(value: &T) -> Bytes {
     serde_json::to_vec(value).unwrap_or_default().into()

@@ -7,7 +7,8 @@ use raftwright_protocol::users::{Access, Permissions, Scope};
 
 use super::{Codec, StateMachine};
 
-/// Lets the leader refuse commands for lack of room, and weigh costly ones. Without it, all are admitted and equal.
+/// Lets the leader refuse commands for lack of room, and weigh costly ones. Without this trait, all commands are
+/// admitted, and only their size counts.
 pub trait Admission: StateMachine {
     /// Checks that the command may be appended to the log now. Only the leader calls this; on `Err`
     /// the client receives the reason, and nothing is appended. Limits that depend on one member, such
@@ -36,8 +37,8 @@ pub trait Admission: StateMachine {
         Vec::new()
     }
 
-    /// Returns `true` if the time to apply an encoded command may be long, depending on the state. This is
-    /// asked instead of [`Self::cost`] while the state is in use. Must be fast.
+    /// Returns `true` if an encoded command may take long to apply, depending on the state. This is called instead of
+    /// [`Self::cost`] while a job uses the state. Must be fast.
     fn may_be_costly(command: &Bytes) -> bool {
         let _ = command;
         false
@@ -56,11 +57,11 @@ pub trait Admission: StateMachine {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NotAdmitted {
-    /// The state has no room for it.
+    /// The state has no room for the command.
     Full(String),
     /// The state may or may not have room: it depends on commands that are not applied yet.
     Undecided(String),
-    /// The bytes are no command of this machine.
+    /// The bytes are not a valid command of this state machine.
     Invalid(String),
 }
 
@@ -86,7 +87,7 @@ pub trait Authorization: StateMachine {
 pub trait Queries: StateMachine {
     /// Question that a client sends.
     type Query: Codec;
-    /// Answer to it. Bytes that are no query get an empty answer.
+    /// Answer to a query. Bytes that are not a valid query get an empty answer.
     type Answer: Codec;
 
     /// Answers a query. An error in the query is an answer, too.
@@ -107,7 +108,7 @@ pub trait Queries: StateMachine {
     }
 }
 
-/// Work that no client asks for.
+/// Background work of a state machine, which no client requests.
 pub trait Maintenance: StateMachine {
     /// Returns a command that the leader proposes by itself at this cluster time, such as a compaction. The
     /// decision may depend on the settings of one member. The leader asks again when the command is applied, and
@@ -117,15 +118,17 @@ pub trait Maintenance: StateMachine {
         None
     }
 
-    /// Does a short slice of work that leaves the replicated state as it is, such as freeing memory. It is
-    /// called after other work, and several times a second while it returns `true`, unless the program reads the state.
+    /// Does a short slice of work that does not change the replicated state, such as freeing memory. Returns `true`
+    /// if more work is left. It is called after other work, and several times a second while it returns `true`. A
+    /// call is skipped while the program reads the state.
     fn reclaim(&mut self) -> bool {
         false
     }
 }
 
 /// The optional traits that a state machine uses, as in `Extensions::NONE.with_queries()`.
-// Rust cannot ask if a type implements a trait. So this is a table of their functions, which begins with the defaults.
+// Rust cannot test whether a type implements a trait. So this is a table of the traits' functions, which starts with
+// the defaults.
 #[derive(derive_more::Debug)]
 #[debug("Extensions")]
 #[must_use]

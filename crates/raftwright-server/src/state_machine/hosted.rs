@@ -1,4 +1,4 @@
-//! A state machine in use.
+//! [`Hosted`] wraps a [`StateMachine`] for the replica: it decodes commands, and shares the state with the program.
 
 use std::any::Any;
 use std::io::{self, Read};
@@ -16,14 +16,13 @@ use crate::users::Users;
 /// Reason why a committed command was not applied. This member must not skip it.
 #[derive(Debug)]
 pub enum NotApplied {
-    /// The bytes are no command of this version of the state machine.
+    /// The bytes are not a command of this version of the state machine.
     Unknown,
     /// The state machine returned this error.
     Failed(io::Error),
 }
 
-/// A state machine without its types, as the replica uses it. See [`StateMachine`] for the meaning of
-/// each function.
+/// A type-erased state machine, as the replica uses it. See [`StateMachine`] for the meaning of each function.
 pub trait DynStateMachine: Send {
     /// Returns the name of the state machine.
     fn name(&self) -> &'static str;
@@ -44,10 +43,11 @@ pub trait DynStateMachine: Send {
     /// Any error of the state machine.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
 
-    /// Returns the command that the leader proposes by itself, if `version` of the commands has it.
+    /// Returns the command that the leader proposes by itself, unless it needs a newer version of the commands than
+    /// `version`.
     fn leader_proposal(&self, time_ms: u64, version: u32) -> Option<Bytes>;
 
-    /// Does a slice of local work. Returns `true` if more is left.
+    /// Does a slice of [`Maintenance::reclaim`](super::Maintenance::reclaim). Returns `true` if more work is left.
     fn reclaim(&mut self) -> bool;
 
     /// Bumps the revision of a restored state. From then on, the program may read it.
@@ -126,16 +126,16 @@ pub trait DynStateMachine: Send {
     /// Returns a state machine into which a snapshot can be restored: an empty one, or the same one if it is on disk.
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
-    /// Makes this the state machine that the program reads, with these users. A server has several in turn,
-    /// because each snapshot is restored into an empty one. If `is_hidden`, the program cannot read it before
-    /// [`Self::bump_revision`] or the next call.
+    /// Makes this the state machine that the program reads, with these users. The current one changes over time,
+    /// because each snapshot is restored into a new state machine. If `is_hidden`, the program cannot read the state
+    /// before [`Self::bump_revision`] or the next call.
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool);
 
-    /// Tells the program that the users have changed, if it reads this state machine.
+    /// Publishes changed users to the program, if this is still the current state machine.
     fn set_users(&self, users: &Arc<Users>);
 }
 
-/// A state machine in use.
+/// A [`StateMachine`] that a server runs, behind a lock that lets the program read it.
 #[derive(derive_more::Debug)]
 #[debug("Hosted")]
 pub struct Hosted<M> {
@@ -144,7 +144,7 @@ pub struct Hosted<M> {
     home: Arc<Home<M>>,
 }
 
-/// The place where a state machine keeps its state, with the functions that only this kind has.
+/// Where a state machine keeps its state, with the functions that only this kind of state machine has.
 enum Home<M> {
     Memory(Box<dyn Fn() -> M + Send + Sync>),
     Disk {
@@ -158,7 +158,7 @@ enum Home<M> {
 #[debug("StateView")]
 pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 
-/// What the program reads.
+/// The state and the users that the program currently reads.
 struct Current<M> {
     /// `None` after [`StateView::close`].
     state: Option<Arc<StateLock<M>>>,
@@ -218,20 +218,19 @@ impl<M> Hosted<M> {
 }
 
 impl<M> StateView<M> {
-    /// Reads the current state, unless the state machine is at work, has failed, or is not ready to be read.
-    /// Then `read` is returned.
+    /// Calls `read` with the current state, without waiting.
     ///
     /// # Errors
-    /// The function `read`, which was not called.
+    /// Returns `read`, uncalled, if the state is being changed, has failed, or is not ready to be read.
     pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
         let Some(current) = lock(&self.0).state.clone() else { return Err(read) };
         let Some(state) = current.try_read_unless_hidden() else { return Err(read) };
         Ok(read(&state))
     }
 
-    /// Gives up the state of a server that has ended, in all clones of this view.
+    /// Releases the state of a server that has ended, in all clones of this view.
     pub fn close(&self) {
-        // The state is dropped without the lock.
+        // The binding makes the state drop after the mutex is unlocked.
         let _state = lock(&self.0).state.take();
     }
 
@@ -248,7 +247,7 @@ impl<M> Clone for StateView<M> {
     }
 }
 
-/// Locks the mutex, even after a panic: nothing in it can be half changed.
+/// Locks the mutex, even if it is poisoned: a panic cannot leave its contents partly changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -294,7 +293,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn reclaim(&mut self) -> bool {
-        // This follows every job, also one that only lets a read begin. So it must not wait for other reads.
+        // This runs after every job, even a job that only lets a read begin. So it must not wait for other readers.
         self.state.try_write().is_none_or(|mut state| M::EXTENSIONS.reclaim(&mut state))
     }
 
@@ -409,7 +408,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn set_users(&self, users: &Arc<Users>) {
         let mut current = lock(&self.view.0);
-        // Another state machine may have taken the place of this one while it was at work.
+        // A snapshot may have replaced this state machine during its job.
         if current.state.as_ref().is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             current.users = Arc::clone(users);
         }

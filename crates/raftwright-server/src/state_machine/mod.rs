@@ -1,8 +1,7 @@
 //! The interface of replicated state machines.
 //!
-//! [`StateMachine`] is the interface that programs implement. [`Hosted`] is a state machine in use: it
-//! decodes commands, and lets the program read the state. The replica sees it as a
-//! [`DynStateMachine`], without its types.
+//! [`StateMachine`] is the interface that programs implement. [`Hosted`] wraps one for a server: it decodes commands,
+//! and lets the program read the state. The replica sees it as a type-erased [`DynStateMachine`].
 //!
 //! **Invariant:** `apply` is deterministic. It receives every committed command exactly once and in
 //! the same order on every member. It must not depend on a clock or on randomness. Two members that
@@ -57,8 +56,8 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 /// }
 /// ```
 ///
-/// The functions that take `&self` run beside the reads of the program. Those that must be fast must not wait for
-/// a lock that a read may hold.
+/// The functions that take `&self` run concurrently with the reads of the program. Those that must be fast must not
+/// wait for a lock that a read may hold.
 pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
     /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
@@ -124,8 +123,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Moves the numbers that clients keep, such as revisions and fencing tokens, above all that they may have
-    /// seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
+    /// Raises the numbers that clients keep, such as revisions and fencing tokens, above every value that a client
+    /// may have seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
     ///
     /// All members of the new cluster call this once, before any command and any read, with the date of the
     /// first leader in milliseconds since 1970. That date may be wrong.
@@ -182,9 +181,9 @@ impl<'a, C> Entry<'a, C> {
     }
 }
 
-/// Lines that a state machine writes to the output of its server when it applies a command. A node
-/// passes them to its function for lines; without one they are dropped. No line is repeated when the
-/// server applies the command again after a restart. After a crash, the last lines may be missing.
+/// Lines that a state machine writes to the output of its server when it applies a command. A node passes them to its
+/// callback for lines, or drops them if it has none. No line is repeated when the server applies the command again
+/// after a restart. After a crash, the last lines may be missing.
 #[derive(Debug, Default)]
 pub struct Output {
     is_wanted: bool,

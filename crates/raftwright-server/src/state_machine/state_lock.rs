@@ -9,7 +9,7 @@ pub(super) struct StateLock<M> {
     state: RwLock<M>,
     /// A writer waits. `RwLock` alone lets new readers in while it wakes the writer, so they could starve it.
     is_wanted: AtomicBool,
-    /// The program must not read the state: it is not loaded, awaits a bump of its revision, has diverged, or has failed.
+    /// The program must not read the state: it is not loaded, awaits a revision bump, has diverged, or has failed.
     is_hidden: AtomicBool,
 }
 
@@ -24,18 +24,21 @@ impl<M> StateLock<M> {
         self.is_hidden.store(is_hidden, Ordering::Release);
     }
 
-    /// Reads for the program. The flag is checked under the lock, so no change that follows its setting is seen.
+    /// Locks the state for a read by the program, unless it is hidden. The flag is checked under the lock, so the
+    /// program sees no change that was made after the flag was set.
     pub(super) fn try_read_unless_hidden(&self) -> Option<RwLockReadGuard<'_, M>> {
         self.try_read().filter(|_| !self.is_hidden.load(Ordering::Acquire))
     }
 
-    /// Changes the state. An error hides it, because it may have half of a command, or have lost earlier ones.
+    /// Changes the state. An error hides the state from the program, because it may contain part of a command, or
+    /// have lost earlier commands.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut M) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.write();
         change(&mut state).inspect_err(|_| self.set_hidden(true))
     }
 
-    /// Waits for the readers that have begun. The program cannot begin another read meanwhile.
+    /// Locks the state for writing, after the current readers have finished. The program cannot begin a read
+    /// meanwhile.
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, M> {
         self.is_wanted.store(true, Ordering::Relaxed);
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
@@ -43,7 +46,7 @@ impl<M> StateLock<M> {
         state
     }
 
-    /// Locks the state for work that can be left for later, unless it is read.
+    /// Locks the state for work that can be postponed. Returns `None` if a reader has the lock.
     pub(super) fn try_write(&self) -> Option<RwLockWriteGuard<'_, M>> {
         match self.state.try_write() {
             Ok(state) => Some(state),
@@ -52,12 +55,13 @@ impl<M> StateLock<M> {
         }
     }
 
-    /// Reads for the job. This never waits, because nobody else writes.
+    /// Locks the state for a read by the job. This never waits, because the job is the only writer.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, M> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads for the program or for consensus, unless the state is being changed, or a writer waits.
+    /// Locks the state for a read by the program or the consensus thread. Returns `None` if the state is being
+    /// changed, or a writer waits.
     pub(super) fn try_read(&self) -> Option<RwLockReadGuard<'_, M>> {
         if self.is_wanted.load(Ordering::Relaxed) {
             return None;

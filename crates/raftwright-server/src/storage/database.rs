@@ -1,7 +1,8 @@
-//! The start of a [state machine on disk](crate::DiskStateMachine): its database must belong to the log.
+//! Loading of the state when a member starts. The database of a [state machine on disk](crate::DiskStateMachine) must
+//! match the log.
 //!
-//! The database is used as it is, unless a snapshot file is newer. That is a leader's snapshot whose installation was
-//! interrupted, or the first snapshot of a restored or recovered cluster.
+//! The database is used as it is, unless a snapshot file is newer. Such a file is a leader's snapshot whose
+//! installation was interrupted, or the first snapshot of a restored or recovered cluster.
 
 use std::io;
 
@@ -57,28 +58,28 @@ impl LoadError {
 /// The way in which a database does not belong to a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The directory has never been that of a member.
+    /// The data directory is new, and the database is not.
     #[error("the database has the state of a cluster, and the data directory is new")]
     NewDirectory,
-    /// The database is of the first cluster, and the directory of the second.
+    /// The database and the data directory belong to different clusters, in this order.
     #[error("the database belongs to cluster {0:032x}, and the data directory to {1:032x}")]
     OtherCluster(u128, u128),
-    /// The database has this entry, and the log ends before it, at that index.
+    /// The database has this entry, but the log ends earlier, at this index.
     #[error("the database is ahead of the log: it has entry {0}, and the log ends at index {1}")]
     Ahead(LogId, Index),
-    /// The database ends at this entry, and the log begins after that later one.
+    /// The database ends at the first entry, but the log begins after the second, later one.
     #[error("the database is behind the log: it ends at entry {0}, and the log begins after {1}")]
     Behind(LogId, LogId),
     /// The database has no checkpoint, and the log begins after this entry.
     #[error("the database is empty, and the log begins after entry {0}")]
     Empty(LogId),
-    /// The log has another entry at the place of this one.
+    /// The database ends at this entry, but the log has another term at its index.
     #[error("the database ends at entry {0}, and the log has another entry there")]
     OtherHistory(LogId),
 }
 
-/// Tells a data directory whether a database stands for the compacted part of its log. Must be called before the
-/// log is opened.
+/// Tells a data directory whether a database takes the place of the snapshot for the compacted log. Must be called
+/// before the log is opened.
 ///
 /// # Errors
 /// The directory is new, and the database is not.
@@ -94,7 +95,7 @@ pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), Lo
 /// Returns notices about newer snapshots that cannot be used.
 ///
 /// # Errors
-/// Neither reaches the beginning of the log, or the database does not belong to it.
+/// Neither the database nor a snapshot reaches the beginning of the log, or the database does not belong to the log.
 pub fn load_state(
     log: &RecoveredLog,
     snapshots: &Snapshots,
@@ -136,7 +137,7 @@ pub(super) fn load(
 
     let at = machine.database.map_or_else(LogId::default, |database| database.at);
     if let Err(mismatch) = check_fit(at, log) {
-        // The file that the log depends on is the cause, and may be readable at the next start.
+        // An unusable snapshot file is the real cause, so it is reported. It may be readable at the next start.
         return Err(faults.into_iter().next().map_or(mismatch.into(), LoadError::Snapshot));
     }
     machine.refresh();
@@ -171,8 +172,8 @@ fn is_superseded(
     Ok(decode_superseded(&own)? == Some(checkpoint.hash))
 }
 
-/// Returns the newest intact snapshot beyond the state machine, with a machine that lacks only its state. It is
-/// verified first, because a restore that has begun cannot be undone here.
+/// Returns the newest intact snapshot beyond the applied index, with a machine that has everything of it but the
+/// state machine's data. The file is verified first, because a restore into the database cannot be undone.
 fn newer_snapshot(
     log: &RecoveredLog,
     snapshots: &Snapshots,

@@ -8,8 +8,9 @@ use raftwright_log::{Layout, Write, WriteError};
 
 use crate::replica::Compaction;
 
-/// Returns the milliseconds without a write after which the last commit is attested. The next write would do that for
-/// free. Only without trailers is there a hurry, because nothing else tells damage from a torn write.
+/// Returns the milliseconds without a write after which the last commit is *attested*: a further block records that
+/// it was synced. The next write would record that too. The delay is short without sector trailers, because nothing
+/// else then tells damage from a torn write.
 const fn attest_after(layout: Layout) -> u64 {
     match layout {
         Layout::Plain => 100,
@@ -47,7 +48,8 @@ pub enum Task {
     /// Write the batch and sync it, then call [`GroupCommit::handle_written`] and clear the batch, or call
     /// [`GroupCommit::handle_failure`] and keep it.
     Write,
-    /// Attest the last commit; call [`GroupCommit::handle_failure`] if that fails.
+    /// Write a block that records that the last commit was synced. Call [`GroupCommit::handle_failure`] if that
+    /// fails.
     Attest,
     /// Wait until something is queued, or until this time.
     Wait(Option<Time>),

@@ -1,15 +1,15 @@
-//! Creation of a new cluster from the data of another one: from a saved snapshot, or from
-//! everything that the last survivor of a cluster has.
+//! Creation of a new cluster from the data of another one: from a saved snapshot, or from the data directory of a
+//! surviving member.
 //!
 //! The new cluster has another id and other incarnations, because its members must never connect to
 //! those of the old one: after the copy was made, the old cluster may have committed other entries.
 //! Index and term continue from the copy. The only exception is a term too high to result from
 //! elections: it would leave no terms for the new cluster.
 //!
-//! Clients may have seen revisions that the copy lacks. The members are created independently, and must
-//! agree on a higher one. So the first snapshot only says that the state awaits a bump. The first leader
-//! commits its date, and each member passes that to [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
-//! Until then, the state answers no read.
+//! Clients may have seen revisions that the copy lacks. The members are created independently, and must agree on a
+//! higher revision. So the first snapshot only says that the state awaits a bump. The first leader commits its date,
+//! and each member passes that to [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). Until then,
+//! the state answers no read.
 //!
 //! All functions here require that no server runs in the directory.
 
@@ -32,7 +32,7 @@ use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
 
-/// Domain of this hash: separates it from other hashes, and from other versions of itself.
+/// Prefix of the hashed bytes. It keeps this hash distinct from other hashes, and from other versions of this one.
 const INCARNATION_DOMAIN: &[u8] = b"raft restored incarnation, version 1\0";
 
 /// Highest term in which a new cluster begins. New members, which begin in term 0, still accept it.
@@ -45,7 +45,7 @@ pub struct InitialMembers {
     revisions: Revisions,
 }
 
-/// Identifies the state with which a new cluster begins. Members that differ in it would diverge, so they get
+/// Identifies the state with which a new cluster begins. Members with different origins would diverge, so they get
 /// different cluster ids, and refuse each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
@@ -62,9 +62,9 @@ pub struct Origin {
 /// Revisions with which a new cluster continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Revisions {
-    /// Much higher ones than in the data, because clients may have seen writes that it lacks.
+    /// Much higher revisions than in the data, because clients may have seen writes that the data lacks.
     Bump,
-    /// Those in the data. This is right only if it has all writes of the old cluster.
+    /// The revisions in the data. This is correct only if the data has all writes of the old cluster.
     Keep,
 }
 
@@ -109,9 +109,9 @@ pub enum RecoveryError {
 }
 
 impl InitialMembers {
-    /// Computes the initial members at these addresses. Each of them can do this on its own
-    /// machine: the same origin and the same `word` give the same cluster everywhere. The word must
-    /// not have been used for this before. Returns `None` if `own` is not among the addresses.
+    /// Computes the initial members at these addresses. Each member can do this on its own machine: the same origin
+    /// and the same `word`, which the operator chooses, give the same cluster everywhere. The word must not have been
+    /// used before. Returns `None` if `own` is not among the addresses.
     #[must_use]
     pub fn of(own: &str, addresses: &[String], word: &str, origin: &Origin) -> Option<Self> {
         let mut addresses = addresses.to_vec();
@@ -191,9 +191,9 @@ pub fn create_member_directory(
 ) -> Result<(), RecoveryError> {
     let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
 
-    // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
+    // A start ignores a snapshot at index 0. So a survivor with an empty log writes its snapshot at index 1.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
-    // A term that no elections can have reached would leave none for the new cluster.
+    // A term above `TERM_MAX` cannot result from elections, and would leave no terms for the new cluster.
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
 

@@ -1,4 +1,4 @@
-//! The repair of a member whose log or snapshots are damaged. It is a replacement by the same server.
+//! The repair of a member whose log or snapshots are damaged. The same server replaces the member, under a new id.
 //!
 //! 1. The server changes nothing, and refuses its peers with its [former id](raftwright_protocol::hello::PeerIdentity).
 //! 2. The leader adds it as a learner with a new id. That commits only if the others are a healthy majority.
@@ -18,7 +18,7 @@ use crate::replica::{Machine, initial_membership, outvoted_at};
 use crate::storage::database::LoadError;
 use crate::storage::snapshots;
 
-/// Number of repairs after which a server gives up on its disk, until an operator removes their damaged files.
+/// Number of repairs after which a server refuses another one, until an operator removes the damaged files.
 const REPAIRS_MAX: usize = 3;
 
 /// A member that cannot use its files, and may be repaired.
@@ -36,15 +36,15 @@ pub struct Damage {
 /// Reason why a damaged member is not repaired.
 #[derive(Debug, Error)]
 pub enum NoRepair {
-    /// Its files may have the only copy of acknowledged writes.
+    /// The member has diverged at this index. Its files may have the only copy of acknowledged writes.
     #[error("it is not repaired, because a leader has contradicted its committed entry {0}")]
     Diverged(Index),
-    /// A repair would keep its database, and forget that it is wrong.
+    /// The member was outvoted at this index. A repair would keep its wrong database, and discard the record of that.
     #[error(
         "it is not repaired, because a majority had another state than its database at index {0}"
     )]
     Outvoted(Index),
-    /// Damage keeps coming.
+    /// The member was repaired this many times already, so its disk is probably failing.
     #[error(
         "it is not repaired, because that was done {0} times already; replace the disk, or move the \
          directories damaged-* out of the data directory"
@@ -81,8 +81,9 @@ impl Damage {
     }
 }
 
-/// Lets the empty log of a repaired member begin after the state that it still has: in its database, or in memory
-/// if the damage was found while it ran. So a repair never takes a state back. Does nothing to any other log.
+/// Makes the empty log of a repaired member begin after the state that the member still has: in its database, or in
+/// memory if the damage was found while it ran. So a repair never rolls the state back. Does nothing to any other
+/// log.
 ///
 /// # Errors
 /// The disk or the state machine has failed.

@@ -63,8 +63,8 @@ pub enum SnapshotJob {
     /// Stops receiving. The received bytes stay on disk, and are used if the same snapshot is sent
     /// again.
     Abandon,
-    /// Removes old snapshots, because the log now durably starts from this one. One older snapshot
-    /// is kept. Also frees the state that this one has replaced.
+    /// Removes old snapshots, because the log now durably starts from this snapshot. One older snapshot is kept. Also
+    /// drops the state machine that this snapshot has replaced.
     Prune(LogId, Option<Box<Machine>>),
     /// Removes the snapshots up to this index, which the database has reached.
     Discard(Index),
@@ -196,8 +196,8 @@ impl SnapshotWorker {
         }
     }
 
-    /// Opens the newest readable snapshot for a peer. Unreadable ones affect only this peer, for
-    /// which another snapshot is written.
+    /// Opens the newest readable snapshot for a peer. An unreadable snapshot is not a fatal error: a new one is
+    /// written for the peer.
     fn open_for_peer(&mut self, peer: NodeId) -> Option<SnapshotInfo> {
         let ids = self.snapshots.list().unwrap_or_default();
         let reader = ids.into_iter().find_map(|id| self.snapshots.open(id).ok())?;

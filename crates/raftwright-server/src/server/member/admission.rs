@@ -69,10 +69,10 @@ impl Member {
         }
     }
 
-    /// Closes the connection on which a server was asked for its identity.
+    /// Closes the connection on which a server was asked for its identity, after telling it if it was removed.
     fn end_meeting(&mut self, connection: ConnectionId, welcome: &Welcome) {
-        // A removed server may have missed its removal, and may know no remaining member. Then only
-        // this message tells it.
+        // A removed server may have missed its removal, and may know no remaining member. This frame is then its only
+        // way to learn of the removal.
         let removal =
             self.with_handshake_context(|known| hello::create_removal_notice(known, welcome));
         if let Some(removal) = removal {
@@ -91,7 +91,7 @@ impl Member {
     pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
         let me = &self.me;
         for (id, member) in membership.members.iter() {
-            // Skips this server under an earlier id too: it was replaced at its address.
+            // A member with this server's address is this server under an earlier id, and is skipped too.
             let address = self.moves.address_of(*id, &member.address);
             if *id == me.id || address == me.address || !is_dialled(*id, membership) {
                 continue;
@@ -112,8 +112,8 @@ impl Member {
         }
     }
 
-    /// Stops connecting to servers that are no members. A removed member still receives entries for
-    /// a while; it is not dialled again when its connection ends.
+    /// Stops dialling servers that are not members. A removed member keeps its connection, because it still receives
+    /// entries for a while. It is not dialled again when that connection ends.
     pub(super) fn cancel_dials_to_non_members(&mut self) {
         let membership = self.replica.raft().membership();
         let wanted = |number| {
@@ -147,14 +147,14 @@ impl Member {
         }
     }
 
-    /// Lets a new server that has connected accept its invitation. Returns `false` if it has none. Members never
-    /// dial an invited address first: another user of that machine could listen there.
+    /// Lets a new server that has connected accept its invitation. Returns `false` if it has none. Members never dial
+    /// an invited address first, because any process on that machine could listen there.
     pub(super) fn accept_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
         let is_for_it = |(_, member): &(&NodeId, &Peer)| {
             member.is_invited() && is_same_address(&member.address, &server.address)
         };
         let members = &self.members().members;
-        // An initial member that starts late needs the usual answer, even if its former address is invited.
+        // An initial member that starts late must get the bootstrap report, even if its former address is invited.
         let is_known = members.values().any(|member| member.incarnation == server.incarnation);
         let found = members.iter().find(is_for_it).map(|(id, _)| *id);
         let Some(id) = found.filter(|_| server.cluster.is_none() && !is_known) else {
@@ -164,18 +164,20 @@ impl Member {
         true
     }
 
-    /// Handles the refusal of a peer. If the peer is new and was added by a committed entry, the
-    /// leader tells it its identity as a member. An initial member that starts late asks at the
-    /// initial addresses, so only a leader at another address tells it.
+    /// Handles a peer's refusal of this member's hello. If the peer is new and a committed entry has added it, the
+    /// leader admits it. An initial member that starts late learns of the cluster at the initial addresses, so only a
+    /// leader at another address admits it.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
         if refused.is_normal_handshake_step() && !allows_first_release(self.dials.formats.min) {
-            // The peer must ask for an old start of this member, and has no link on which to say that it cannot dial.
+            // The peer must dial this member to ask about its earlier starts. It may be unable to dial, and has no
+            // connection on which to say so. So this member opens one for it.
             self.dials.dial_back(now, peer, &mut self.actions);
         }
         let server = &refused.refuser;
         if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
         {
-            // A voter has started under its id. If this server is not that voter, it has lost the votes.
+            // The server has used this id or a later one, or the id is a voter's, which has run before. The server no
+            // longer runs under the id, so it has lost that id's votes and needs a repair.
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);
@@ -195,7 +197,8 @@ impl Member {
         }
     }
 
-    /// Returns the admission of a server that has never been a member, if it was added as a learner.
+    /// Returns the admission for a server that has dialled this member, if it has no cluster and was added as a
+    /// learner.
     pub(super) fn admission_of_dialler(&self, server: &hello::PeerIdentity) -> Option<Admit> {
         let mut learners =
             self.members().members.keys().filter(|id| !self.members().is_voter(**id));
@@ -221,8 +224,8 @@ impl Member {
     }
 }
 
-/// Returns `true` for a member that has started, unless one with a higher id has the same address, and so takes its
-/// place.
+/// Returns `true` if the member `id` is to be dialled: it is not merely invited, and no member with a higher id has
+/// taken over its address.
 fn is_dialled(id: NodeId, membership: &Membership) -> bool {
     let later = |own: &Peer| {
         let mut others = membership.members.range(id..).filter(|(other, _)| **other != id);

@@ -1,4 +1,5 @@
-//! Connections between members: checked, bound to one start of the peer, and accepted.
+//! Handshakes of a member: checking hellos and welcomes, binding a peer's connection to one start of that peer, and
+//! putting the connection into use.
 
 use raftwright_core::{Direction, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
@@ -31,8 +32,7 @@ impl Member {
         Report { address, incarnation, view }
     }
 
-    /// Calls `verdict` with everything that this member knows for judging the hello of another
-    /// server.
+    /// Calls `verdict` with the state against which this member checks a hello or a welcome.
     pub(super) fn with_handshake_context<T>(
         &self,
         verdict: impl FnOnce(&HandshakeState<'_>) -> T,
@@ -91,12 +91,12 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
-            // The connection ends, so that the server soon asks again.
+            // The connection is closed, so that the server soon dials again and is then admitted.
             (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
                 self.send_welcome(id, ConnectionKind::Leaving, welcome);
             }
             (Role::InitialMember, _) => {
-                // A new member need not wait until the leader can dial it.
+                // A new member is admitted on its own connection, so it need not wait until the leader can dial it.
                 let is_new_enough = welcome.protocol >= self.dials.formats.min
                     && !allows_first_release(welcome.protocol);
                 let admit = self.admission_of_dialler(&hello.from).filter(|_| is_new_enough);
@@ -110,10 +110,11 @@ impl Member {
         }
     }
 
-    /// Stops serving if this member has created a cluster without a request, and is still alone in it: `peer` shows
-    /// that its address belongs to an older one. The fence keeps a restart from serving again.
+    /// Stops serving if this member has created a cluster of one without a request, and is still its only member. The
+    /// hello of `peer` shows that this address belongs to an older cluster. The fence in the data directory keeps the
+    /// member from serving again after a restart.
     fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
-        // With a restore, the operator has decided against the former cluster.
+        // A restored directory is exempt: by restoring, the operator has decided against the former cluster.
         let is_own_creation = self.settings.creates_alone()
             && !is_restored(self.me.incarnation)
             && self.me.initial_members.len() == 1;
@@ -134,8 +135,8 @@ impl Member {
     /// Refuses a connection: sends the reason, and waits for the other end to close it.
     fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
         if let Some(peer) = refused.refused.id.filter(|_| refused.is_normal_handshake_step()) {
-            // The peer's own welcome answers the open question about its earlier starts, so dial it
-            // now.
+            // The last start of the peer that this member has seen is older than all starts in the hello. This member
+            // must dial the peer to ask about that start, and does so at once.
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         } else {
             self.note_refused_connection(now, &refused);
@@ -166,7 +167,7 @@ impl Member {
         if let Err(refused) =
             self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
         {
-            // Another server answers at the peer's address, so there is no hurry.
+            // Another server answers at the peer's address, so the next dial waits for the usual pause.
             if !refused.is_normal_handshake_step() {
                 self.actions.push(Action::LogRefusal(refused));
             }
@@ -217,14 +218,14 @@ impl Member {
                 Output::TableChanged => self.store_peer_starts(),
             }
         }
-        // Keep only the peers that have no new connection.
+        // A peer whose closed connection was replaced by a new one needs no dial.
         lost.retain(|peer| self.connections.outbound(*peer).is_none());
         for peer in lost {
             self.redial(now, peer);
         }
     }
 
-    /// Puts a bound connection to a peer into use: from here on its messages count.
+    /// Puts a bound connection to a peer into use: from now on its messages reach the replica.
     fn activate_connection(&mut self, now: Time, id: ConnectionId) {
         let Some((peer, direction)) = self.connections.link(id) else { return };
         self.actions.push(Action::SetUserTimeout(id));
@@ -241,7 +242,7 @@ impl Member {
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         }
         self.replica.handle_link(now, peer, direction, true);
-        // Only now is it certain that this is the member.
+        // A new address and published data are trusted only now that the connection is bound.
         if let Some(address) =
             self.connections.other_end_mut(id).and_then(|end| end.moved_to.take())
         {
@@ -288,12 +289,12 @@ impl Member {
         }
     }
 
-    /// Writes the last start of every peer into the log. So this member recognises an older copy of
-    /// a peer's directory even after a restart. Removed members are left out, because they are
-    /// refused for their removal. If there are still too many peers, members have precedence.
+    /// Writes the last start of every peer into the log, so that this member recognises an older copy of a peer's
+    /// directory even after a restart. Removed members are left out, because their hellos are refused anyway. If more
+    /// than [`PEERS_MAX`] peers remain, current members have precedence.
     fn store_peer_starts(&mut self) {
         let (at, membership) = self.replica.final_membership();
-        // The table is written below in any case.
+        // `TableChanged` is ignored here, because the table is written below in any case.
         self.binding.retain_peers(|id| !membership.has_removed(id, at), &mut Vec::new());
         let boot =
             |(id, Boot { incarnation, epoch, nonce })| PeerBoot { id, incarnation, epoch, nonce };

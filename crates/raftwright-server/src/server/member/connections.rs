@@ -20,10 +20,11 @@ use crate::server::{LOCAL, REPLY_BYTES_MAX};
 /// Number of accounts for the clients behind one connection at which idle accounts are first removed.
 const PASSED_ON_MAX: usize = 1024;
 
-/// Maximum number of waiting requests of a client inside this process. A client with a socket is not read instead.
+/// Maximum number of waiting requests of a client inside this process. A client with a socket needs no such limit,
+/// because its socket is not read while its requests wait.
 const LOCAL_WAITING_MAX: usize = 4096;
 
-/// All open connections of a member, after their handshakes if it dialled them.
+/// All open connections of a member. A connection that the member dials is added only after its handshake.
 #[derive(Debug)]
 pub(super) struct Connections {
     all: BTreeMap<ConnectionId, Connection>,
@@ -47,15 +48,15 @@ pub(super) enum ConnectionKind {
     Client,
     /// A member whose connection is not bound to a start of it yet.
     Unbound(NodeId, Direction),
-    /// A member that dialled this one.
+    /// A member that has dialled this member.
     Inbound(NodeId),
-    /// A member that this one dialled.
+    /// A member that this member has dialled.
     Outbound(NodeId),
-    /// A member that this one sends a snapshot to.
+    /// A member to which this member sends a snapshot.
     SnapshotTo(NodeId),
-    /// A member that claims to lead and sends a snapshot to this one.
+    /// A member that claims to lead, and sends a snapshot to this member.
     SnapshotFrom(NodeId),
-    /// A server that receives some information and then closes the connection.
+    /// A server that gets an answer to its hello, such as a bootstrap report, and then closes the connection.
     Passing,
     /// The other end receives a last frame before this member closes the connection.
     Leaving,
@@ -68,7 +69,7 @@ pub(super) struct OtherEnd {
     pub(super) boot: Option<Boot>,
     /// Newest format version that both ends know, if a member has dialled.
     pub(super) format: u32,
-    /// Member that has asked this one to open the connection.
+    /// Peer on whose request this member has opened the connection.
     pub(super) opened_for: Option<NodeId>,
     /// Client, identified by its secret, and its user.
     pub(super) client: (ClientId, UserId),
@@ -89,7 +90,7 @@ struct Connection {
     own: ClientAccount,
     /// Requests that a member forwards for its clients, or those of this process, by client number.
     passed_on: BTreeMap<u64, ClientAccount>,
-    /// Number of those accounts that the last removal of idle ones has left.
+    /// Number of accounts in `passed_on` after the last removal of idle ones.
     accounts_after_cleanup: usize,
     /// Bytes that wait for the socket.
     waiting: usize,
@@ -207,8 +208,8 @@ impl Connections {
         self.guests.push_back((deadline, id));
     }
 
-    /// Dequeues the next inbound connection whose other end never said hello, or was answered and did
-    /// not hang up in time.
+    /// Dequeues the next inbound connection whose other end has sent no hello in time, or has not closed it after its
+    /// exchange.
     pub(super) fn pop_idle(&mut self, now: Time) -> Option<ConnectionId> {
         use ConnectionKind::{Leaving, Passing, UnknownPeer};
         loop {
@@ -219,7 +220,7 @@ impl Connections {
         }
     }
 
-    /// Returns the time of the next idle connection.
+    /// Returns the time at which [`Self::pop_idle`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         self.guests.front().map(|(deadline, _)| *deadline)
     }
@@ -245,13 +246,13 @@ impl Connections {
         true
     }
 
-    /// Returns `true` if clients may leave an answer of this size unread, besides all others.
+    /// Returns `true` if an answer of this size fits within the limit for unread answers.
     pub(super) const fn has_room_for_answer(&self, bytes: usize) -> bool {
         self.unread + bytes <= self.unread_max
     }
 
-    /// Returns `true` if clients leave so much unread that only those that have read everything are
-    /// served.
+    /// Returns `true` if the unread answers have reached their limit. Only clients that have read all their answers
+    /// are served then.
     const fn is_crowded(&self) -> bool {
         self.unread >= self.unread_max
     }
@@ -341,8 +342,7 @@ impl Connections {
         connection.kind == ConnectionKind::Leaving && !blocked
     }
 
-    /// Adds waiting requests to `begun`, one client after the other, while there is
-    /// room.
+    /// Moves waiting requests into `begun`, one client after the other, while the fair queue has room.
     pub(super) fn take_turns(&mut self, begun: &mut Begun, out: &mut Vec<Action>) {
         while let Some(client) = self.turns.next() {
             let is_crowded = self.is_crowded();
@@ -394,13 +394,13 @@ impl Connection {
         *unread += self.unread_answer_bytes();
     }
 
-    /// Returns `true` if more may be read from this connection. A client is not read while requests
-    /// of it wait. A member is read whatever its clients ask, because votes and acknowledgements
-    /// must not wait behind that.
+    /// Returns `true` if more may be read from this connection. A client is not read while its requests wait. A
+    /// member is read even if its forwarded requests wait, because votes and acknowledgements must not wait behind
+    /// them.
     fn may_read_more(&self) -> bool {
         let reads = self.waiting < REPLY_BYTES_MAX;
         match self.kind {
-            // The other end sends nothing here that causes more output to it.
+            // The peer sends no requests here, so reading on does not add replies to the unsent bytes.
             ConnectionKind::Outbound(_) => true,
             ConnectionKind::Inbound(_) => reads,
             _ => reads && !self.own.has_waiting(),
@@ -438,6 +438,7 @@ impl Connection {
             return &mut self.own;
         }
         let accounts = &mut self.passed_on;
+        // The threshold doubles with the accounts that remain, so that the scan has a constant amortised cost.
         if accounts.len() >= PASSED_ON_MAX.max(2 * self.accounts_after_cleanup)
             && !accounts.contains_key(&client)
         {

@@ -1,7 +1,8 @@
-//! Connections to a member that cannot be dialled, for example because its name is not published yet.
+//! Connections to a member that cannot be dialled, for example because its DNS name is not published yet.
 //!
-//! If that member can dial this one, it is asked to open one more connection. There the two swap roles: the one that
-//! asked sends the hello. So such a connection passes all checks of a dialled one, and nothing else knows the difference.
+//! If that member can dial this member, it is asked to open one more connection. On that connection the two swap
+//! roles: the member that asked sends the hello. So the connection passes all checks of a dialled one, and the rest
+//! of the server treats it as one.
 
 use raftwright_core::{NodeId, Time};
 use raftwright_protocol::credential::Credential;
@@ -13,7 +14,7 @@ use super::Member;
 use crate::server::binding::ConnectionId;
 
 impl Member {
-    /// Asks a peer for a connection, if it has dialled this member and understands that.
+    /// Asks a peer to open a connection, if the peer has dialled this member and its release supports the request.
     pub(super) fn ask_to_dial_back(&mut self, peer: NodeId) {
         let Some(id) = self.connections.inbound(peer) else { return };
         if self.connections.other_end_mut(id).is_some_and(|end| !allows_first_release(end.format)) {
@@ -21,7 +22,8 @@ impl Member {
         }
     }
 
-    /// Gives a new connection to the peer that has asked for it.
+    /// Offers a connection that this member has opened to the peer that asked for it. From now on it counts as
+    /// inbound.
     pub(super) fn hand_connection_over(
         &mut self,
         now: Time,
@@ -36,13 +38,13 @@ impl Member {
         self.push(id, &Frame::DialledBack { from: self.me.id });
     }
 
-    /// Returns `true` for a hello of anybody else on a connection that was opened for a peer. Whoever listens at that
-    /// peer's address has not passed the checks for those who dial.
+    /// Returns `true` if the connection was opened for a peer, and the hello is not from that peer. Any process may
+    /// listen at the peer's address, and it has not passed the checks for inbound connections.
     pub(super) fn is_impostor(&self, id: ConnectionId, hello: &Hello) -> bool {
         let Some(peer) = self.connections.other_end(id).and_then(|end| end.opened_for) else {
             return false;
         };
-        // The handshake checks the key only of a member that it knows.
+        // The handshake checks the key only of a known member, so the incarnation must be in the configuration.
         let is_known = self
             .members()
             .members

@@ -20,7 +20,7 @@ impl Member {
         self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
     }
 
-    /// Returns the member whose messages count on this connection.
+    /// Returns the member whose messages are accepted on this connection.
     #[must_use]
     pub fn peer_at(&self, id: ConnectionId) -> Option<NodeId> {
         match self.connections.kind(id)? {
@@ -35,7 +35,7 @@ impl Member {
         self.connections.other_end_mut(id).map(|end| end.client.1)
     }
 
-    /// Returns the other members, each with the connection that this one has dialled, if there is one.
+    /// Returns the other members, each with the connection that this member has dialled to it, if there is one.
     pub fn links(&self) -> impl Iterator<Item = (NodeId, Option<ConnectionId>)> {
         let peers = self.members().members.keys().filter(|peer| **peer != self.me.id);
         peers.map(|peer| (*peer, self.connections.outbound(*peer)))
@@ -150,7 +150,7 @@ impl Member {
         Ok(())
     }
 
-    /// Handles a frame of a snapshot transfer. Any other breaks the protocol.
+    /// Handles a frame of a snapshot transfer. Any other frame is a protocol error.
     fn handle_snapshot_frame(
         &mut self,
         now: Time,
@@ -179,13 +179,13 @@ impl Member {
     /// Handles a request of a client, within the limits for its work. This is the entry for all clients, with or
     /// without a socket.
     pub fn handle_request(&mut self, origin: Origin, request: Request) {
-        // The process's own questions are no calls of a client.
+        // Urgent requests other than writes come from this process itself, and are not counted as client requests.
         let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
         if !is_own {
             self.counts.requests += 1 + u64::from(origin.sharers);
         }
-        // Reads that wait for changes do not count as work: the replica limits their size. The member
-        // that forwards urgent requests limits those.
+        // Two kinds of requests bypass the fair queue. The replica limits the memory of reads that wait for changes,
+        // and the member that sends urgent requests limits their number.
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }

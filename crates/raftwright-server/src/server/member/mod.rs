@@ -73,7 +73,7 @@ pub struct Member {
     starts: Vec<raftwright_log::Boot>,
     /// Outbound connections that are being opened, and the peers to stay connected to.
     dials: Dials,
-    /// Recent claims of other clusters to this server.
+    /// Recent claims of other clusters to this server's address, or to a peer's.
     pub(super) claims: Claims,
     /// Open connections, and the client requests that wait on them.
     connections: Connections,
@@ -93,7 +93,7 @@ pub struct Member {
     removal: RemovalEvidence,
     /// Client requests whose turn has come. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
-    /// Empty results, kept for their buffers.
+    /// Empty [`Ready`], kept to reuse its buffers.
     ready: Ready,
     /// I/O for the runtime to carry out, in order.
     pub(super) actions: Vec<Action>,
@@ -103,7 +103,7 @@ pub struct Member {
     write_arrivals_us: Vec<u64>,
     /// Reports votes and leader changes to the operator.
     elections: ElectionEvents,
-    /// Time by which the next step is due. A much later one shows that this process was stalled.
+    /// Time by which the next step is due. A step that comes much later shows that this process was stalled.
     step_due: Option<Time>,
     /// Deadline of the current phase of stopping; `None` until [`Self::stop`].
     stop_by: Option<Time>,
@@ -279,6 +279,7 @@ impl Member {
     /// Ends a step of the replica, which contains everything that arrived since the last one.
     /// Carries out its results, and handles timeouts.
     pub fn step(&mut self, now: Time, hooks: &mut impl ReplicaHooks) {
+        // After a stall of this process, the core must learn of it before it sees the expired timer.
         if self.step_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
             self.replica.handle_input(now, Input::Resumed);
         }
@@ -317,8 +318,8 @@ impl Member {
         self.continue_stop(now);
     }
 
-    /// A follower wakes up before its election timeout. Otherwise a stall that ends close to that timeout would look
-    /// like a silent leader.
+    /// Returns the time by which the next step is due. A follower steps at least three times per election timeout.
+    /// Otherwise it could not detect a stall of its own that ends close to the timeout, and would blame the leader.
     fn next_step_time(&self, now: Time) -> Option<Time> {
         let raft = self.replica.raft();
         let due = raft.next_deadline()?.max(now);
@@ -364,7 +365,7 @@ impl Member {
         self.replica.handle_log_read(now, request, chunk);
     }
 
-    /// Handles damage that a read has found in the log. The member ends, to be repaired.
+    /// Handles damage that a read has found in the log. This run ends, so that the member can be repaired.
     pub fn handle_log_damaged(&mut self, what: String) {
         // A diverged member is not repaired, because that would discard the log that records the divergence.
         if self.replica.status().diverged_at.is_none() {
@@ -452,8 +453,9 @@ impl Member {
         !is_transferring && self.requests.is_empty() && !self.replica.has_unanswered_requests()
     }
 
-    /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other
-    /// run can follow it. Nor does a removal replace damage: the member could not apply the rest of its log.
+    /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other run can follow it.
+    /// [`End::Removed`] does not replace [`End::Damaged`], because a removed member must first apply the rest of its
+    /// log.
     fn end_with(&mut self, end: End) {
         if !matches!(
             (&self.end, &end),

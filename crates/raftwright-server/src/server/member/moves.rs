@@ -1,8 +1,8 @@
 //! Members whose address differs from the configuration, because they were started with `--moved`.
 //!
-//! Such a server asks at the addresses of its `-c` which members listen there, and says in its
-//! hello that it moved. Members that look for it elsewhere then dial its new address. The leader
-//! enters the new addresses into the configuration, one after the other.
+//! Such a server asks at each address of its list of initial members which member listens there, and says in its
+//! hello that it has moved. Its peers then dial its new address. The leader writes the new addresses into the
+//! configuration, one at a time.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,7 @@ use crate::server::LOCAL;
 use crate::server::binding::ConnectionId;
 use crate::server::dials::DialPurpose;
 
-/// Number of this member's own requests. Requests of programs and to new servers are numbered from
-/// 1.
+/// Request number of this member's own identity requests and address changes. All other requests are numbered from 1.
 pub(super) const OWN: u64 = 0;
 
 /// New addresses of members that have moved, and the time of the next search for them.
@@ -28,7 +27,7 @@ pub(super) const OWN: u64 = 0;
 pub(super) struct MovedMembers {
     /// Addresses that are not in the configuration yet.
     found: BTreeMap<NodeId, String>,
-    /// Time at which to ask for addresses and enter them again.
+    /// Time of the next search for moved members, and of the next attempt to update the configuration.
     again: Option<Time>,
 }
 
@@ -50,8 +49,8 @@ impl MovedMembers {
 }
 
 impl Member {
-    /// Looks for missing members at the addresses of `-c`. A leader also enters a new address into
-    /// the configuration.
+    /// Looks for disconnected members at the addresses in the list of initial members. A leader also proposes one new
+    /// address for the configuration.
     pub(super) fn search_moved_members(&mut self, now: Time) {
         if self.moves.again.is_none_or(|again| now < again) {
             return;
@@ -86,7 +85,7 @@ impl Member {
 
     /// Proposes to enter the new address of a moved member into the configuration.
     fn propose_new_address(&mut self, now: Time, id: NodeId, address: String) {
-        // Never used twice, because each start has a nonce of its own.
+        // This id is never used twice, because each start has its own nonce.
         let request = RequestId(u128::from(self.dials.own().nonce) << 64 | u128::from(now.0));
         let change = MemberChange::Update { member: MemberName::Id(id), address };
         let origin = Origin { connection: LOCAL, request: OWN, ..Origin::default() };
@@ -113,7 +112,8 @@ impl Member {
         }
     }
 
-    /// Handles the identity of the server at an address of `-c`, where a moved member may listen.
+    /// Handles the identity of the server at an address in the list of initial members, where a moved member may
+    /// listen.
     pub(super) fn handle_identity_at_address(
         &mut self,
         now: Time,
@@ -122,7 +122,7 @@ impl Member {
     ) {
         let Ok((connection, Welcome { from, .. })) = answer else { return };
         self.actions.push(Action::Close(connection));
-        // A damaged server has no id, and must be found for its repair.
+        // A damaged server states no id, but must be found for its repair. So it is recognised by its incarnation.
         let newest =
             self.members().members.iter().rfind(|(_, it)| it.incarnation == from.incarnation);
         let awaited = from.former_id.and(newest).map(|(id, _)| *id);

@@ -1,7 +1,8 @@
-//! Priorities for leadership. A leader hands over to a preferred voter that has kept up for a while.
+//! Priorities for leadership. A leader transfers leadership to a voter with a higher priority that has kept up with
+//! the log for a while.
 //!
-//! This is an ordinary transfer (thesis 3.10), and elections know no priorities. So they touch no rule of safety, and a
-//! preferred member that is down delays nothing.
+//! This is an ordinary transfer (thesis 3.10), and elections ignore priorities. So priorities do not affect safety,
+//! and a preferred member that is down delays no election.
 
 use raftwright_core::{Index, Input, NodeId, Time};
 
@@ -10,8 +11,9 @@ use super::Member;
 /// Name of the member data that has a member's priority, as a decimal number.
 pub const LEADER_PRIORITY: &str = "leader-priority";
 
-/// Election timeouts for which a successor must keep up. Each attempt doubles that, up to the maximum: the successor
-/// may fail to take over, or may give the role back for its slow disk, and each change holds up the clients.
+/// Election timeouts for which a successor must keep up with the log before a transfer. Each attempt doubles this
+/// period, up to [`PROBATION_MAX`]: the successor may fail to take over, or may give leadership back because its disk
+/// is slow, and each transfer delays the clients.
 const PROBATION: u64 = 5;
 const PROBATION_MAX: u64 = 640;
 
@@ -21,14 +23,15 @@ pub(super) struct Succession {
     /// Time of the last check, and the commit index then.
     checked_at: Time,
     commit_index: Index,
-    /// The best voter that keeps up, and since when.
+    /// The voter with the highest priority that keeps up, and the time since which it does.
     candidate: Option<(NodeId, Time)>,
-    /// Time of the last attempt, and the probation that follows from it.
+    /// Time of the last transfer attempt, and the election timeouts that the next successor must keep up.
     attempt: Option<(Time, u64)>,
 }
 
 impl Succession {
-    /// Notes the best voter that keeps up. Returns it when it is to take over. `timeout` is the election timeout.
+    /// Records the best voter that keeps up. Returns that voter once its probation has passed. `timeout` is the
+    /// election timeout in milliseconds.
     fn update_candidate(
         &mut self,
         now: Time,
@@ -48,7 +51,8 @@ impl Succession {
 }
 
 impl Member {
-    /// Hands leadership over if a priority asks for that. It needs no timer, because a leader steps for each heartbeat.
+    /// Transfers leadership if a voter with a higher priority is ready. This needs no timer, because a leader steps
+    /// for each heartbeat.
     pub(super) fn follow_priorities(&mut self, now: Time) {
         let timeout = self.settings.election_timeout;
         if now < self.succession.checked_at + timeout / 2 {
@@ -62,8 +66,8 @@ impl Member {
         }
     }
 
-    /// Returns the voter with the highest priority above that of this leader, of those that have answered since the last
-    /// check, and have all that was committed then.
+    /// Returns the voter with the highest priority above this leader's. Only voters count that have answered since
+    /// the last check, and have all entries that were committed then.
     fn preferred_voter(&self) -> Option<NodeId> {
         let priority = |id| -> u32 {
             self.published.get(id, LEADER_PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0)

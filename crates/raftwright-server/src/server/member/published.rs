@@ -1,7 +1,7 @@
 //! The data that members publish, and the list of members for the program.
 //!
-//! The data is fixed for a start of its member, and all members connect to each other. So the handshake carries it,
-//! and it needs neither a log entry nor a leader. No rule of safety depends on it.
+//! A member's data is fixed while its process runs, and all members connect to each other. So the handshake carries
+//! the data, which needs neither a log entry nor a leader. Safety does not depend on it.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use raftwright_protocol::{KnownMember, MemberData};
 use super::Member;
 use crate::replica::known_members;
 
-/// The last data of each member, including this one.
+/// The latest data of each member, including this member.
 #[derive(Debug)]
 pub(super) struct Published {
     data: BTreeMap<NodeId, MemberData>,
-    /// Index of the configuration that the program has got with this data.
+    /// Index of the configuration that [`Member::take_members`] last returned; `None` if the data has changed since.
     taken: Option<Index>,
 }
 
@@ -28,7 +28,7 @@ impl Published {
         self.data.get(&member)?.get(name).map(String::as_str)
     }
 
-    /// Gives each of these members its data.
+    /// Fills in the `data` of each of these members.
     pub(super) fn add_to(&self, members: &mut [KnownMember]) {
         for member in members {
             member.data = member.id.and_then(|id| self.data.get(&id)).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Carries out what the replica orders.
+//! Execution of the replica's [`Ready`]: each result becomes actions for the runtime.
 
 use raftwright_core::{Index, Membership, Message, NodeId, Time};
 use raftwright_protocol::wire::{Frame, encode_message};
@@ -15,7 +15,7 @@ use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
-/// Bytes that wait for a leader at which no more requests are forwarded to it.
+/// Unsent bytes on the connection to the leader at which no more requests are forwarded to it.
 const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 impl Member {
@@ -203,8 +203,8 @@ impl Member {
         }
     }
 
-    /// Forwards a client's request to the leader. Refuses it if too much waits for the leader
-    /// already, because nothing else limits what many clients send to one follower.
+    /// Forwards a client's request to the leader. Refuses it if too many bytes wait on the connection, because
+    /// nothing else limits what many clients send to one follower.
     fn forward_request(&mut self, now: Time, forward: Forward) {
         let Forward { to, number: id, client, owner, user, request } = forward;
         let Some(connection) = self.connections.outbound(to) else { return };
@@ -219,6 +219,7 @@ impl Member {
 
     /// Reports an installed snapshot. The lines of the entries in it are not shown here.
     fn report_installed_snapshot(&mut self, InstalledSnapshot { at, skipped }: InstalledSnapshot) {
+        // Advances the shown mark past the snapshot.
         self.actions.push(Action::Show { index: at.index, lines: Vec::new() });
         let text = format!("{} took over a snapshot of all entries up to {}", self.me.id, at.index);
         self.actions.push(Action::RecordEvent("snapshot", text));
@@ -231,7 +232,7 @@ impl Member {
         }
     }
 
-    /// Reports that this member differs from others.
+    /// Reports that this member's log or state differs from that of other members.
     fn report_divergence(&mut self, divergence: Divergence) {
         let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
         let remedy = Remedy::replace(&self.me.id.to_string(), &self.me.address, &leader);

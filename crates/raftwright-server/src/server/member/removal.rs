@@ -1,9 +1,9 @@
 //! Removals that a member missed while it was down or disconnected: its own, and those of peers.
 //!
-//! Any server that can reach this member's port can claim that it was removed. That counts only if
-//! this member itself dialled the other voters of its configuration, and a majority of them answered so.
-//! A voter that left the cluster itself cannot know; it counts towards the majority, but at least
-//! one other voter must name the configuration.
+//! Any server that can reach this member's port can claim that the member was removed. So the member believes only
+//! the voters of its configuration that it has dialled itself, and only a majority of the other voters. A voter that
+//! has left the cluster cannot know of the removal. It counts towards the majority, but at least one voter must name
+//! the configuration that removed this member.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +16,13 @@ use crate::notice::Notice;
 /// Election timeouts for which a leader still sends entries to a removed member.
 const REPLICATION_TIMEOUTS: u64 = 10;
 
-/// Answers of members that refused this one because it was removed. Enough of them prove the
-/// removal.
+/// Refusals from voters which say that this member was removed. A majority of them proves the removal.
 #[derive(Debug, Default)]
 pub(super) struct RemovalEvidence {
     /// Index of the configuration that removed this member, by voter. `None` if that voter has left
     /// the cluster itself.
     said: BTreeMap<NodeId, Option<Index>>,
-    /// The operator was told that another server claims the removal. Once is enough.
+    /// A claim of this member's removal was logged. It is logged only once.
     is_told: bool,
 }
 
@@ -60,8 +59,8 @@ impl RemovedPeers {
         self.deadlines.values().min().copied()
     }
 
-    /// Handles a pre-vote request. If its sender was removed from the cluster, it is told at once,
-    /// because no leader sends to it.
+    /// Handles a pre-vote request. If its sender was removed, the request shows that no leader sends to it any more,
+    /// so it is told of its removal at once.
     pub(super) fn handle_removed_candidate(&mut self, now: Time, peer: NodeId) {
         if let Some(deadline) = self.deadlines.get_mut(&peer) {
             *deadline = now;
@@ -70,8 +69,7 @@ impl RemovedPeers {
 }
 
 impl Member {
-    /// Handles the refusal of a member to which this one has connected, which may say that this
-    /// member was removed.
+    /// Handles a refusal from a peer that this member has dialled. The refusal may say that this member was removed.
     pub(super) fn handle_peer_refusal(&mut self, peer: NodeId, refused: Box<HelloRefused>) {
         let at = refused.removal_index_of(self.dials.own());
         if at.is_some() || has_left(peer, &refused, self.me.cluster) {
@@ -84,8 +82,7 @@ impl Member {
         }
     }
 
-    /// Handles the claim of a server that connected to this member: it says that this member was
-    /// removed.
+    /// Logs the claim of an inbound connection that this member was removed. Such a claim has no other effect.
     pub(super) fn on_removal_claim(&mut self, refused: &HelloRefused) {
         if let Some(at) = refused.removal_index_of(self.dials.own())
             && !std::mem::replace(&mut self.removal.is_told, true)
@@ -99,10 +96,10 @@ impl Member {
         }
     }
 
-    /// Tells removed members of their removal. A leader sends entries to a removed member until it
-    /// has that entry. But the leader may fail first, or its messages may be lost, and the member
-    /// sends no new hello that could be refused while its connections last. So every member that
-    /// applied the removal tells it, once no leader sends to it any more.
+    /// Tells removed members of their removal. A leader sends entries to a removed member until that member has the
+    /// entry of its removal. But the leader may fail first, or its messages may be lost. While the removed member's
+    /// connections last, it also sends no new hello that could be refused. So every member that has applied the
+    /// removal tells it, once no leader sends to it any more.
     pub(super) fn tell_removed_peers(&mut self, now: Time) {
         let (at, membership) = self.replica.final_membership();
         if at > self.removed_peers.checked_index {

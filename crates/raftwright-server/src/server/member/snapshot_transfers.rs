@@ -23,7 +23,7 @@ use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
 /// Bytes that may be sent beyond the offset that the receiver asked for, and so in one round trip.
 const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES as u64;
-/// Release 0.3.0 cuts off a sender that is much further ahead than this.
+/// The window while a peer may run release 0.3.0, which closes the connection of a sender that is much further ahead.
 const FIRST_RELEASE_WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
 
 /// Election timeouts before a member that could not use a snapshot is sent another one.
@@ -33,8 +33,8 @@ const PAUSE_TIMEOUTS: u64 = 5;
 /// takes a while to build a state from the received bytes.
 const SILENCE_MAX: u64 = 60_000;
 
-/// Milliseconds for which the sender is told, at most, that work on its snapshot continues. A disk
-/// that hangs must not keep a leader in office for ever.
+/// Maximum milliseconds for which a receiver reports that it is still processing a snapshot. These reports count as
+/// progress at the leader, so a receiver with a hung disk must not send them for ever.
 const WORK_MAX: u64 = 600_000;
 
 /// All snapshot transfers of a member: those to peers, and the one from its leader.
@@ -46,7 +46,7 @@ pub(super) struct SnapshotTransfers {
     /// Members that could not use a snapshot: the time of the next try, and the text shown to the
     /// operator.
     paused: BTreeMap<NodeId, (Time, String)>,
-    /// Text shown to the operator about the last snapshot that could not be used here.
+    /// Last warning about a snapshot that this member could not use. The same warning is not repeated.
     told: Option<String>,
     from: Option<IncomingSnapshot>,
     /// Earliest time to send the next piece. All transfers share one rate limit, because they share
@@ -57,7 +57,7 @@ pub(super) struct SnapshotTransfers {
 /// A snapshot that this member sends to a peer, and the progress of the transfer.
 #[derive(Debug, Default)]
 struct OutgoingSnapshot {
-    /// Number of this transfer. It identifies late results of an earlier one that was given up.
+    /// Number of this transfer. It identifies late results of an earlier transfer that was given up.
     transfer: u64,
     term: Term,
     /// Set once the snapshot file is open.
@@ -66,6 +66,7 @@ struct OutgoingSnapshot {
     connection: Option<ConnectionId>,
     /// Offset up to which the other end has the snapshot; `None` until it has said so.
     requested_offset: Option<u64>,
+    /// Offset up to which bytes were sent.
     sent: u64,
     /// A piece is being read from the disk.
     reading: bool,
@@ -80,13 +81,15 @@ struct IncomingSnapshot {
     term: Term,
     /// `None` if the connection broke after everything had arrived.
     connection: Option<ConnectionId>,
-    /// Number of this transfer. It identifies late results of an earlier one, which may have been
-    /// of the same snapshot.
+    /// Number of this transfer. It identifies late results of an earlier transfer, which may have been of the same
+    /// snapshot.
     transfer: u64,
     info: SnapshotInfo,
+    /// Offset up to which the snapshot is stored here.
     have: u64,
     /// End offset of the received bytes, which may not be processed yet.
     came: u64,
+    /// All bytes have arrived, and the snapshot is being verified and restored.
     finishing: bool,
     work: Option<SnapshotWork>,
 }
@@ -101,8 +104,8 @@ struct SnapshotWork {
 }
 
 impl OutgoingSnapshot {
-    /// Returns the time at which the transfer is given up, unless the other end waits for this one: a piece is read
-    /// only after a snapshot that is being written, which may take minutes.
+    /// Returns the time at which the transfer is given up for silence. There is none while a piece is being read: the
+    /// read may wait for minutes behind the writing of another snapshot.
     fn silent_at(&self) -> Option<Time> {
         (!self.reading).then_some(self.heard + SILENCE_MAX)
     }
@@ -125,14 +128,15 @@ impl Member {
             // After the reported failure, the core requests the transfer again.
             return self.replica.handle_snapshot_failed(now, peer);
         }
-        // A transfer from an earlier term of this leader: its answers are not about the new one.
+        // A transfer from an earlier term of this leader is closed, because its answers are about that term.
         match self.transfers.to.remove(&peer) {
             Some(OutgoingSnapshot { connection: Some(connection), .. }) => {
                 self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
                 self.drop_connection(now, connection);
             }
             Some(on_its_way) => {
-                // It is still being opened or dialled. A second transfer would be confused with it.
+                // The earlier transfer is still being opened or dialled. It is reused, because the results of a
+                // second one could be confused with its results.
                 self.transfers.to.insert(peer, OutgoingSnapshot { term, heard: now, ..on_its_way });
                 return;
             }
@@ -204,7 +208,7 @@ impl Member {
     ) -> Result<(), String> {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return Ok(()) };
         let before = outgoing.requested_offset.replace(offset);
-        // Bytes that were taken once are not sent again on this connection: both ends would wait
+        // Acknowledged bytes are never sent again on this connection. If the offset went back, both ends would wait
         // for each other.
         if before > Some(offset) || outgoing.info.is_none_or(|info| info.bytes < offset) {
             return Err(format!("byte {offset} of a snapshot is wanted again, or is not in it"));
@@ -431,8 +435,8 @@ impl Member {
             return self.push(connection, &Frame::SnapshotAnswer(answer));
         }
         if let Some(incoming) = self.transfers.from.as_mut().filter(|incoming| incoming.finishing) {
-            // A complete snapshot is about to become this member's state. For another one, the
-            // leader must ask again.
+            // A complete snapshot is about to become this member's state. An offer of the same snapshot takes over
+            // the transfer, and gets its answer. Any other offer is dropped, and the leader must repeat it.
             let before = if incoming.info == info {
                 incoming.from = from;
                 incoming.term = term;
@@ -481,13 +485,13 @@ impl Member {
             return Ok(());
         };
         if incoming.finishing {
-            // All missing bytes have arrived: the rest is in the files of earlier snapshots.
+            // All missing bytes have arrived. This member has the rest in the files of earlier snapshots.
             return Ok(());
         }
         if incoming.have.saturating_add(2 * WINDOW_BYTES) < offset {
             return Err("a piece of a snapshot that was not asked for".into());
         }
-        // After the last piece of a file, the whole file is read again.
+        // Storing a piece can take long: after the last piece of a file, the whole file is read again.
         incoming.came = incoming.came.max(offset.saturating_add(bytes.len() as u64));
         incoming.work = incoming.work.or(work);
         self.actions.push(Action::Snapshot(SnapshotJob::Add { offset, bytes }));
@@ -546,9 +550,9 @@ impl Member {
         }
     }
 
-    /// Tells the leader that this member still works on its snapshot. Building a large state takes
-    /// longer than a leader waits for progress (rule R15). If the leader gave up, and the cluster
-    /// depends on this member, the next leader would have to begin anew.
+    /// Pings the leader while this member still processes its snapshot. Building a large state takes longer than a
+    /// leader waits for progress (rule R15). If the leader gave up, and the cluster depends on this member, the next
+    /// leader would have to start the transfer again.
     fn report_snapshot_work(&mut self, now: Time) {
         let pause = self.settings.election_timeout / 2;
         let Some(IncomingSnapshot { connection, work, .. }) = &mut self.transfers.from else {

@@ -8,8 +8,8 @@ use super::Action;
 use crate::notice::Notice;
 use crate::replica::Replica;
 
-/// Milliseconds between checks of a disk that is nearly full. A timer is needed, because a member
-/// that refuses all writes is not woken by any.
+/// Milliseconds between checks of a disk that is nearly full. A timer is needed, because a member that refuses all
+/// writes has no write that would cause a check.
 const POLL_INTERVAL_MS: u64 = 1000;
 
 /// Disk space that is available to the log: its prepared segments, and the need for another one.
@@ -45,7 +45,7 @@ pub(super) struct DiskMonitor {
     is_making_segment: bool,
     /// A check of the disk is under way.
     is_polling: bool,
-    /// The last attempt to create a segment failed. It is repeated from time to time.
+    /// The last attempt to create a segment failed. The timer repeats it.
     failing: bool,
     /// That attempt failed because the disk is full. The free space that the disk reports is then
     /// ignored.
@@ -59,8 +59,8 @@ impl DiskMonitor {
         Self { room, disk_free: u64::MAX, ..Self::default() }
     }
 
-    /// Stores the new values of the log's space. If the log needs no more segments, because it got
-    /// others back, earlier failures to create one no longer count.
+    /// Stores the new values of the log's space. If the log needs no more segments, because compaction has freed
+    /// some, earlier failures to create one no longer count.
     const fn set_room(&mut self, room: LogSpace) {
         self.room = room;
         if !room.segment_wanted {
@@ -87,8 +87,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Handles the result of creating a log segment. Only a full disk is a reason to refuse writes,
-    /// because they do not need the new segment yet.
+    /// Handles the result of creating a log segment. Only a full disk makes this member refuse writes. After other
+    /// errors, writes go on in the existing segments.
     pub(super) fn handle_segment_made(
         &mut self,
         result: Result<(), SpareSegmentError>,
@@ -109,8 +109,8 @@ impl DiskMonitor {
         self.disk_free = free;
     }
 
-    /// Requests a new log segment, if the log needs one, and a check of the disk. Only one of each
-    /// is under way at a time, because the same thread reads old entries from the log.
+    /// Requests a new log segment, if the log needs one, and a check of the disk. At most one of each is in progress,
+    /// because the thread that does them also reads old entries from the log.
     pub(super) fn request_segment(&mut self, out: &mut Vec<Action>) {
         if !self.is_making_segment && self.room.segment_wanted {
             self.is_making_segment = true;
