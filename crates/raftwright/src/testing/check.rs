@@ -1,7 +1,8 @@
 //! The check that a state machine is deterministic.
 //!
-//! In each round, one machine applies random entries undisturbed, which gives a script. A second one replays the script
-//! with one kind of [`Disturbance`]. If they differ, further replays tell if that was the cause.
+//! In each round, a first machine applies random entries, and a [`Script`] records them with their results. A second
+//! machine replays the script with one kind of [`Disturbance`]. If its results differ, replays without the disturbance
+//! show whether the disturbance was the cause.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,30 +15,32 @@ use super::error::{Cause, CheckError, SEED_VARIABLE};
 use super::replay::{Disk, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes};
 use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
 
-/// Entries of a round.
+/// Number of entries in a round.
 const ENTRIES: u64 = 100;
 
 /// Average number of entries between two disturbances, between two commits, and between two wakes without a command.
 const INTERVAL: u64 = 10;
 
-/// Undisturbed replays that look for the cause. Each has about an even chance to show another order of two keys.
+/// Number of undisturbed replays that look for the cause of a difference. A `HashMap` with two keys repeats its order
+/// in about half of them, so a few would not be enough.
 const REPLAYS: usize = 32;
 
 /// A pause after which a clock that counts seconds has changed.
 const PAUSE: Duration = Duration::from_millis(1050);
 
-/// Cluster time up to which a round jumps to the next wake, in milliseconds: about 35 years.
+/// Latest wake to which a round jumps, in milliseconds of cluster time: about 35 years. A jump to a wake near
+/// `u64::MAX` would overflow the times of the next entries.
 const WAKE_MAX: u64 = 1 << 40;
 
-/// Checks that all members that run this state machine come to the same state.
+/// Checks that a state machine is deterministic, so that all members reach the same state.
 ///
 /// Two machines from `create` apply the same random commands and times, 100 in each of about 40 rounds. One of them is
-/// also restored from snapshots, asked to reclaim memory, and once paused for a second. After each entry, their responses, their
-/// [`next_wake`](StateMachine::next_wake) and the [hashes](Snapshot::hash) of their snapshots must be equal. A snapshot
-/// that is written after further entries must not have changed.
+/// also restored from snapshots, asked to reclaim memory, and once paused for a second. After each entry, their
+/// responses, their [`next_wake`](StateMachine::next_wake) and the [hashes](Snapshot::hash) of their snapshots must be
+/// equal. A snapshot must keep the state at which it was taken, even if it is written after further entries.
 ///
-/// `command` makes a command from random numbers. Let it choose among few keys, so that commands meet the effects of
-/// earlier ones. The seed is random, unless the environment variable `RAFTWRIGHT_SEED` has one.
+/// `command` makes a command from random numbers. Let it choose among few keys, so that commands use keys that
+/// earlier ones have changed. The seed is random, unless the environment variable `RAFTWRIGHT_SEED` sets it.
 ///
 /// # Errors
 /// The first entry at which the machines differ or one fails, with the likely cause.
@@ -53,9 +56,8 @@ pub fn check<M: StateMachine>(
 /// Like [`check`], for a state on disk, in about 15 rounds. `open` gets a directory for the database of one machine.
 ///
 /// The machines commit after about every tenth entry, and their snapshots are compared then. One of them also commits
-/// in between, which must change nothing. And it crashes:
-/// it is dropped and opened again, and must have the state of its last commit. This cannot show that a commit
-/// survives a loss of power.
+/// in between, which must change no result. That machine also crashes: it is dropped and opened again, and must then
+/// have the state of its last commit. The check cannot show that a commit survives a loss of power.
 ///
 /// # Errors
 /// The same as for [`check`].
@@ -75,40 +77,42 @@ pub fn check_on_disk<M: DiskStateMachine>(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disturbance {
     None,
-    /// It gets the next snapshot of the first machine, like a member that lags.
+    /// It restores the next snapshot of the first machine and skips the entries up to it, like a member that lags.
     Restore,
     Reclaim,
     /// It loses the changes since its last commit, and applies those entries again.
     Crash,
-    /// It commits where the first machine does not.
+    /// It also commits after entries at which the first machine does not.
     Commit,
     /// It writes each snapshot only when it takes the next one.
     LateSnapshot,
-    /// It waits once, in the middle, so that both a date and a duration come out differently.
+    /// It sleeps once, halfway through the entries. That changes both the readings of a real clock and the time that
+    /// has elapsed since an earlier entry.
     Pause,
 }
 
-/// The entries of a round, with what the first machine has shown after each.
+/// The entries of a round, each with its results on the first machine.
 struct Script<'a, M> {
     kind: &'a Kind<'a, M>,
     steps: Vec<(Step, Observation)>,
-    /// The snapshot after the last entry. A crash must also undo its restore.
+    /// The snapshot after the last entry. Replays restore it to put a later state into a database.
     last_snapshot: Bytes,
-    /// Seed for the places of disturbances.
+    /// Seed for the positions of disturbances, so that each replay has them at the same entries.
     seed: u64,
 }
 
-/// The first place at which a replay has left its script.
+/// The first entry at which the results of a replay differ from the script.
 #[derive(Debug, PartialEq, Eq)]
 struct Difference {
     /// Position of the entry in the script.
     at: usize,
-    /// What the machine has shown, or the text of its error.
+    /// The results on the second machine, or the text of its error.
     seen: Result<Observation, String>,
     /// Position of the entry before which the last disturbance came.
     disturbed_at: Option<usize>,
 }
 
+/// Runs a round for each of `rounds`, then one with late snapshots and one with a pause. Stops at the first difference.
 fn run_rounds<M: StateMachine>(
     kind: &Kind<'_, M>,
     rounds: &[Disturbance],
@@ -135,7 +139,8 @@ fn run_rounds<M: StateMachine>(
         }
         if let Some(difference) = script.replay(disturbance) {
             let what = script.describe(&difference, disturbance);
-            // After a crash, the machine goes back.
+            // The search for the cause needs only the entries up to the difference and the last disturbance. The
+            // disturbance can be the later one, because a crash takes the machine back to its last commit.
             script.steps.truncate(difference.at.max(difference.disturbed_at.unwrap_or(0)) + 1);
             let cause = script.find_cause(disturbance);
             return Err(CheckError { seed, entry: difference.at as u64 + 1, cause, what });
@@ -152,19 +157,22 @@ impl<M: StateMachine> Script<'_, M> {
         command: &mut dyn FnMut(&mut Random) -> M::Command,
     ) -> io::Result<()> {
         let mut first = Subject::new(self.kind)?;
-        // In some rounds all entries have the same time, and in others hours pass between two.
         let mut time_ms = 0;
-        let pace = random.below(25);
+        // Less than 2^`bits_max` ms pass between two entries. So in some rounds no time passes, and in others hours do.
+        let bits_max = random.below(25);
         for index in 1..=ENTRIES {
-            let bits = random.below(pace + 1);
+            let bits = random.below(bits_max + 1);
             time_ms += random.below(1 << bits);
             let is_wake = random.below(INTERVAL) == 0;
             let wake = first.machine.next_wake().filter(|wake| is_wake && *wake <= WAKE_MAX);
             time_ms = time_ms.max(wake.unwrap_or(0));
 
             let command = wake.is_none().then(|| command(random).encode());
+            // A state in memory is compared after each entry. A database is compared only after a commit, and most
+            // entries have none, so that a crash has changes to lose.
             let is_saved =
                 self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
+            // Store the step before it is applied, so that the caller can describe it after an error or a panic.
             let (step, seen) = self.steps.push_mut((
                 Step { index, time_ms, command, is_saved, snapshot: Bytes::new() },
                 Observation::default(),
@@ -178,7 +186,7 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(())
     }
 
-    /// Lets a new machine apply the entries, up to the first at which it differs.
+    /// Applies the entries to a new machine. Returns the first difference from the script, if there is one.
     fn replay(&self, disturbance: Disturbance) -> Option<Difference> {
         let mut at = 0;
         let mut disturbed_at = None;
@@ -192,7 +200,8 @@ impl<M: StateMachine> Script<'_, M> {
         Some(Difference { at, seen, disturbed_at })
     }
 
-    /// Does the work of [`Self::replay`]. Keeps its position in `at`, where it outlasts a panic.
+    /// Applies the entries with a disturbance, and returns the first results that differ from the script. `at` and
+    /// `disturbed_at` belong to the caller, so that it still has them after a panic.
     fn follow(
         &self,
         disturbance: Disturbance,
@@ -207,6 +216,7 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::None => false,
                 Disturbance::Commit => random.below(3) == 0,
                 Disturbance::Pause => *at == ENTRIES as usize / 2,
+                // A crash moves `at` back. The next one waits until the replay has passed it, which ensures progress.
                 _ => random.below(INTERVAL) == 0 && disturbed_at.is_none_or(|last| last < *at),
             };
             if is_due {
@@ -226,7 +236,8 @@ impl<M: StateMachine> Script<'_, M> {
                         *at = to;
                         let (step, _) = &self.steps[to];
                         if self.kind.disk.is_some() {
-                            // A database that is refilled may have keys that the snapshot lacks, even if none is ever deleted.
+                            // `restore` must remove the keys that the snapshot lacks. Commit a later state first, so that
+                            // the database has such keys even if no command deletes one.
                             second.restore(&self.last_snapshot)?;
                             second.observe(step)?;
                         }
@@ -234,6 +245,7 @@ impl<M: StateMachine> Script<'_, M> {
                     }
                 }
                 Disturbance::Crash => {
+                    // A crash must also undo a restore that was not committed.
                     if random.below(2) == 0 {
                         second.restore(&self.last_snapshot)?;
                     }
@@ -245,6 +257,7 @@ impl<M: StateMachine> Script<'_, M> {
 
             let (step, expected) = &self.steps[*at];
             let seen = match jump {
+                // The machine has not applied this entry, so it has no response to compare.
                 Some(_) => {
                     Observation { response: expected.response.clone(), ..second.observe(step)? }
                 }
@@ -258,7 +271,8 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(None)
     }
 
-    /// Like [`Self::follow`], but looks at each snapshot only after the next commit, as a slow thread would.
+    /// Like [`Self::follow`], but writes each snapshot only when the next one is due. A member also applies further
+    /// entries while another thread writes its snapshot.
     fn follow_with_late_snapshots(
         &self,
         at: &mut usize,
@@ -288,10 +302,11 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(None)
     }
 
-    /// Finds out why a replay with this disturbance has differed.
+    /// Returns the likely cause of a difference in a replay with this disturbance.
     fn find_cause(&self, disturbance: Disturbance) -> Cause {
         let mut replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
         if replays.iter().all(Option::is_none) {
+            // Undisturbed replays agree, so the disturbance is the cause if it produces a difference again.
             return match self.replay(disturbance).map(|_| disturbance) {
                 Some(Disturbance::Restore) => Cause::Restore,
                 Some(Disturbance::Reclaim) => Cause::Reclaim,
@@ -309,7 +324,8 @@ impl<M: StateMachine> Script<'_, M> {
         if replays.iter().flatten().all(is_reordered) {
             return Cause::Order;
         }
-        // With a clock, a result lasts for several replays, and never comes back.
+        // Tell a clock from random numbers. With a coarse clock, consecutive replays mostly agree, the result changes
+        // after a pause, and no earlier result returns.
         thread::sleep(PAUSE);
         replays.push(self.replay(Disturbance::None));
         let has_changed = replays[REPLAYS] != replays[REPLAYS - 1];
@@ -321,15 +337,16 @@ impl<M: StateMachine> Script<'_, M> {
         }
     }
 
-    /// Returns a line about the entries before this position after which no snapshots were compared.
-    fn suspects(&self, at: usize) -> String {
+    /// Returns a line that names the first entry that may have caused a difference of the snapshots at `at`: the one
+    /// after their last comparison. It is empty if that is the entry at `at` itself.
+    fn describe_earliest_cause(&self, at: usize) -> String {
         match self.steps[..at].iter().rev().take_while(|(step, _)| !step.is_saved).count() {
             0 => String::new(),
             count => format!("\n  the cause may be any entry from {} on", at + 1 - count),
         }
     }
 
-    /// Returns the text that says what differs.
+    /// Returns the text of the error: the values that differ, the entry, and the last disturbance.
     fn describe(&self, difference: &Difference, disturbance: Disturbance) -> String {
         let (step, first) = &self.steps[difference.at];
         let what = match &difference.seen {
@@ -342,7 +359,8 @@ impl<M: StateMachine> Script<'_, M> {
                 compare("results of next_wake", first.as_bytes(), second.as_bytes())
             }
             Ok(second) => {
-                compare("snapshots", &first.hashed, &second.hashed) + &self.suspects(difference.at)
+                compare("snapshots", &first.hashed, &second.hashed)
+                    + &self.describe_earliest_cause(difference.at)
             }
         };
         let event = match disturbance {
@@ -373,7 +391,7 @@ fn compare(what: &str, first: &[u8], second: &[u8]) -> String {
     format!("the {what} of two state machines differ\n  first:  {first}\n  second: {second}")
 }
 
-/// Returns some bytes from a position on, as text.
+/// Returns at most 160 bytes, starting at `from`, as escaped text. Dots mark the ends that are cut off.
 fn show(bytes: &[u8], from: usize) -> String {
     let to = bytes.len().min(from + 160);
     // Most commands are JSON, which is hard to read with escaped quotes.

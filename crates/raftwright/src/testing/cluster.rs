@@ -17,15 +17,16 @@ use crate::{Address, Builder, DiskStateMachine, Faults, Node, ServerRole, StateM
 /// Limit for each wait. It is long, so that a test does not fail because the machine is busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The documentation of [`Cluster::start_with`] states this value.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause before the cluster is asked again if it has come to a state.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Starts a member from its builder and the directory for its other files.
 type Start<M> = dyn Fn(Builder, &Path) -> Result<Node<M>, String> + Send + Sync;
 
-/// Real nodes on free ports of this machine, with temporary directories. The members are numbered from zero. A drop
-/// ends them all.
+/// Real nodes on free ports of this machine, with temporary directories. The members are numbered from zero. Dropping
+/// the cluster crashes all of them.
 ///
 /// The methods block their thread. They may be called in async tests too, because the nodes have their own threads.
 ///
@@ -36,6 +37,7 @@ pub struct Cluster<M: StateMachine> {
     start: Box<Start<M>>,
 }
 
+/// A member keeps its port and its directory across restarts.
 struct Member<M> {
     /// `None` after a crash.
     node: Option<Node<M>>,
@@ -45,7 +47,8 @@ struct Member<M> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Starts three members, and waits until they are ready. `create` is as for [`Builder::start`].
+    /// Starts three members, and waits until they are ready. `create` returns an empty state machine, as for
+    /// [`Builder::start`].
     pub fn start(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         let create = Arc::new(create);
         Self::start_with(3, move |builder, _| {
@@ -65,7 +68,7 @@ impl<M: StateMachine> Cluster<M> {
         })
     }
 
-    /// Starts this many members with settings of your own, and waits until they are ready. `start` is called for each
+    /// Starts `members` nodes with your own settings, and waits until they are ready. `start` is called for each
     /// start of a member. It gets a builder with the data directory, the addresses and an election timeout of half a
     /// second, and a directory for the member's other files.
     pub fn start_with<E: Display>(
@@ -82,7 +85,7 @@ impl<M: StateMachine> Cluster<M> {
         cluster
     }
 
-    /// Returns the node of a member, whose operations have a time limit of a minute. Panics after a crash of it.
+    /// Returns the node of a member, whose operations have a time limit of a minute. Panics if it has crashed.
     #[must_use]
     pub fn node(&self, member: usize) -> &Node<M> {
         let node = self.members[member].node.as_ref();
@@ -104,6 +107,8 @@ impl<M: StateMachine> Cluster<M> {
     /// any time.
     #[must_use]
     pub fn leader(&self) -> usize {
+        // A leader that has lost its majority keeps its role for a while, so `ready` has a majority confirm it. The
+        // timeout is short, because another member may be the leader by then.
         let leads = |node: &Node<M>| {
             node.status().wait().is_ok_and(|status| status.role == ServerRole::Leader)
                 && block_on(node.with_timeout(4 * ELECTION_TIMEOUT).ready()).is_ok()
@@ -113,8 +118,8 @@ impl<M: StateMachine> Cluster<M> {
         })
     }
 
-    /// Ends a member like a killed process: it hands nothing over, answers nobody, and does not commit its state
-    /// machine. A command or a read that has begun is waited for, because a thread cannot be killed.
+    /// Ends a member like a killed process: it does not transfer leadership, answer requests, or commit its database.
+    /// This method waits for a command or a read that is running, because a thread cannot be killed.
     pub fn crash(&mut self, member: usize) {
         if let Some(node) = self.members[member].node.take() {
             node.crash();
@@ -122,8 +127,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Starts a member again with its data, after a crash if it still runs. It is then no longer cut off. Handles of
-    /// its earlier node stay useless: call [`Self::node`] again.
+    /// Starts a member again with its data, and ends its partition. If it still runs, it is crashed first. Existing
+    /// handles refer to the node that has ended: call [`Self::node`] for a new one.
     pub fn restart(&mut self, member: usize) {
         self.crash(member);
         let dir = self.members[member].dir.path();
@@ -148,15 +153,17 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Lets the cluster time jump to `by` after that of the last entry. Returns when all members that a majority
-    /// reaches have applied that time, with one call of [`StateMachine::wake`] if it is due.
+    /// Advances the cluster time to that of the last applied entry plus `by`. Returns when all members that run and are
+    /// not cut off have applied that time. Each calls [`StateMachine::wake`] once, if a wake is due.
     ///
-    /// The cluster time also runs by itself, so what must not end before this call should last minutes or hours.
+    /// The cluster time also advances with real time. If a deadline in your state must not pass before this call, set
+    /// it minutes or hours ahead.
     /// Election timeouts and the time limits of operations are not affected.
     pub fn advance_time(&self, by: Duration) {
         let skip_to = |time| block_on(self.node(self.leader()).skip_time_to(time));
+        // The time never goes back, so a skip to zero only reads it.
         let time = wait_for("the leader has ended", || skip_to(0)).saturating_add(timeout_ms(by));
-        // The entry with that time can be lost with its leader.
+        // Ask until the entry with that time is applied: a change of the leader can discard it.
         wait_for("the time does not advance", || skip_to(time).filter(|applied| *applied >= time));
         self.catch_up();
     }
@@ -167,6 +174,7 @@ impl<M: StateMachine> Cluster<M> {
         let is_removed = |node: &&Node<M>| {
             node.status().wait().is_ok_and(|status| status.role == ServerRole::Removed)
         };
+        // A removed member gets no more entries, so it would never be ready.
         for node in members.filter(|node| !is_removed(node)) {
             must(block_on(node.ready()), "a member is not ready");
         }
@@ -194,7 +202,8 @@ impl<M: StateMachine> Member<M> {
         self.is_cut_off = is_cut_off;
         if let Some(node) = &self.node {
             node.set_faults(Faults { is_cut_off, ..Faults::default() });
-            // The answer follows the change. A node that has ended needs none.
+            // The node handles requests in order, so it has set the faults when it answers. If it has ended, the error
+            // does not matter.
             let _status = node.status().wait();
         }
     }
@@ -203,7 +212,7 @@ impl<M: StateMachine> Member<M> {
 impl<M: StateMachine> Drop for Cluster<M> {
     fn drop(&mut self) {
         self.nodes().for_each(Node::crash);
-        // This does not wait for the state machines: one may be stuck because the test has failed.
+        // Unlike `crash`, do not wait for the state machines. After a failed test, one may be blocked for ever.
         self.nodes().for_each(|node| drop(block_on(node.ended())));
     }
 }
@@ -214,12 +223,13 @@ impl<M: StateMachine> fmt::Debug for Cluster<M> {
     }
 }
 
-/// A port of 127.0.0.1 that the system gives to nobody else until this value is dropped, also while nothing listens
-/// there. Nodes and the `TcpListener`s of the standard library and of tokio can listen at it.
+/// A reserved port of 127.0.0.1. Until this value is dropped, the system does not assign it to a socket that asks for
+/// any free port, even while nothing listens there. Nodes and the `TcpListener`s of the standard library and of tokio
+/// can listen at it.
 #[derive(Debug)]
 pub struct FreePort {
     address: Address,
-    /// Linux lets another socket with `SO_REUSEADDR` take the port, because this one does not listen.
+    /// Holds the reservation. It never listens, so Linux lets a listener with `SO_REUSEADDR` bind the same port.
     _bound: Socket,
 }
 
@@ -256,6 +266,6 @@ fn wait_for<T>(problem: &str, mut poll: impl FnMut() -> Option<T>) -> T {
             return value;
         }
         assert!(Instant::now() < until, "{problem}, after {} s", TIMEOUT.as_secs());
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }

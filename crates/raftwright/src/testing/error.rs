@@ -5,8 +5,8 @@ use std::fmt;
 /// Name of the environment variable that sets the seed of a check.
 pub(super) const SEED_VARIABLE: &str = "RAFTWRIGHT_SEED";
 
-/// The first entry at which two state machines differ, or at which one fails. Its text also has the command and what
-/// differs. `Debug` prints that text too, for `unwrap` and for tests that return the error.
+/// The first entry at which two state machines differ, or at which one fails. Its text also shows the command and the
+/// values that differ. `Debug` prints the same text, because `unwrap` and tests that return the error use `Debug`.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "entry {entry}: {what}\n  likely cause: {cause}\n  to repeat this check, set {SEED_VARIABLE}={seed}"
@@ -25,13 +25,13 @@ pub struct CheckError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Cause {
-    /// Each run has the same bytes in another order, as from a `HashMap`.
+    /// Runs produce the same bytes in different orders, as iteration over a `HashMap` does.
     #[display("iteration over a HashMap or HashSet; use a BTreeMap or BTreeSet")]
     Order,
-    /// Runs agree unless a second passes.
+    /// Runs agree unless a second of real time passes.
     #[display("a clock; use entry.time_ms")]
     Clock,
-    /// Runs differ for no visible reason, as with a random number.
+    /// Runs differ, and none of the other causes fits. The state machine may use a random number.
     #[display(
         "a random number, a fine clock, a global variable, or a choice by the order of a HashMap; \
          use only the state and the entry"
@@ -43,12 +43,12 @@ pub enum Cause {
     /// Runs agree unless [`reclaim`](crate::state_machine::Maintenance::reclaim) is called.
     #[display("reclaim changes the replicated state; it may only do work that nobody sees")]
     Reclaim,
-    /// Runs agree unless the database is opened again.
+    /// Runs agree unless the database is closed and opened again.
     #[display(
         "commit does not store the checkpoint and the whole state, or changes are stored without commit"
     )]
     Reopen,
-    /// Runs agree unless the database commits at other entries.
+    /// Runs agree unless the database commits after different entries.
     #[display(
         "a result depends on where commits fall, as after a rollback of the whole transaction"
     )]

@@ -1,7 +1,7 @@
-//! Tests for a state machine of your own. They need the feature `testing`.
+//! Tools for testing your state machine. They need the feature `testing`.
 //!
-//! [`check`] finds out if members could come to different states. [`Cluster`] runs real nodes in the process of a
-//! test, and lets them fail.
+//! [`check`] tests that the state machine is deterministic. [`Cluster`] runs real nodes in the process of a test, and
+//! injects crashes and partitions.
 //!
 //! ```
 //! # use std::io::{self, Read};

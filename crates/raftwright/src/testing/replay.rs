@@ -1,4 +1,4 @@
-//! One state machine under test: it applies the entries of a script, and shows what can be seen of it.
+//! Drives one state machine through the entries of a check, and collects the results that the check compares.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,42 +14,44 @@ use crate::{Codec, Entry, Snapshot, StateMachine};
 /// Date of the cluster time zero, in milliseconds since 1970.
 const FIRST_DATE_MS: u64 = 1_800_000_000_000;
 
-/// The functions that make and store state machines of one kind.
+/// The functions that open and commit the state machine under test. They let one check serve states in memory and on
+/// disk.
 pub(super) struct Kind<'a, M> {
     pub(super) open: &'a dyn Fn(&Path) -> io::Result<M>,
     /// `None` for a state in memory.
     pub(super) disk: Option<Disk<M>>,
 }
 
-/// The functions of a `DiskStateMachine`.
+/// The methods of `DiskStateMachine`, as pointers, because the check knows `M` only as a `StateMachine`.
 pub(super) struct Disk<M> {
     pub(super) commit: fn(&mut M, &[u8]) -> io::Result<()>,
     pub(super) committed: fn(&M) -> io::Result<Option<Bytes>>,
 }
 
-/// An entry of a script.
+/// A generated log entry.
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) index: u64,
     pub(super) time_ms: u64,
-    /// `None` for an entry that has only a time.
+    /// `None` for an entry that only advances the time, so that a wake is due.
     pub(super) command: Option<Bytes>,
-    /// A commit and a snapshot follow the entry.
+    /// After this entry, each machine commits its database, if it has one, and takes a snapshot.
     pub(super) is_saved: bool,
-    /// That snapshot, as the first machine has written it.
+    /// The snapshot of the first machine after this entry; empty unless `is_saved`.
     pub(super) snapshot: Bytes,
 }
 
-/// What can be seen of a state machine after an entry.
+/// The results of an entry that must be equal on all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Observation {
     pub(super) response: Bytes,
     pub(super) next_wake: Option<u64>,
-    /// What its snapshot gives for a hash; empty unless the entry is saved.
+    /// The bytes that [`Snapshot::hash`] writes; empty unless [`Step::is_saved`]. Unlike a hash, they can show where
+    /// two states differ.
     pub(super) hashed: Bytes,
 }
 
-/// A state machine with its directory.
+/// A state machine under test, with the directory for its database.
 pub(super) struct Subject<'a, M> {
     pub(super) machine: M,
     kind: &'a Kind<'a, M>,
@@ -62,7 +64,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Self { machine: (kind.open)(dir.path())?, kind, dir })
     }
 
-    /// Applies an entry as a member does.
+    /// Applies an entry as a member does: first a wake that is due, then the command.
     pub(super) fn apply(&mut self, step: &Step) -> io::Result<Observation> {
         let output = &mut Output::default();
         if self.machine.next_wake().is_some_and(|wake| wake <= step.time_ms) {
@@ -77,7 +79,8 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Observation { response, ..self.observe(step)? })
     }
 
-    /// Returns all but the response. The state is that after `step`.
+    /// Returns the results of `step` without the response, and commits if the step is saved. The machine must have
+    /// the state after `step`.
     pub(super) fn observe(&mut self, step: &Step) -> io::Result<Observation> {
         let mut hashed = Bytes::new();
         if step.is_saved {
@@ -87,13 +90,14 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Observation { next_wake: self.machine.next_wake(), hashed, ..Observation::default() })
     }
 
-    /// Commits the database, if there is one. `index` is that of the last entry.
+    /// Commits the database, if there is one. The checkpoint is `index`, the index of the last applied entry.
     pub(super) fn commit(&mut self, index: u64) -> io::Result<()> {
         let Some(disk) = &self.kind.disk else { return Ok(()) };
         (disk.commit)(&mut self.machine, &index.encode())
     }
 
-    /// Restores a snapshot as a member does: into a new machine, or into the database that is in use.
+    /// Restores a snapshot as a member does: a state in memory into a new machine, a state on disk into the open
+    /// database.
     pub(super) fn restore(&mut self, mut snapshot: &[u8]) -> io::Result<()> {
         if self.kind.disk.is_none() {
             self.machine = (self.kind.open)(self.dir.path())?;
@@ -101,7 +105,8 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         self.machine.restore(&mut snapshot)
     }
 
-    /// Drops the machine and opens its database again. `saved` is the index of the last commit, or zero.
+    /// Drops the machine and opens its database again. Fails unless it has the checkpoint `saved`, which is the index
+    /// of the last commit, or zero if there was none.
     pub(super) fn reopen(self, saved: u64) -> io::Result<Self> {
         let Self { machine, kind, dir } = self;
         drop(machine);
@@ -116,7 +121,8 @@ impl<'a, M: StateMachine> Subject<'a, M> {
 }
 
 impl Observation {
-    /// Returns what is left if the order of the bytes does not count.
+    /// Returns the bytes in sorted order, and the next wake. Two observations that differ only in the order of their
+    /// bytes give equal results.
     pub(super) fn sorted(&self) -> (Vec<u8>, Option<u64>) {
         let mut bytes = [&self.response[..], &self.hashed[..]].concat();
         bytes.sort_unstable();
@@ -133,6 +139,7 @@ impl Step {
     }
 }
 
+/// Returns all parts of a snapshot, in the form that `restore` reads.
 pub(super) fn written_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     (0..snapshot.parts().len()).try_for_each(|part| snapshot.write(part, &mut bytes))?;
@@ -145,7 +152,8 @@ pub(super) fn hashed_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Calls functions of a state machine. Returns the text of their error or panic.
+/// Runs code that calls the state machine, and turns an error or a panic into a text. So the check can still report
+/// the entry and the seed.
 pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
     let result = catch_unwind(AssertUnwindSafe(call));
     let result = result.map_err(|_| "a panic, whose message is above".to_owned())?;
