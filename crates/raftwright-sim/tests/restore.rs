@@ -12,11 +12,12 @@ use raftwright_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entrie
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{
-    Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,
+    Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, Revisions, initial_membership,
+    recovered,
 };
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
-    self, FirstState, InitialMembers, Revisions, create_member_directory,
+    self, FirstState, InitialMembers, create_member_directory,
 };
 use raftwright_server::storage::snapshots;
 use raftwright_server::{Hosted, StateView};

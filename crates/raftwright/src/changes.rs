@@ -3,6 +3,26 @@
 use raftwright_protocol::{KnownMember, MembershipState};
 use tokio::sync::mpsc;
 
+/// Role of a node, and the leader that it knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Leadership {
+    /// This node leads.
+    Leader {
+        /// Its term.
+        term: u64,
+    },
+    /// Another member leads.
+    Follower {
+        /// Address of the leader.
+        leader: String,
+        /// Its term.
+        term: u64,
+    },
+    /// No leader is known.
+    Unknown,
+}
+
 /// The members of a cluster as a node knows them, and whether it is one of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -14,15 +14,15 @@ use raftwright_server::replica::URGENT;
 use raftwright_server::{Codec, StateMachine};
 use tokio::sync::mpsc;
 
+use crate::batch;
 use crate::budget::Budget;
-use crate::clients::batch;
 use crate::clients::remote_client::{Written, written_from};
 pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
+use crate::event::NodeRequest;
 use crate::monitor::Monitor;
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::handshake_socket::HTTP_AT_ENDPOINT;
-use crate::runtime::incoming::NodeRequest;
 use crate::{Faults, Node, PeerTrust, Pending};
 
 /// The methods of a [`Node`] for a front end.

@@ -13,20 +13,20 @@ use raftwright_server::users::Users;
 use raftwright_server::{Codec, DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
+use crate::batch::Submission;
 use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take, timeout_ms};
-use crate::clients::driver::Submission;
 use crate::clients::pending::{Pending, Reading, block_on, ended_error};
 use crate::clients::remote_client::ClientOptions;
+use crate::event::{NodeRequest, ReactorEvent};
 use crate::health::Checks;
 use crate::join::Join;
-use crate::runtime::incoming::{NodeRequest, ReactorEvent};
+use crate::observe::Observed;
 use crate::runtime::node_threads::End;
-use crate::runtime::observe::Observed;
 use crate::runtime::stopping;
 use crate::security::policy::Security;
 use crate::workers::readers::Readers;
-use crate::{Changes, Failure, Membership};
+use crate::{Changes, Failure, Leadership, Membership};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -61,26 +61,6 @@ pub(crate) struct SharedHandle {
     /// The last client number that `for_new_client` has assigned.
     pub(crate) last_client: AtomicU64,
     pub(crate) readers: Readers,
-}
-
-/// Role of a node, and the leader that it knows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Leadership {
-    /// This node leads.
-    Leader {
-        /// Its term.
-        term: u64,
-    },
-    /// Another member leads.
-    Follower {
-        /// Address of the leader.
-        leader: String,
-        /// Its term.
-        term: u64,
-    },
-    /// No leader is known.
-    Unknown,
 }
 
 impl<M: StateMachine> Node<M> {

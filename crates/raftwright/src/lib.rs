@@ -61,10 +61,13 @@
 #![warn(clippy::missing_errors_doc)]
 
 pub mod backup;
+mod batch;
 pub mod budget;
 mod builder;
 mod changes;
 mod clients;
+mod event;
+mod faults;
 pub mod frontend;
 mod handle;
 mod health;
@@ -73,6 +76,7 @@ pub mod metrics;
 pub mod monitor;
 mod net;
 mod notice;
+mod observe;
 mod runtime;
 mod security;
 #[cfg(feature = "testing")]
@@ -85,10 +89,11 @@ use std::path::Path;
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
-pub use changes::{Changes, Membership};
+pub use changes::{Changes, Leadership, Membership};
 pub use clients::admin::Admin;
 pub use clients::pending::{Pending, Reading, block_on};
-pub use handle::{Leadership, Node};
+pub use faults::Faults;
+pub use handle::Node;
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
 pub use raftwright_protocol::{
@@ -100,7 +105,6 @@ pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
-pub use runtime::faults::Faults;
 #[cfg(feature = "tls")]
 pub use rustls;
 pub use security::certificates::ServerCertificates;
@@ -134,11 +138,11 @@ pub mod client {
     };
 
     pub use crate::clients::admin::Served;
+    pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
     pub use crate::clients::typed_client::TypedClient;
     pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
-    pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
 }
 
 /// The parts of a [`NodeStatus`], a [`MembersView`](client::MembersView) and a [`ServerReport`](client::ServerReport).

@@ -19,8 +19,16 @@ use super::jobs::{AppliedEntry, Halt};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{DynStateMachine, NotAdmitted, NotApplied, Output, Show};
-use crate::storage::recovery::Revisions;
 use crate::users::Users;
+
+/// Revisions with which a new cluster continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Revisions {
+    /// Much higher revisions than in the data, because clients may have seen writes that the data lacks.
+    Bump,
+    /// The revisions in the data. This is correct only if the data has all writes of the old cluster.
+    Keep,
+}
 
 /// State machine together with the client sessions, and the index up to which both are applied.
 pub struct Machine {

@@ -65,7 +65,7 @@ pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};
 pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use log::entry_metadata;
-pub use machine::Machine;
+pub use machine::{Machine, Revisions};
 pub use raftwright_log::Chunk;
 pub use ready::{
     Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,

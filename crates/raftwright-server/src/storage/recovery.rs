@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::cluster_id::cluster_id;
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, initial_membership, outvoted_at};
+use crate::replica::{Halt, Machine, Revisions, initial_membership, outvoted_at};
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
@@ -57,15 +57,6 @@ pub struct Origin {
     pub mark: u128,
     /// Revisions with which the new cluster continues.
     pub revisions: Revisions,
-}
-
-/// Revisions with which a new cluster continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Revisions {
-    /// Much higher revisions than in the data, because clients may have seen writes that the data lacks.
-    Bump,
-    /// The revisions in the data. This is correct only if the data has all writes of the old cluster.
-    Keep,
 }
 
 /// Source of the state machine's own data for a new cluster.

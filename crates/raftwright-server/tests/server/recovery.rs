@@ -10,11 +10,11 @@ use raftwright_log::{
     Write, decode_entries, encode_entry, inspect,
 };
 use raftwright_protocol::Answer;
-use raftwright_server::replica::{Machine, initial_membership, recovered};
+use raftwright_server::replica::{Machine, Revisions, initial_membership, recovered};
 use raftwright_server::server::bootstrap::cluster_id;
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
-    FirstState, InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
+    FirstState, InitialMembers, Origin, apply_whole_log, create_member_directory,
 };
 use raftwright_server::{Codec, Hosted, Output};
 

@@ -11,9 +11,8 @@ use raftwright_log::{
     SnapshotError, Write, encode_entry,
 };
 use raftwright_server::Hosted;
-use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::replica::{Machine, Revisions, initial_membership};
 use raftwright_server::storage::database::{LoadError, load_state};
-use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker, write};
 
 use crate::Echo;

@@ -24,8 +24,8 @@ use std::path::PathBuf;
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
-use raftwright_server::replica::{Halt, Machine};
-use raftwright_server::storage::recovery::{InitialMembers, RecoveryError, Revisions};
+use raftwright_server::replica::{Halt, Machine, Revisions};
+use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 
 use crate::{Builder, Failure, FailureClass};
 

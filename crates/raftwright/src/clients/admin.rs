@@ -1,11 +1,10 @@
 //! The requests that a [`Node`](crate::Node) and a [`Client`](crate::client::Client) have in common.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{Op, OpId, Success};
+use raftwright_protocol::client_core::{Op, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
@@ -15,8 +14,7 @@ use raftwright_protocol::{
 use raftwright_server::server::Operation;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::clients::batch::Call;
-use crate::clients::driver::Submission;
+use crate::batch::{Call, Submission, next_id};
 use crate::clients::pending::Pending;
 
 /// Time limit of a node's operation, unless its handle has another.
@@ -285,12 +283,6 @@ impl Admin {
         let _sent = batches.send(Call::Submit(submission, Vec::new()));
         Pending { result, take, cancel: may_cancel.then(|| (id, batches.clone())) }
     }
-}
-
-/// Returns a number that no other operation of this process has.
-pub(crate) fn next_id() -> OpId {
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    OpId(LAST.fetch_add(1, Ordering::Relaxed) + 1)
 }
 
 /// Converts a timeout to milliseconds.

@@ -19,22 +19,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::batch::Submission;
 use crate::clients::admin::timeout_ms;
 use crate::clients::remote_client::ClientOptions;
 use crate::clients::tunnel::{Tunnel, TunnelConnection};
+use crate::event::ReactorEvent;
 use crate::net::connection::Connection;
 use crate::net::dial::{DialError, dial_and_handshake, parse};
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::runtime::incoming::ReactorEvent;
 use crate::security::policy::Security;
-
-/// An operation of a client, and the channel for its result.
-#[derive(Debug)]
-pub(crate) struct Submission {
-    /// A client with a socket uses only its number and what is to be done.
-    pub(crate) operation: Operation,
-    pub(crate) done: oneshot::Sender<Result<Success, ClientError>>,
-}
 
 /// Number of a client's attempt to connect to a server, and its result.
 type DialResult = (u64, Result<Dialled, DialError>);

@@ -11,7 +11,7 @@ use raftwright_protocol::client_core::{ClientError, OpId, Success};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 
-use crate::clients::batch::Call;
+use crate::batch::Call;
 
 /// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
 #[derive(derive_more::Debug)]

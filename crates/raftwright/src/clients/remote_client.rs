@@ -11,8 +11,9 @@ use raftwright_protocol::client_core::{ClientNotice, Op, Success};
 use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
 use tokio::sync::mpsc;
 
+use crate::batch::Submission;
 use crate::clients::admin::{Admin, Served, take};
-use crate::clients::driver::{Driver, Submission};
+use crate::clients::driver::Driver;
 use crate::clients::pending::Pending;
 use crate::clients::tunnel::Tunnel;
 use crate::security::certificates::ClientCertificate;

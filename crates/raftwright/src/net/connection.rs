@@ -18,11 +18,11 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
 use crate::budget::{Account, Charge, ConnectionLimit, ConnectionPermit};
+use crate::event::ReactorEvent;
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
-use crate::runtime::incoming::ReactorEvent;
-use crate::runtime::observe::{AtomicCounters, add, count};
+use crate::observe::{AtomicCounters, add, count};
 use crate::threads::lock;
 
 /// Size in bytes below which slices are copied into one buffer, so that the system gets few large

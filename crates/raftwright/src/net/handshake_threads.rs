@@ -19,10 +19,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::budget::{Budget, ConnectionPermit};
+use crate::event::ReactorEvent;
 use crate::net::dial;
 use crate::net::transport::NewConnection;
 use crate::notice;
-use crate::runtime::incoming::ReactorEvent;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
@@ -95,12 +95,9 @@ impl HandshakeThreads {
         &self.dialling.runtime
     }
 
-    /// Sets the cluster of which this server is a member, for the next handshakes. The secret is then that of a cluster.
+    /// Sets the cluster of which this server is a member, for the next handshakes.
     pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
         *lock(&self.security.cluster) = cluster;
-        if let Some(file) = cluster.and(self.security.secret_file.as_deref()) {
-            crate::join::mark_as_used(file);
-        }
     }
 
     /// Returns the seconds until the first certificate of this server expires; `None` without one.

@@ -1,11 +1,9 @@
-//! Sockets: listening, dialling, handshakes, and frames on open connections.
+//! Sockets: accepting, dialling, handshakes, and frames on open connections.
 
 pub(crate) mod connection;
 pub(crate) mod dial;
 pub(crate) mod foreign_peers;
 pub(crate) mod handshake_socket;
 pub(crate) mod handshake_threads;
-pub(crate) mod listen;
 pub(crate) mod reader;
-pub(crate) mod sockets;
 pub(crate) mod transport;

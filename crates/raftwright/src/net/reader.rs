@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout_at};
 
 use crate::budget::{Account, Charge, ConnectionLimit};
+use crate::event::ReactorEvent;
 use crate::net::connection::Connection;
 use crate::net::handshake_socket::{READ_BYTES_MIN, decode_next_frame, invalid_data_error};
 use crate::net::transport::Transport;
-use crate::runtime::incoming::ReactorEvent;
-use crate::runtime::observe::count;
+use crate::observe::count;
 
 /// Largest buffer space for one read, in bytes. After a read that filled its space, the next one
 /// gets twice as much. So many connections take little memory, and busy ones need few system calls.

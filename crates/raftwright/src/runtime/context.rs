@@ -14,17 +14,16 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 
+use crate::batch::Caller;
 use crate::budget::Budget;
-use crate::changes::{Membership, Watched};
-use crate::clients::batch::Caller;
-use crate::handle::Leadership;
+use crate::changes::{Leadership, Membership, Watched};
+use crate::event::{NodeRequest, ReactorEvent};
 use crate::monitor::Monitor;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::notice::{self, Reported};
+use crate::observe::Observed;
 use crate::runtime::faults::FaultState;
-use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::JobSlot;
-use crate::runtime::observe::Observed;
 
 /// State of a node that outlives its server, which starts anew when the node becomes a member or is
 /// removed.

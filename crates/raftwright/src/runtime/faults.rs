@@ -11,24 +11,14 @@ use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
-use crate::runtime::incoming::ReactorEvent;
+use crate::Faults;
+use crate::event::ReactorEvent;
 
 /// Factor by which slow motion stretches the time.
 const SLOWDOWN: u32 = 10;
 
 /// Delay of each message from a peer in slow motion.
 const SLOW_DELAY: Duration = Duration::from_millis(250);
-
-/// Faults that a program gives its own node, to see how the cluster reacts. The default has none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Faults {
-    /// The node has no connections to other members. Clients still reach it.
-    pub is_cut_off: bool,
-    /// The node's clock runs ten times slower, and messages from other members arrive a quarter of a second
-    /// late. Use it on all members at once. Leases last ten times as long.
-    pub is_slow: bool,
-}
 
 /// The faults of a node, and its clock.
 #[derive(Debug)]

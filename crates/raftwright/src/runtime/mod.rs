@@ -3,11 +3,11 @@
 mod calls;
 pub(crate) mod context;
 pub(crate) mod faults;
-pub(crate) mod incoming;
+pub(crate) mod listen;
 pub(crate) mod node_threads;
-pub(crate) mod observe;
 mod probes;
 pub(crate) mod reactor;
 pub(crate) mod runs;
 pub(crate) mod scans;
+mod sockets;
 pub(crate) mod stopping;

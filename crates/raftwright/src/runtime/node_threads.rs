@@ -19,8 +19,8 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use crate::Failure;
+use crate::event::ReactorEvent;
 use crate::notice;
-use crate::runtime::incoming::ReactorEvent;
 use crate::threads::{DetachedRuntime, lock};
 
 /// Result of a node that has ended; `None` while it runs.

@@ -11,7 +11,7 @@ use raftwright_protocol::wire::Frame;
 use raftwright_server::server::Member;
 use raftwright_server::server::binding::ConnectionId;
 
-use crate::net::sockets::Sockets;
+use crate::runtime::sockets::Sockets;
 
 /// The nonce of a probe is this number plus the time at which it was sent. The server counts its own pings from zero.
 const FIRST_NONCE: u64 = 1 << 63;

@@ -17,9 +17,10 @@ use raftwright_server::storage::repair::{Damage, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::net::listen::ListenAddress;
+use crate::join::mark_as_used;
 use crate::notice;
 use crate::runtime::context::NodeContext;
+use crate::runtime::listen::ListenAddress;
 use crate::runtime::reactor::{Reactor, Workers};
 use crate::workers::output::{Lines, OutputThread};
 use crate::workers::wal::Wal;
@@ -97,7 +98,11 @@ pub(crate) async fn run(
                 (Server::Joining(Box::new(joining)), None)
             }
         };
-        context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
+        let cluster = server.member().map(|member| member.identity().cluster);
+        context.handshakes.set_cluster(cluster);
+        if let Some(file) = cluster.and(context.handshakes.security.secret_file.as_deref()) {
+            mark_as_used(file);
+        }
 
         let reactor = Reactor::new(
             &mut context,

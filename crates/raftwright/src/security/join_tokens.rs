@@ -8,18 +8,10 @@ use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::{Address, UserId};
-use tokio::time::timeout;
+use raftwright_protocol::Address;
 
-use crate::clients::remote_client::ClientOptions;
-use crate::net::dial;
-use crate::notice;
-use crate::security::policy::{Purpose, Security};
 use crate::security::secret::{KeyHash, Proof, Secret};
-use crate::threads::{DetachedRuntime, lock};
-
-/// Time for an exchange about a join token, at most.
-const TIMEOUT: Duration = Duration::from_secs(15);
+use crate::threads::lock;
 
 /// Number of join tokens that are valid at the same time. A further one replaces the oldest.
 const JOIN_TOKENS_MAX: usize = 100;
@@ -30,7 +22,7 @@ const VALID_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// A join token, parsed from its text: 32 digits and an address, such as `7c0d…@a:9990`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
-    secret: Secret,
+    pub(crate) secret: Secret,
     server: Address,
 }
 
@@ -109,61 +101,6 @@ impl JoinTokens {
         join_token.uses = join_token.uses.checked_sub(1)?;
         Some((join_token.secret.clone(), join_token.granted_secret.clone()))
     }
-}
-
-/// Asks a server for a join token with which this many machines or people can get the secret of a user.
-/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Blocks for up to 15 seconds.
-/// A join token is valid for a second at least, and for a year at most. A server keeps the last 100.
-///
-/// # Errors
-/// The server cannot be reached, does not accept this user, or has no secret itself.
-pub fn create_join_token(
-    server: &Address,
-    options: &ClientOptions,
-    user: UserId,
-    uses: u16,
-    valid: Duration,
-) -> io::Result<String> {
-    let seconds = u32::try_from(valid.as_secs()).unwrap_or(u32::MAX).max(1);
-    let security = Security {
-        secret: options.cluster_secret.clone(),
-        insecure: options.insecure,
-        ..Security::default()
-    };
-    let join_token = exchange(server, security, Purpose::CreateJoinToken { uses, seconds }, user)?;
-    if join_token.is_empty() {
-        return Err(io::Error::other("this server has no secret"));
-    }
-    Ok(join_token)
-}
-
-/// Uses a join token at the server that created it, and returns the secret that it gives. Blocks for up to five
-/// seconds. A node needs only [`Builder::join`](crate::Builder::join).
-///
-/// # Errors
-/// The join token is not valid any more (`PermissionDenied`), or the server cannot be reached.
-pub fn redeem_join_token(join_token: &JoinToken) -> io::Result<Secret> {
-    let security = Security { secret: join_token.secret.clone(), ..Security::default() };
-    let text = exchange(&join_token.server, security, Purpose::RedeemJoinToken, UserId::ROOT)?;
-    Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
-}
-
-/// Asks a server for a text. It has a thread of its own, because the caller may be inside of a runtime.
-fn exchange(
-    server: &Address,
-    security: Security,
-    about: Purpose,
-    user: UserId,
-) -> io::Result<String> {
-    let server = server.to_string();
-    let talk = async move {
-        security.ask_for_text(&dial::connect(&server, TIMEOUT).await?, about, user).await
-    };
-    let thread = notice::spawn("raft-token", || {
-        let text = DetachedRuntime::new()?.get().block_on(async { timeout(TIMEOUT, talk).await });
-        text.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
-    })?;
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use raftwright_log::{Disk, LogReader, ReadError, SpareMaker};
 use raftwright_server::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::runtime::incoming::ReactorEvent;
+use crate::event::ReactorEvent;
 use crate::workers::worker::Worker;
 use crate::{Failure, FailureClass};
 

@@ -8,7 +8,7 @@ use raftwright_log::Snapshots;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::runtime::incoming::ReactorEvent;
+use crate::event::ReactorEvent;
 use crate::workers::worker::Worker;
 
 /// Niceness of the thread. It gets a quarter of the processor time that another busy thread gets.

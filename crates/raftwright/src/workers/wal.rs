@@ -13,7 +13,7 @@ use raftwright_server::replica::Compaction;
 use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 use tokio::sync::Notify;
 
-use crate::runtime::observe::Observed;
+use crate::observe::Observed;
 use crate::threads::{JoinOnDrop, lock};
 use crate::{Failure, FailureClass};
 

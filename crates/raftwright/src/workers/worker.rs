@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::Failure;
-use crate::runtime::incoming::ReactorEvent;
+use crate::event::ReactorEvent;
 use crate::threads::JoinOnDrop;
 
 /// Handle of a thread that runs jobs for the reactor. Dropping it waits for the submitted jobs.

@@ -15,9 +15,9 @@ use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::{
     Answer, Consistency, Index, MemberChange, MemberName, NodeStatus, Reason, Request, fill,
 };
-use raftwright_server::replica::{Limits, Machine, Origin};
+use raftwright_server::replica::{Limits, Machine, Origin, Revisions};
 use raftwright_server::server::LOCAL;
-use raftwright_server::storage::recovery::{Revisions, apply_whole_log};
+use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
 use tempfile::TempDir;
 

@@ -5,6 +5,7 @@
 //! read barriers of one client are merged into one.
 
 use std::mem;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raftwright_protocol::Request;
@@ -12,8 +13,6 @@ use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
 use raftwright_server::server::Operation;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::clients::admin::next_id;
-use crate::clients::driver::Submission;
 use crate::threads::lock;
 
 /// Maximum number of operations in one batch.
@@ -23,6 +22,14 @@ const BATCH_MAX: usize = 4096;
 const SHARERS_MAX: usize = 31;
 
 type Outcome = Result<Success, ClientError>;
+
+/// An operation of a client, and the channel for its result.
+#[derive(Debug)]
+pub(crate) struct Submission {
+    /// A client with a socket uses only its number and what is to be done.
+    pub(crate) operation: Operation,
+    pub(crate) done: oneshot::Sender<Outcome>,
+}
 
 /// A result, with its caller and those who share it.
 #[derive(Debug)]
@@ -57,6 +64,12 @@ pub(crate) struct Caller {
     pub(crate) sharers: Vec<oneshot::Sender<Outcome>>,
     /// Inbox of the caller's thread, if it has one.
     pub(crate) inbox: Option<Arc<Inbox>>,
+}
+
+/// Returns a number that no other operation of this process has.
+pub(crate) fn next_id() -> OpId {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    OpId(LAST.fetch_add(1, Ordering::Relaxed) + 1)
 }
 
 /// Gives results to their callers. Wakes each thread with an inbox once, after the last result.

@@ -1,4 +1,4 @@
-//! Events that reach the reactor.
+//! Events that reach the reactor. Connections, worker threads and handles send them, and know nothing else of it.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,9 +14,8 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 
+use crate::batch::{Call, Inbox, Submission};
 use crate::budget::ConnectionPermit;
-use crate::clients::batch::{Call, Inbox};
-use crate::clients::driver::Submission;
 use crate::monitor::Monitor;
 use crate::net::transport::NewConnection;
 use crate::security::policy::DeniedMember;

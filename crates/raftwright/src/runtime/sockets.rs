@@ -12,11 +12,11 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 
 use crate::budget::ConnectionPermit;
+use crate::event::ReactorEvent;
 use crate::net::connection::{Connection, FlushResult};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::runtime::context::NodeContext;
-use crate::runtime::incoming::ReactorEvent;
 
 /// All open connections of a node, and the attempts to connect that are under way.
 #[derive(Debug, Default)]
