@@ -1,9 +1,6 @@
-//! The way to the servers: at the port of the members, or through client URLs with the credentials of `etcdctl`.
-//!
-//! A process has one way. Hints follow it, so that each command in them can be run as it stands.
+//! The options that name the servers, and the credentials for their client URLs.
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
 use clap::Args;
 use raftwright_etcd::client::{AdminTunnel, ClientUrl, Credentials};
@@ -12,19 +9,10 @@ use raftwright_protocol::Address;
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_path_variable, or_variable};
 use crate::input::ask_for_password;
-use crate::values::{address, addresses};
-
-/// Unset if the process uses the port of the members.
-static ROUTE: OnceLock<Route> = OnceLock::new();
+use crate::route::set_tunnel;
+use crate::values::addresses;
 
 const HEADING: &str = "Options for client URLs";
-
-enum Route {
-    /// A command was given client URLs.
-    Tunnel(AdminTunnel),
-    /// This process is a server without a secret, so commands reach it only at this client URL.
-    Server { address: String, url: String },
-}
 
 /// The servers that a user has named; at least one.
 #[derive(Clone, Debug, PartialEq)]
@@ -94,7 +82,7 @@ impl Endpoints {
             Problem::usage(format!("cannot use {why}"))
                 .hint("correct --cacert, --cert and --key, or their variables ETCDCTL_*")
         })?;
-        ROUTE.get_or_init(|| Route::Tunnel(tunnel));
+        set_tunnel(tunnel);
         Ok(())
     }
 }
@@ -124,36 +112,4 @@ impl CredentialArgs {
             login: user.map(login).transpose()?,
         })
     }
-}
-
-/// Lets the hints of the server at `address` name client URLs.
-pub(crate) fn set_own_url(address: &Address, url: &str) {
-    ROUTE.get_or_init(|| Route::Server { address: address.to_string(), url: url.into() });
-}
-
-pub(crate) fn uses_client_urls() -> bool {
-    ROUTE.get().is_some()
-}
-
-pub(crate) fn tunnel() -> Option<&'static AdminTunnel> {
-    match ROUTE.get()? {
-        Route::Tunnel(tunnel) => Some(tunnel),
-        Route::Server { .. } => None,
-    }
-}
-
-/// Returns the option with which a command in a hint reaches these servers, which have commas between them.
-pub(crate) fn endpoints_option(servers: &str) -> String {
-    let endpoints = match ROUTE.get() {
-        None => servers.to_owned(),
-        Some(Route::Server { address, url }) if address == servers => url.clone(),
-        Some(Route::Server { .. }) => "CLIENT URL OF ANOTHER MEMBER".into(),
-        Some(Route::Tunnel(tunnel)) => {
-            let url_of = |server| tunnel.urls_of(&address(server).ok()?).into_iter().next();
-            let known: Option<Vec<_>> = servers.split(',').map(url_of).collect();
-            let urls = known.as_deref().unwrap_or(tunnel.urls());
-            Vec::from_iter(urls.iter().map(ToString::to_string)).join(",")
-        }
-    };
-    format!("--endpoints '{endpoints}'")
 }

@@ -10,12 +10,12 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, RequestToken};
 use serde_json::{Value, json};
 
-use crate::endpoints::endpoints_option;
 use crate::exit::Exit;
+use crate::route::endpoints_option;
 
 pub(crate) use hints::{
-    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, add_command, how_to_join, init_or_join, other_program,
-    refill_command, replace_command,
+    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, accept_loss_command, add_command, how_to_join,
+    init_or_join, other_program, refill_command, replace_command,
 };
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.

@@ -19,6 +19,7 @@ mod offline;
 pub mod output;
 mod overview;
 mod program;
+mod route;
 pub mod secret;
 mod source;
 mod usage;

@@ -12,10 +12,10 @@ use raftwright::{PeerTrust, Secret, StateMachine};
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
-use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment;
+use crate::route;
 use crate::values::addresses;
 
 /// Name of the file in the home directory that contains the secret.
@@ -180,7 +180,7 @@ pub(crate) fn client_options() -> ClientOptions {
     let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
     let cluster_secret = cluster_secret();
     let peers = PEERS.get().cloned().unwrap_or_default();
-    let tunnel = endpoints::tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
+    let tunnel = route::tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
     fill!(ClientOptions { cluster_secret, certificate, insecure, peers, tunnel })
 }
 

@@ -7,15 +7,9 @@ use super::status::report::{StatusReport, blocking_losses, silent_voters};
 use super::status::survey::survey_servers;
 use crate::client::ClientArgs;
 use crate::context::Context;
-use crate::endpoints::endpoints_option;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::values::address;
-
-/// Returns the command line that gives up the lost entries of a cluster.
-pub(super) fn accept_loss_command(endpoint: &str) -> String {
-    format!("raft member accept-loss {}", endpoints_option(endpoint))
-}
 
 pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let mut config = client.load(context)?;

@@ -16,10 +16,10 @@ use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
 use crate::commands::{accept_loss, verify};
 use crate::context::Context;
-use crate::endpoints::endpoints_option;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
+use crate::route::endpoints_option;
 use crate::values::{address, join_addresses, named, parse_member};
 use dry_run::{show_dry_run, unreachable_server_problem};
 

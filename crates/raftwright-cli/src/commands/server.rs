@@ -33,12 +33,12 @@ use raftwright_store::{COMMANDS_VERSION, Limits, Store};
 use tracing::subscriber::with_default;
 
 use crate::context::Context;
-use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::select::{Selection, find_own_address};
 use crate::host::{datadir, machine, signals};
 use crate::output::{Format, Printer};
+use crate::route;
 use crate::secret;
 use args::ServerOptions;
 use config::ServerConfig;
@@ -140,7 +140,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     if let Some(url) = &advertised {
         builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
         if !serves_commands {
-            endpoints::set_own_url(selection.address(), url);
+            route::set_own_url(selection.address(), url);
         }
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;

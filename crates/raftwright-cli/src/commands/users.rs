@@ -18,11 +18,11 @@ use serde_json::json;
 use super::take_over::read_standby;
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
-use crate::endpoints::uses_client_urls;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::text::format_timestamp;
 use crate::output::{Printer, Table};
+use crate::route::uses_client_urls;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum UserCommand {

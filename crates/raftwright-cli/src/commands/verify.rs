@@ -6,10 +6,10 @@ use serde_json::json;
 
 use crate::client::{self, ClientArgs, find_member};
 use crate::context::Context;
-use crate::endpoints::endpoints_option;
 use crate::errors::{Problem, READ, refill_command};
 use crate::exit::Exit;
 use crate::output::Table;
+use crate::route::endpoints_option;
 use crate::values::{address, join_addresses};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {

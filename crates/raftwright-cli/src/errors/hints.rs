@@ -9,7 +9,7 @@ use raftwright_log::OpenError;
 use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
 use raftwright_store::Store;
 
-use crate::endpoints::{endpoints_option, uses_client_urls};
+use crate::route::{endpoints_option, uses_client_urls};
 use crate::values::join_addresses;
 
 /// Returns the name of a server's state machine, if the server is another program than `raft server`.
@@ -43,6 +43,11 @@ pub(crate) fn add_command(address: &str, contact: &str) -> String {
 /// Returns the command that replaces the member `old`, given by id or address, by the server at `address`.
 pub(crate) fn replace_command(old: &str, address: &str, contact: &str) -> String {
     format!("raft member replace '{old}' '{address}' {}", endpoints_option(contact))
+}
+
+/// Returns the command line that gives up the lost entries of a cluster.
+pub(crate) fn accept_loss_command(endpoint: &str) -> String {
+    format!("raft member accept-loss {}", endpoints_option(endpoint))
 }
 
 /// Returns the command that refills a member.

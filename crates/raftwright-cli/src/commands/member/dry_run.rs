@@ -8,10 +8,10 @@ use raftwright_protocol::{MemberChange, MemberRow, MembersView, MembershipState,
 use serde_json::{Value, json};
 
 use crate::client::{ClientConfig, addresses_of, find_member};
-use crate::endpoints::uses_client_urls;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
+use crate::route::uses_client_urls;
 use crate::values::{self, named};
 
 /// Maximum time to wait for the new server. If it runs, it answers at once.

@@ -9,14 +9,14 @@ use raftwright_protocol::{
 
 use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
-use crate::commands::accept_loss::accept_loss_command;
 use crate::commands::recover;
-use crate::endpoints::{endpoints_option, uses_client_urls};
 use crate::errors::{
-    Problem, add_command, how_to_join, init_or_join, other_program, refill_command, replace_command,
+    Problem, accept_loss_command, add_command, how_to_join, init_or_join, other_program,
+    refill_command, replace_command,
 };
 use crate::exit::Exit;
 use crate::output::text::format_size_or_dash;
+use crate::route::{endpoints_option, uses_client_urls};
 use crate::values::address;
 
 /// Number of missing entries above which a member is reported as behind.

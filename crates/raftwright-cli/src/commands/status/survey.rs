@@ -7,9 +7,9 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport, fill};
 
 use crate::client::ClientConfig;
-use crate::endpoints;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::route;
 use crate::secret;
 use crate::values::address;
 
@@ -88,7 +88,7 @@ pub(in crate::commands) fn survey_others(
 
 /// Gives the servers that were asked at client URLs the addresses by which the members know them.
 fn name_by_member_address(seen: &mut Vec<SurveyedServer>) {
-    let Some(tunnel) = endpoints::tunnel() else { return };
+    let Some(tunnel) = route::tunnel() else { return };
     // A member that has not answered at its URL is asked again, through one that has.
     if seen.iter().any(|server| server.answer.is_ok()) {
         seen.retain(|server| server.answer.is_ok() || tunnel.member_at(&server.address).is_none());
