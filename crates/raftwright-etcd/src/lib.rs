@@ -12,10 +12,12 @@
 mod call_counts;
 mod caller;
 pub mod client;
+mod convert;
 mod database;
 mod message;
 mod method;
 mod metric_names;
+mod password;
 mod refusal_log;
 mod services;
 mod status;
@@ -38,11 +40,10 @@ pub use database::import::{Database, FileHash, Imported, is_database, read_datab
 pub use message::Chunk;
 pub use method::Method;
 pub use metric_names::metrics_page;
+pub use password::hash_password;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
 pub use services::auth::new_token_key;
-pub use services::auth::password::hash_password;
-pub use services::cluster::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use services::health::{Phase, READY_CHECKS};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::watch::PROGRESS_INTERVAL;
@@ -58,6 +59,16 @@ pub const ETCD_PEERS: ForeignPeers = ForeignPeers {
     advice: "etcd and this server cannot share a cluster; stop etcd on all members, and move its data with: \
              raft snapshot restore",
 };
+
+/// Name of the member data with the name of a server for people.
+pub const MEMBER_NAME: &str = "name";
+
+/// Name of the member data with the URLs at which clients reach a server, separated by commas.
+pub const MEMBER_CLIENT_URLS: &str = "client_url";
+
+/// Shortest and longest time of a lease in seconds, as in etcd.
+const TTL_MIN: i64 = 2;
+const TTL_MAX: i64 = 9_000_000_000;
 
 /// Returns the milliseconds since 1970.
 #[must_use]

@@ -9,9 +9,8 @@ use raftwright_store::{MapView, Record};
 
 use super::bolt::{Bucket, Layout};
 use super::{AUTH_ENABLED, COMPACTIONS, DELETION};
+use crate::convert::{key_value, message_of};
 use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
-use crate::services::auth::message_of;
-use crate::services::kv::key_value;
 
 /// The content of a database.
 pub(crate) struct Export<'a> {

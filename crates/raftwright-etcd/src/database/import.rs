@@ -12,13 +12,13 @@ use raftwright_store::{MapImport, RecordMeta, Store};
 use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
 use super::{AUTH_ENABLED, COMPACTIONS, DELETION, damaged};
+use crate::convert::permission_of;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
     AlarmMember, AlarmType, AuthPermission, KeyValue, StoredLease, StoredRole, StoredUser,
 };
-use crate::services::auth::password::checked_hash;
-use crate::services::auth::permission_of;
-use crate::services::lease::{TTL_MAX, TTL_MIN};
+use crate::password::checked_hash;
+use crate::{TTL_MAX, TTL_MIN};
 
 /// Values of `storageVersion` that are understood. Versions before 3.6 have none.
 const VERSIONS: [&str; 4] = ["", "3.5.0", "3.6.0", "3.7.0"];

@@ -19,6 +19,7 @@ use crate::messages::{
 use crate::method::Method;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, precondition};
+use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 
 /// Time that a new member has to get its vote before the call returns. With much data it takes longer,
 /// and continues without the call.
@@ -29,12 +30,6 @@ const IN_SYNC_TENTHS: u64 = 9;
 
 /// Time for a new server to answer. Clients give the whole call as little as a second.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Name of the member data with the name of a server for people.
-pub const MEMBER_NAME: &str = "name";
-
-/// Name of the member data with the URLs at which clients reach a server, separated by commas.
-pub const MEMBER_CLIENT_URLS: &str = "client_url";
 
 /// Lists and changes the members for one caller.
 pub(crate) struct ClusterService<'a> {

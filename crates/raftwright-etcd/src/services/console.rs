@@ -12,12 +12,12 @@ use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{Command, Keys, Lease, Record, Store};
 
-use crate::caller::LISTED_BYTES;
 use crate::message::Message;
 use crate::messages::{
     KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
 };
 use crate::method::Method;
+use crate::services::charges::LISTED_BYTES;
 use crate::services::view::{NEWEST_ONLY, View};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use raftwright_store::{Keys, Op};
 use tokio::sync::mpsc;
 
+use crate::convert::key_value;
 use crate::message::Message;
 use crate::messages::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
 };
 use crate::method::Method;
-use crate::services::kv::{KvService, key_value};
+use crate::services::kv::KvService;
 use crate::services::lock::queue::{Place, Queues, failure, queue_range};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;

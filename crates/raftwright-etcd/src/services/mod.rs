@@ -3,6 +3,7 @@
 
 mod admin;
 pub(crate) mod auth;
+mod charges;
 pub(crate) mod cluster;
 mod console;
 pub(crate) mod election;
@@ -40,10 +41,10 @@ use crate::locked;
 use crate::message::{Kind, Message};
 use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
+use crate::password::PasswordHashes;
 use crate::services::admin::AdminService;
 use crate::services::auth::AuthService;
 use crate::services::auth::login::UsedTokens;
-use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::ClusterService;
 use crate::services::console::ConsoleService;
 use crate::services::election::ElectionService;

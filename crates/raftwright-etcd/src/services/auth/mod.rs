@@ -3,17 +3,15 @@
 //! A change is planned from the users that this server knows, and carried out only if they are still the same.
 
 pub(crate) mod login;
-pub(crate) mod password;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::users::{
-    AdminCommand, Permission, Permissions, ROOT_ROLE, Scope, User, Users, UsersView,
-};
+use raftwright::users::{AdminCommand, Permission, Permissions, ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::{Consistency, UserId};
 
+use crate::convert::{message_of, permission_of, scope_of};
 use crate::message::Message;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
@@ -23,6 +21,7 @@ use crate::messages::{
     AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateResponse, ResponseHeader,
 };
 use crate::method::Method;
+use crate::password;
 use crate::services::auth::login::create_token;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
@@ -174,41 +173,6 @@ fn check_not_root(users: &UsersView, name: &str) -> Result<(), Status> {
             .because("root is needed while logins are required; first run: etcdctl auth disable")),
         false => Ok(()),
     }
-}
-
-/// Returns the keys of a permission.
-fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
-    match (&**key, &**range_end) {
-        ([] | [0], [0]) => Scope::all_keys(),
-        (_, []) => Scope::key(key),
-        (_, [0]) => Scope::Keys(key.clone(), None),
-        _ => Scope::Keys(key.clone(), Some(range_end.clone())),
-    }
-}
-
-pub(crate) fn permission_of(message: &AuthPermission) -> Permission {
-    let kind = message.perm_type();
-    let scope = scope_of(&message.key, &message.range_end);
-    Permission { scope, read: kind != Type::Write, write: kind != Type::Read }
-}
-
-/// Returns a permission as etcd's clients know it, unless it is for the messages.
-pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
-    let Scope::Keys(from, until) = &permission.scope else { return None };
-    let zero = || Bytes::from_static(&[0]);
-    let (key, range_end) = match until {
-        _ if permission.scope == Scope::key(from) => (from.clone(), Bytes::new()),
-        Some(until) => (from.clone(), until.clone()),
-        None if from.is_empty() => (zero(), zero()),
-        None => (from.clone(), zero()),
-    };
-    let kind = match (permission.read, permission.write) {
-        (true, true) => Type::Readwrite,
-        (true, false) => Type::Read,
-        (false, true) => Type::Write,
-        (false, false) => return None,
-    };
-    Some(AuthPermission { perm_type: kind.into(), key, range_end })
 }
 
 /// Returns the permissions of a role in the order of their keys. The role `root` has one, for all keys.

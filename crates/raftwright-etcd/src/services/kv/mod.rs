@@ -7,12 +7,12 @@ pub(crate) mod txn;
 
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
-use raftwright_store::{Answer, Command, Done, Keys, Record, Refusal, Txn};
+use raftwright_store::{Answer, Command, Done, Keys, Refusal, Txn};
 
 use crate::message::Message;
 use crate::messages::request_op::Request;
 use crate::messages::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, KeyValue, PutRequest, PutResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse,
     RangeRequest,
 };
 use crate::method::Method;
@@ -157,15 +157,4 @@ pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
         [0] => Keys::From(key.clone()),
         _ => Keys::Between(key.clone(), range_end.clone()),
     })
-}
-
-pub(crate) fn key_value(record: &Record) -> KeyValue {
-    KeyValue {
-        key: Bytes::copy_from_slice(record.key()),
-        create_revision: record.create_revision().cast_signed(),
-        mod_revision: record.mod_revision().cast_signed(),
-        version: record.version().cast_signed(),
-        value: Bytes::copy_from_slice(record.value()),
-        lease: record.lease().cast_signed(),
-    }
 }

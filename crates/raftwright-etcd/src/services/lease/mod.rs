@@ -18,10 +18,7 @@ use crate::messages::{
 use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
-
-/// Shortest and longest time of a lease in seconds, as in etcd.
-pub(crate) const TTL_MIN: i64 = 2;
-pub(crate) const TTL_MAX: i64 = 9_000_000_000;
+use crate::{TTL_MAX, TTL_MIN};
 
 /// Work for a request that renews leases, and for each of them. So a connection may renew 80,000 leases a second
 /// before it has to take turns.

@@ -10,11 +10,12 @@ use raftwright_store::{
 };
 use tokio::sync::{oneshot, watch};
 
+use crate::convert::key_value;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
 use crate::services::health::Phase;
-use crate::services::kv::{KvService, TxnOutcome, key_value};
+use crate::services::kv::{KvService, TxnOutcome};
 use crate::services::lease::LeaseService;
 use crate::status::{Code, Status};
 
