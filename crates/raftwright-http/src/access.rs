@@ -18,10 +18,12 @@ use raftwright_protocol::{Address, MembershipState};
 
 use crate::host_check::other_site;
 use crate::page::is_page_path;
-use crate::routes::SESSION_PATH;
 
 const LOGIN_NEEDED: &str = "the cluster requires logins; log in at the console, or send a token from \
                             /v3/auth/authenticate in the header authorization";
+
+/// Path at which any user learns who that user is.
+pub(crate) const SESSION_PATH: &str = "/v1/session";
 
 /// An id that no user of the system has.
 const NO_USER: u32 = u32::MAX;

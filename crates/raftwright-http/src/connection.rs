@@ -3,6 +3,7 @@
 mod http2;
 mod server_name;
 mod socket;
+mod stream;
 mod throttle;
 mod tls;
 
@@ -22,11 +23,12 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use raftwright::budget::ConnectionPermit;
 use raftwright_etcd::{Api, Etcd, Phase};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use self::stream::Stream;
 use crate::access::{AccessPolicy, Proof};
 use crate::endpoint::Endpoint;
 use crate::listen::Accepted;
@@ -47,11 +49,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of seconds for which a gRPC connection waits for a server that catches up with its leader.
 const CATCH_UP_SECONDS: u32 = 15;
-
-/// A plain or an encrypted stream.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// An open HTTP connection.
 pub(crate) struct Connection {

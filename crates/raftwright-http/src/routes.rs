@@ -18,6 +18,7 @@ use raftwright_etcd::{Etcd, READY_CHECKS};
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
+use crate::access::SESSION_PATH;
 use crate::backups::BackupDir;
 use crate::listen::Content;
 use crate::page::ClusterMonitor;
@@ -26,9 +27,6 @@ use crate::{metrics, page};
 
 /// Delay before a page that lost its connection reconnects.
 const RETRY: Duration = Duration::from_secs(1);
-
-/// Path at which any user learns who that user is.
-pub(crate) const SESSION_PATH: &str = "/v1/session";
 
 /// Returns `true` for the paths that need no user.
 pub(crate) fn is_health_path(path: &str) -> bool {

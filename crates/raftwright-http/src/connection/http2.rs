@@ -23,8 +23,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
+use super::stream::Stream;
 use super::throttle::{self, Throttle};
-use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Stream};
+use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
 /// Memory of a call, besides its headers and its messages.
 const CALL_BYTES: usize = 6 * 1024;

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, ready};
 use raftwright::budget::Charge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::Stream;
 use super::server_name::NameCorrection;
+use super::stream::Stream;
 
 /// Bytes after which a round reads no more.
 const ROUND_BYTES: usize = 128 * 1024;

@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
-use super::Stream;
+use super::stream::Stream;
 use crate::access::Proof;
 
 /// First byte of a TLS connection, with which no HTTP request begins.
