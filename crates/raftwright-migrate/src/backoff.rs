@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::follow::POLL_MS;
+use crate::POLL_MS;
 
 pub(crate) struct Backoff {
     pause_ms: Cell<u64>,

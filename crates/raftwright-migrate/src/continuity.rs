@@ -8,8 +8,7 @@ use bytes::Bytes;
 use raftwright_store::standby::{Phase, Standby};
 use raftwright_store::{Answer, Keys, Query, Range, Record};
 
-use crate::follow::read_following;
-use crate::{CURRENT_REVISION, Cluster, Error, Source, decode};
+use crate::{CURRENT_REVISION, Cluster, Error, Source, decode, read_following};
 
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;

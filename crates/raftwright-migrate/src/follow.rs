@@ -16,11 +16,9 @@ use crate::backoff::Backoff;
 use crate::continuity::{check_continuity, poll_source, users_version};
 use crate::upload::Upload;
 use crate::{
-    CURRENT_REVISION, Cluster, Error, Records, Snapshot, Source, apply_step, decode, read_state,
+    CURRENT_REVISION, Cluster, Error, POLL_MS, Records, Snapshot, Source, apply_step, decode,
+    read_following,
 };
-
-/// Interval of the polls of the source from which the lag follows, and shortest pause after a failure.
-pub(crate) const POLL_MS: u64 = 250;
 
 /// Number of polls with progress that make up for one failure.
 const GOOD_POLLS: u64 = 4;
@@ -410,17 +408,6 @@ async fn record_liveness_with_retries(
             }
             end => return end,
         }
-    }
-}
-
-/// Returns the state of a standby that can still follow, or is to import again.
-pub(crate) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Error> {
-    match read_state(cluster).await? {
-        Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
-        Standby { has_diverged: true, reimport: Reimport::No, problem, .. } => {
-            Err(Error::Diverged(problem))
-        }
-        state => Ok(state),
     }
 }
 

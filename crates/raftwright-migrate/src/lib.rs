@@ -18,7 +18,7 @@ mod take_over;
 mod upload;
 
 use bytes::Bytes;
-use raftwright_store::standby::{Standby, Step};
+use raftwright_store::standby::{Phase, Reimport, Standby, Step};
 use raftwright_store::{Answer, Command, Keys, Query, Record, Refusal};
 
 pub use follow::follow;
@@ -30,6 +30,9 @@ pub use take_over::{
 
 /// In a request, stands for the current revision of the store that answers.
 const CURRENT_REVISION: u64 = 0;
+
+/// Interval of the polls of the source from which the lag follows, and shortest pause after a failure.
+const POLL_MS: u64 = 250;
 
 /// The standby's cluster, and a clock.
 pub trait Cluster {
@@ -189,6 +192,17 @@ fn standby_in(response: &Bytes) -> Result<Standby, Error> {
 /// The cluster does not answer, or never was a standby.
 pub async fn read_state(cluster: &impl Cluster) -> Result<Standby, Error> {
     standby_in(&cluster.read(Query::Standby.encode()).await?)
+}
+
+/// Returns the state of a standby that can still follow, or is to import again.
+async fn read_following(cluster: &impl Cluster) -> Result<Standby, Error> {
+    match read_state(cluster).await? {
+        Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
+        Standby { has_diverged: true, reimport: Reimport::No, problem, .. } => {
+            Err(Error::Diverged(problem))
+        }
+        state => Ok(state),
+    }
 }
 
 /// Applies a step, and returns the state after it.

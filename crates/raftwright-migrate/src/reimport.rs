@@ -2,8 +2,7 @@
 
 use raftwright_store::standby::{REQUEST_MS, Reimport, Standby, Step};
 
-use crate::follow::POLL_MS;
-use crate::{Cluster, Error, apply_step, read_state};
+use crate::{Cluster, Error, POLL_MS, apply_step, read_state};
 
 /// Has the leader import the source again, and returns the state with the new copy. `before` is the state that the
 /// operator has seen; if an import is in progress there, this only waits for it. `report` is called while it waits.

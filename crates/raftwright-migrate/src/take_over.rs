@@ -11,8 +11,8 @@ use raftwright_store::{Answer, LeaseTtl, Query};
 
 use crate::backoff::Backoff;
 use crate::continuity::{check_no_gap, compare_keys, poll_source, users_version};
-use crate::follow::{POLL_MS, check_intact, copy_leases, read_following};
-use crate::{Cluster, Error, Source, apply_step, decode, read_state};
+use crate::follow::{check_intact, copy_leases};
+use crate::{Cluster, Error, POLL_MS, Source, apply_step, decode, read_following, read_state};
 
 /// Default of [`Operator::max_pause_ms`].
 pub const MAX_PAUSE_MS: u64 = 5000;
