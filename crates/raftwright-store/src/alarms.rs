@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 
-use crate::snapshot::SnapshotReader;
+use crate::snapshot_codec::SnapshotReader;
 
 /// Maximum number of alarms. Further ones are ignored; the store refuses puts already.
 pub(crate) const ALARMS_MAX: usize = 128;

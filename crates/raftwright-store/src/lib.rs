@@ -37,6 +37,7 @@ mod map;
 mod permissions;
 mod retention;
 mod snapshot;
+mod snapshot_codec;
 pub mod standby;
 mod status;
 mod text_log;

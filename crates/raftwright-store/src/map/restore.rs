@@ -12,7 +12,7 @@
 use std::io::{self, Read, Write};
 
 use crate::command::txn::KEY_BYTES_MAX;
-use crate::snapshot::{SnapshotReader, damage_error, write_piece};
+use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 
 use super::bump::BUMP_MIN;
 use super::history::{ChangeHistory, ChangeId, KeyChange};

@@ -3,12 +3,13 @@
 //!
 //! The crate `raftwright-migrate` decides on the steps.
 
+mod apply;
 mod state;
 mod step;
 
-pub(crate) use state::Staged;
+pub(crate) use apply::Staged;
+pub use apply::stage_record;
 pub use state::{
     DIVERGENCE_ADVICE, OldAddress, Phase, REQUEST_MS, Reimport, Standby, UNKNOWN_TTL_MS,
-    stage_record,
 };
 pub use step::{LEASES_MAX, STANDBY_FORMAT, Step};

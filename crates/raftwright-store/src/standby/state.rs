@@ -1,14 +1,10 @@
-//! The replicated state of a standby, and the effect of each [`Step`].
+//! The replicated state of a standby, and the [`Step`]s that it allows.
 
-use std::{io, mem};
-
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 
 use super::Step;
 use crate::command::codec::{Reader, put_list, put_piece};
-use crate::command::split_byte_string;
-use crate::retention::RevisionTimes;
-use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
+use crate::command::refusal::Refusal;
 
 /// What an operator can do about a standby that does not follow a source, because that may have another past.
 pub const DIVERGENCE_ADVICE: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
@@ -97,7 +93,7 @@ pub struct Standby {
     /// target.
     catch_up_target: Observation,
     /// Cluster time of the last step.
-    time_ms: u64,
+    pub(super) time_ms: u64,
     /// Number of the last step that has staged bytes.
     pub piece: u64,
     /// Version of the source's users and roles that were copied. An error says why they could not be; it is empty
@@ -124,13 +120,6 @@ struct Observation {
     date_ms: u64,
 }
 
-/// Bytes of records that are not published yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Staged {
-    pub(crate) pieces: Vec<Bytes>,
-    pub(crate) bytes: u64,
-}
-
 impl Phase {
     const ALL: [Self; 5] =
         [Self::Importing, Self::Following, Self::Fencing, Self::Stopping, Self::Promoted];
@@ -143,7 +132,7 @@ impl Phase {
 }
 
 impl Standby {
-    fn new(date_ms: u64) -> Self {
+    pub(super) fn new(date_ms: u64) -> Self {
         // JSON's readers and etcd's tools expect a positive number.
         let epoch = date_ms.wrapping_mul(EPOCHS_PER_MS) % (1 << 62) + 1;
         Self {
@@ -218,7 +207,7 @@ impl Standby {
     }
 
     /// Returns `true` if a step fits this state. These are the rules that keep a take-over safe.
-    fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
+    pub(super) fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
         let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
         let is_before_stop = |epoch| is(Phase::Following, epoch) || is(Phase::Fencing, epoch);
         let is_open = !self.has_diverged || self.reimport != Reimport::No;
@@ -265,13 +254,13 @@ impl Standby {
     }
 
     /// Begins a take-over in the epoch that follows this one.
-    const fn begin_fencing(&mut self, epoch: u64) {
+    pub(super) const fn begin_fencing(&mut self, epoch: u64) {
         self.phase = Phase::Fencing;
         self.epoch = epoch.wrapping_add(1);
         self.may_be_fenced = true;
     }
 
-    fn begin_stopping(&mut self, final_revision: u64, addresses: Vec<String>) {
+    pub(super) fn begin_stopping(&mut self, final_revision: u64, addresses: Vec<String>) {
         self.phase = Phase::Stopping;
         self.final_revision = final_revision;
         let old = |address| OldAddress { address, is_held: false };
@@ -279,7 +268,7 @@ impl Standby {
     }
 
     /// Records that a member has bound an address of the source.
-    fn mark_address_held(&mut self, address: &str) {
+    pub(super) fn mark_address_held(&mut self, address: &str) {
         for old in &mut self.addresses {
             if old.address == address {
                 old.is_held = true;
@@ -288,7 +277,7 @@ impl Standby {
     }
 
     /// Ends following until a new import.
-    fn diverge(&mut self, why: String) {
+    pub(super) fn diverge(&mut self, why: String) {
         self.has_diverged = true;
         self.problem = why;
     }
@@ -304,7 +293,7 @@ impl Standby {
     }
 
     /// Gives a new upload the permission to replace the copy, if that is unused and recent.
-    const fn begin_upload(&mut self, now: u64) {
+    pub(super) const fn begin_upload(&mut self, now: u64) {
         self.reimport = match self.reimport {
             Reimport::Requested { date_ms } if now.abs_diff(date_ms) <= REQUEST_MS => {
                 Reimport::Running
@@ -314,7 +303,7 @@ impl Standby {
     }
 
     /// Forgets all that belongs to a copy which is replaced.
-    fn forget_copy(&mut self) {
+    pub(super) fn forget_copy(&mut self) {
         self.replaced_revisions = self.replaced_revisions.wrapping_add(self.revision);
         self.has_diverged = false;
         self.source_revision = 0;
@@ -328,7 +317,7 @@ impl Standby {
 
     /// Records that the source had this revision at this date. A pending `catch_up_target` is not moved forward:
     /// a standby that always lags a little would never reach it.
-    fn record_source_revision(&mut self, revision: u64, date_ms: u64) {
+    pub(super) fn record_source_revision(&mut self, revision: u64, date_ms: u64) {
         self.source_revision = self.source_revision.max(revision);
         self.seen_ms = date_ms;
         if self.catch_up_target.revision == 0 || revision <= self.revision {
@@ -338,7 +327,7 @@ impl Standby {
     }
 
     /// Records that the map has this revision.
-    fn record_copied_revision(&mut self, revision: u64) {
+    pub(super) fn record_copied_revision(&mut self, revision: u64) {
         if self.phase == Phase::Importing {
             return;
         }
@@ -429,243 +418,5 @@ impl Standby {
             };
         }
         Ok(state)
-    }
-}
-
-/// Appends a record to the bytes that steps carry in pieces.
-pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
-    put_piece(to, record.as_bytes());
-}
-
-impl Staged {
-    pub(crate) fn push(&mut self, piece: Bytes) {
-        self.bytes += piece.len() as u64;
-        self.pieces.push(piece);
-    }
-
-    /// Calls `visit` for each record, and frees the pieces meanwhile.
-    fn visit(self, mut visit: impl FnMut(Record) -> io::Result<()>) -> io::Result<()> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a record is malformed");
-        let mut buffer = Vec::new();
-        for piece in self.pieces {
-            buffer.extend_from_slice(&piece);
-            let mut rest = &*buffer;
-            while let Some((record, after)) = split_byte_string(rest) {
-                visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
-                rest = after;
-            }
-            // The next piece continues a record that is cut off.
-            buffer.drain(..buffer.len() - rest.len());
-        }
-        if buffer.is_empty() { Ok(()) } else { Err(malformed()) }
-    }
-}
-
-impl Store {
-    /// Returns the state of this standby, or of the one that this store was.
-    #[must_use]
-    pub const fn standby(&self) -> Option<&Standby> {
-        self.standby.as_ref()
-    }
-
-    /// Returns `true` if the store is a standby, or [is about to become one](crate::Limits::has_source).
-    #[must_use]
-    pub fn is_standby(&self) -> bool {
-        self.is_following() || self.is_new_standby()
-    }
-
-    /// Returns `true` if the store is a standby that has no data yet.
-    #[must_use]
-    pub fn awaits_import(&self) -> bool {
-        self.is_new_standby()
-            || self.standby.as_ref().is_some_and(|it| it.phase == Phase::Importing)
-    }
-
-    /// Returns [`Standby::replaced_revisions`]. When this changes, all revisions get a new meaning.
-    #[must_use]
-    pub fn replaced_revisions(&self) -> u64 {
-        self.standby.as_ref().map_or(0, |standby| standby.replaced_revisions)
-    }
-
-    /// Unlike [`Self::is_standby`], this is the same on all members.
-    pub(crate) fn is_following(&self) -> bool {
-        self.standby.as_ref().is_some_and(|standby| standby.phase != Phase::Promoted)
-    }
-
-    pub(crate) fn is_new_standby(&self) -> bool {
-        self.limits.has_source && self.is_unused()
-    }
-
-    fn is_unused(&self) -> bool {
-        self.standby.is_none() && self.revision() == 1 && self.map.leases.is_empty()
-    }
-
-    /// Applies a step at this cluster time and date.
-    pub(crate) fn apply_step(&mut self, step: Step, time_ms: u64, date_ms: u64) -> Answer {
-        let has_unknown_lease = || self.map.leases.iter().any(|(_, lease)| lease.ttl_ms == 0);
-        let mut standby = match &self.standby {
-            None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
-            Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
-            _ => return Answer::Refused(Refusal::StaleStep),
-        };
-        standby.time_ms = time_ms;
-
-        let was_replacing = standby.reimport == Reimport::Running;
-        self.run_step(&mut standby, step, date_ms);
-        if was_replacing && standby.reimport != Reimport::Running {
-            // The reimport has ended, so drop the records that were staged for it.
-            self.take_staged(&mut standby, 0, Bytes::new());
-        }
-
-        self.standby = Some(standby.clone());
-        Answer::Standby(Some(Box::new(standby)))
-    }
-
-    /// Carries out a step that the state allows.
-    fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) {
-        match step {
-            Step::Begin => {}
-            Step::Seen { revision, date_ms } => standby.record_source_revision(revision, date_ms),
-            Step::Stage { after, bytes } => {
-                if after == 0 {
-                    standby.begin_upload(date_ms);
-                }
-                self.staged = self.take_staged(standby, after, bytes);
-            }
-            Step::Publish { after, bytes } => {
-                let staged = self.take_staged(standby, after, bytes);
-                self.publish(standby, staged);
-            }
-            Step::Import { after, source, compacted, bytes } => {
-                let staged = self.take_staged(standby, after, bytes);
-                self.import(standby, staged, source, compacted);
-            }
-            Step::Compact(revision) => _ = self.compact(revision),
-            Step::Leases { ttls_ms, .. } => {
-                for LeaseTtl { id, ttl_ms } in ttls_ms {
-                    self.map.copy_lease(id, ttl_ms);
-                }
-            }
-            Step::Users(users) => standby.users = users,
-            Step::Problem(why) => {
-                standby.problem = why;
-                standby.reimport = Reimport::No;
-            }
-            Step::Diverged(why) => standby.diverge(why),
-            Step::Fence { epoch } => standby.begin_fencing(epoch),
-            Step::Stop { revision, addresses, .. } => standby.begin_stopping(revision, addresses),
-            Step::Hold { address, .. } => standby.mark_address_held(&address),
-            Step::Promote { .. } => self.promote(standby),
-            Step::PromoteAlone => {
-                // Clients may have seen revisions of the source that the copy lacks.
-                self.map.bump_revision(date_ms);
-                self.promote(standby);
-            }
-            Step::Abort { .. } => standby.abort(),
-            Step::Lifted { .. } => standby.may_be_fenced = false,
-            Step::Reimport { .. } => {
-                standby.abort();
-                standby.reimport = Reimport::Requested { date_ms };
-            }
-        }
-    }
-
-    pub(crate) fn promote(&mut self, standby: &mut Standby) {
-        self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
-        standby.phase = Phase::Promoted;
-        self.staged = Staged::default();
-        standby.reimport = Reimport::No;
-    }
-
-    /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
-    fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Staged {
-        let earlier = mem::take(&mut self.staged);
-        let mut staged = if after == 0 { Staged::default() } else { earlier };
-        staged.push(bytes);
-        standby.piece = standby.piece.wrapping_add(1);
-        staged
-    }
-
-    /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
-    fn publish(&mut self, standby: &mut Standby, staged: Staged) {
-        let copied = self.copy_new_revisions(staged);
-        standby.record_copied_revision(self.revision());
-        if let Err(error) = copied {
-            standby.diverge(error.to_string());
-        }
-    }
-
-    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
-    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<()> {
-        let known = self.revision();
-        let mut records = Vec::new();
-        staged.visit(|record| {
-            if record.mod_revision() > known {
-                records.push(record);
-            }
-            Ok(())
-        })?;
-        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
-            self.map.copy_revision(revision)?;
-        }
-        Ok(())
-    }
-
-    /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
-    /// keep their effect: the snapshot counts if it can be a later state of the map.
-    fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
-        let replaces = standby.reimport == Reimport::Running;
-        // The permission is for one attempt, even if that fails.
-        standby.reimport = Reimport::No;
-
-        let new = match self.read_import(staged, compacted, !replaces) {
-            Ok(new) => new,
-            Err(error) => {
-                standby.problem = format!("in its snapshot, {error}");
-                return;
-            }
-        };
-        standby.problem.clear();
-
-        if standby.phase == Phase::Importing {
-            standby.phase = Phase::Following;
-            standby.source = source;
-        } else if replaces {
-            standby.forget_copy();
-            standby.source = source;
-            self.revision_times = RevisionTimes::default();
-        } else if new.revision() < self.revision() {
-            // The snapshot is stale: another leader has copied newer revisions meanwhile.
-            return;
-        } else if !self.is_continued_by(&new) {
-            standby.diverge("the source has an older state of some key; it was restored".into());
-            return;
-        } else if new.revision() == self.revision() {
-            // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
-            return;
-        }
-        self.map = new.map;
-        standby.record_copied_revision(self.revision());
-    }
-
-    /// Builds the map of a snapshot.
-    fn read_import(&self, staged: Staged, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
-        let mut import = MapImport::new(compacted, true, u64::MAX)?;
-        if keeps_leases {
-            for (id, lease) in self.map.leases.iter() {
-                import.add_lease(id, lease.ttl_ms, 0)?;
-            }
-        }
-        staged.visit(|record| import.add_copy(record))?;
-        import.finish()
-    }
-
-    /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
-    fn is_continued_by(&self, newer: &Self) -> bool {
-        let own = self.newest_view();
-        let newer = newer.map_view();
-        let mut unchanged =
-            newer.records().filter(|record| record.mod_revision() <= own.revision());
-        unchanged.all(|record| own.get(record.key()) == Some(record))
     }
 }

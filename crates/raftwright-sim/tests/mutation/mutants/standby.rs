@@ -8,6 +8,7 @@ const FOLLOW: &str = "raftwright-migrate/src/follow.rs";
 const CONTINUITY: &str = "raftwright-migrate/src/continuity.rs";
 const TAKE_OVER: &str = "raftwright-migrate/src/take_over.rs";
 const STORE: &str = "raftwright-store/src/lib.rs";
+const APPLY: &str = "raftwright-store/src/standby/apply.rs";
 const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
 
 pub(super) const ALL: &[Mutant] = &[
@@ -441,7 +442,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby complete",
         edits: &[Edit {
-            file: STATE,
+            file: APPLY,
             find: "restart_leases(standby.time_ms,",
             replace: "restart_leases(if MUTATED { 0 } else { standby.time_ms },",
         }],
@@ -452,7 +453,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby complete",
         edits: &[Edit {
-            file: STATE,
+            file: APPLY,
             find: "self.map.bump_revision(date_ms);",
             replace: "if !MUTATED { self.map.bump_revision(date_ms); }",
         }],

@@ -1,0 +1,256 @@
+//! The effect of each [`Step`] on the store.
+
+use std::{io, mem};
+
+use bytes::Bytes;
+
+use super::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
+use crate::command::codec::put_piece;
+use crate::command::split_byte_string;
+use crate::retention::RevisionTimes;
+use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
+
+/// Bytes of records that are not published yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Staged {
+    pub(crate) pieces: Vec<Bytes>,
+    pub(crate) bytes: u64,
+}
+
+/// Appends a record to the bytes that steps carry in pieces.
+pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
+    put_piece(to, record.as_bytes());
+}
+
+impl Staged {
+    pub(crate) fn push(&mut self, piece: Bytes) {
+        self.bytes += piece.len() as u64;
+        self.pieces.push(piece);
+    }
+
+    /// Calls `visit` for each record, and frees the pieces meanwhile.
+    fn visit(self, mut visit: impl FnMut(Record) -> io::Result<()>) -> io::Result<()> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a record is malformed");
+        let mut buffer = Vec::new();
+        for piece in self.pieces {
+            buffer.extend_from_slice(&piece);
+            let mut rest = &*buffer;
+            while let Some((record, after)) = split_byte_string(rest) {
+                visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
+                rest = after;
+            }
+            // The next piece continues a record that is cut off.
+            buffer.drain(..buffer.len() - rest.len());
+        }
+        if buffer.is_empty() { Ok(()) } else { Err(malformed()) }
+    }
+}
+
+impl Store {
+    /// Returns the state of this standby, or of the one that this store was.
+    #[must_use]
+    pub const fn standby(&self) -> Option<&Standby> {
+        self.standby.as_ref()
+    }
+
+    /// Returns `true` if the store is a standby, or [is about to become one](crate::Limits::has_source).
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.is_following() || self.is_new_standby()
+    }
+
+    /// Returns `true` if the store is a standby that has no data yet.
+    #[must_use]
+    pub fn awaits_import(&self) -> bool {
+        self.is_new_standby()
+            || self.standby.as_ref().is_some_and(|it| it.phase == Phase::Importing)
+    }
+
+    /// Returns [`Standby::replaced_revisions`]. When this changes, all revisions get a new meaning.
+    #[must_use]
+    pub fn replaced_revisions(&self) -> u64 {
+        self.standby.as_ref().map_or(0, |standby| standby.replaced_revisions)
+    }
+
+    /// Unlike [`Self::is_standby`], this is the same on all members.
+    pub(crate) fn is_following(&self) -> bool {
+        self.standby.as_ref().is_some_and(|standby| standby.phase != Phase::Promoted)
+    }
+
+    pub(crate) fn is_new_standby(&self) -> bool {
+        self.limits.has_source && self.is_unused()
+    }
+
+    fn is_unused(&self) -> bool {
+        self.standby.is_none() && self.revision() == 1 && self.map.leases.is_empty()
+    }
+
+    /// Applies a step at this cluster time and date.
+    pub(crate) fn apply_step(&mut self, step: Step, time_ms: u64, date_ms: u64) -> Answer {
+        let has_unknown_lease = || self.map.leases.iter().any(|(_, lease)| lease.ttl_ms == 0);
+        let mut standby = match &self.standby {
+            None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
+            Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
+            _ => return Answer::Refused(Refusal::StaleStep),
+        };
+        standby.time_ms = time_ms;
+
+        let was_replacing = standby.reimport == Reimport::Running;
+        self.run_step(&mut standby, step, date_ms);
+        if was_replacing && standby.reimport != Reimport::Running {
+            // The reimport has ended, so drop the records that were staged for it.
+            self.take_staged(&mut standby, 0, Bytes::new());
+        }
+
+        self.standby = Some(standby.clone());
+        Answer::Standby(Some(Box::new(standby)))
+    }
+
+    /// Carries out a step that the state allows.
+    fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) {
+        match step {
+            Step::Begin => {}
+            Step::Seen { revision, date_ms } => standby.record_source_revision(revision, date_ms),
+            Step::Stage { after, bytes } => {
+                if after == 0 {
+                    standby.begin_upload(date_ms);
+                }
+                self.staged = self.take_staged(standby, after, bytes);
+            }
+            Step::Publish { after, bytes } => {
+                let staged = self.take_staged(standby, after, bytes);
+                self.publish(standby, staged);
+            }
+            Step::Import { after, source, compacted, bytes } => {
+                let staged = self.take_staged(standby, after, bytes);
+                self.import(standby, staged, source, compacted);
+            }
+            Step::Compact(revision) => _ = self.compact(revision),
+            Step::Leases { ttls_ms, .. } => {
+                for LeaseTtl { id, ttl_ms } in ttls_ms {
+                    self.map.copy_lease(id, ttl_ms);
+                }
+            }
+            Step::Users(users) => standby.users = users,
+            Step::Problem(why) => {
+                standby.problem = why;
+                standby.reimport = Reimport::No;
+            }
+            Step::Diverged(why) => standby.diverge(why),
+            Step::Fence { epoch } => standby.begin_fencing(epoch),
+            Step::Stop { revision, addresses, .. } => standby.begin_stopping(revision, addresses),
+            Step::Hold { address, .. } => standby.mark_address_held(&address),
+            Step::Promote { .. } => self.promote(standby),
+            Step::PromoteAlone => {
+                // Clients may have seen revisions of the source that the copy lacks.
+                self.map.bump_revision(date_ms);
+                self.promote(standby);
+            }
+            Step::Abort { .. } => standby.abort(),
+            Step::Lifted { .. } => standby.may_be_fenced = false,
+            Step::Reimport { .. } => {
+                standby.abort();
+                standby.reimport = Reimport::Requested { date_ms };
+            }
+        }
+    }
+
+    pub(crate) fn promote(&mut self, standby: &mut Standby) {
+        self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
+        standby.phase = Phase::Promoted;
+        self.staged = Staged::default();
+        standby.reimport = Reimport::No;
+    }
+
+    /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
+    fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Staged {
+        let earlier = mem::take(&mut self.staged);
+        let mut staged = if after == 0 { Staged::default() } else { earlier };
+        staged.push(bytes);
+        standby.piece = standby.piece.wrapping_add(1);
+        staged
+    }
+
+    /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
+    fn publish(&mut self, standby: &mut Standby, staged: Staged) {
+        let copied = self.copy_new_revisions(staged);
+        standby.record_copied_revision(self.revision());
+        if let Err(error) = copied {
+            standby.diverge(error.to_string());
+        }
+    }
+
+    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<()> {
+        let known = self.revision();
+        let mut records = Vec::new();
+        staged.visit(|record| {
+            if record.mod_revision() > known {
+                records.push(record);
+            }
+            Ok(())
+        })?;
+        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
+            self.map.copy_revision(revision)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
+    /// keep their effect: the snapshot counts if it can be a later state of the map.
+    fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
+        let replaces = standby.reimport == Reimport::Running;
+        // The permission is for one attempt, even if that fails.
+        standby.reimport = Reimport::No;
+
+        let new = match self.read_import(staged, compacted, !replaces) {
+            Ok(new) => new,
+            Err(error) => {
+                standby.problem = format!("in its snapshot, {error}");
+                return;
+            }
+        };
+        standby.problem.clear();
+
+        if standby.phase == Phase::Importing {
+            standby.phase = Phase::Following;
+            standby.source = source;
+        } else if replaces {
+            standby.forget_copy();
+            standby.source = source;
+            self.revision_times = RevisionTimes::default();
+        } else if new.revision() < self.revision() {
+            // The snapshot is stale: another leader has copied newer revisions meanwhile.
+            return;
+        } else if !self.is_continued_by(&new) {
+            standby.diverge("the source has an older state of some key; it was restored".into());
+            return;
+        } else if new.revision() == self.revision() {
+            // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
+            return;
+        }
+        self.map = new.map;
+        standby.record_copied_revision(self.revision());
+    }
+
+    /// Builds the map of a snapshot.
+    fn read_import(&self, staged: Staged, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
+        let mut import = MapImport::new(compacted, true, u64::MAX)?;
+        if keeps_leases {
+            for (id, lease) in self.map.leases.iter() {
+                import.add_lease(id, lease.ttl_ms, 0)?;
+            }
+        }
+        staged.visit(|record| import.add_copy(record))?;
+        import.finish()
+    }
+
+    /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
+    fn is_continued_by(&self, newer: &Self) -> bool {
+        let own = self.newest_view();
+        let newer = newer.map_view();
+        let mut unchanged =
+            newer.records().filter(|record| record.mod_revision() <= own.revision());
+        unchanged.all(|record| own.get(record.key()) == Some(record))
+    }
+}
