@@ -247,7 +247,7 @@ impl Replica {
     pub fn has_backlog(&self) -> bool {
         let waits = self.log.is_reading_ahead()
             || self.snapshots.awaits_durable_log
-            || self.is_last_commit_begun()
+            || self.is_last_database_commit_begun()
             || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
             && (self.is_behind() && !waits
@@ -305,7 +305,7 @@ impl Replica {
             assert_eq!(at.index, self.machine.applied(), "a snapshot must name the applied index");
         }
 
-        if let Some(commits) = &mut self.commits {
+        if let Some(commits) = &mut self.database_commits {
             commits.bytes += entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
         }
         self.jobs.last_number += 1;
@@ -325,7 +325,9 @@ impl Replica {
             entries,
             reads,
             snapshot,
-            wants_file: self.commits.is_none() || is_file_due || self.verifier.capturing.is_some(),
+            wants_file: self.database_commits.is_none()
+                || is_file_due
+                || self.verifier.capturing.is_some(),
             now,
             answer_bytes_max: self.limits.answer_bytes_max,
         }));
@@ -359,7 +361,9 @@ impl Replica {
             // A leader's snapshot replaced the state machine during the job. The new one answers the reads.
             self.queries.put_back(reads);
             // The new state machine uses the same database, in which a failed job may have left a partial change.
-            self.halt_if(halt.filter(|_| self.commits.is_some()));
+            if self.database_commits.is_some() {
+                self.halt_if(halt);
+            }
             return self.take_ready(now, ready);
         }
 
@@ -381,7 +385,7 @@ impl Replica {
         if let Some(frozen) = frozen {
             self.use_frozen_state(frozen);
         }
-        self.follow_commits(now);
+        self.follow_database_commits(now);
         self.take_ready(now, ready);
     }
 

@@ -18,7 +18,7 @@ use raftwright_protocol::format::{FormatChange, allows_first_release};
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
 use cluster_time::ClusterClock;
-use commits::Commits;
+use database_commits::DatabaseCommits;
 use disk_space::DiskSpace;
 use forwards::Forwards;
 use jobs::Jobs;
@@ -34,7 +34,7 @@ use verification::Verifier;
 mod checkpoint;
 mod clients;
 mod cluster_time;
-mod commits;
+mod database_commits;
 mod digest;
 mod disk_space;
 mod forwards;
@@ -106,7 +106,7 @@ pub struct Replica {
     /// Compares the hashes of the members' states.
     verifier: Verifier,
     /// `None` if the state is in memory.
-    commits: Option<Commits>,
+    database_commits: Option<DatabaseCommits>,
     limits: Limits,
     /// Index of the no-op entry of this member's last leadership.
     leads_from: Index,
@@ -160,7 +160,7 @@ impl Replica {
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
-            commits: machine.database.map(|database| Commits::new(database.at)),
+            database_commits: machine.database.map(|database| DatabaseCommits::new(database.at)),
             core_due: raft.next_deadline(),
             log: ReplicaLog::new(last, raft.commit_index()),
             raft,
@@ -194,7 +194,7 @@ impl Replica {
             Some(divergence) => replica.stop_serving(divergence),
             None => replica.machine.make_current(),
         }
-        replica.follow_commits(now);
+        replica.follow_database_commits(now);
         replica
     }
 
@@ -273,7 +273,7 @@ impl Replica {
         // A read that waits for changes is answered by the state machine, so not during a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
-        let own = [self.next_commit_deadline(), self.verification_deadline()];
+        let own = [self.next_database_deadline(), self.verification_deadline()];
         [self.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 

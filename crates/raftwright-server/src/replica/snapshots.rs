@@ -10,13 +10,13 @@ use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
 
-use super::commits::RETRY_INTERVALS;
+use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::{InstalledSnapshot, Origin, Replica};
 
 /// Milliseconds from a failed snapshot to the next attempt.
-const RETRY: u64 = 10_000;
+const RETRY_MS: u64 = 10_000;
 
 /// The log grows by this multiple of the last snapshot's size before the next snapshot, so that large snapshots are
 /// taken less often.
@@ -171,7 +171,7 @@ impl ReplicaSnapshots {
     }
 
     /// Records that a database has committed the entries up to this one.
-    pub(super) fn note_commit(&mut self, at: LogId) {
+    pub(super) fn note_database_commit(&mut self, at: LogId) {
         self.newest = self.newest.max(at);
     }
 
@@ -182,9 +182,14 @@ impl ReplicaSnapshots {
 
     /// Returns the time from which a snapshot file of a database must be written, if a peer or a client needs one.
     pub(super) fn file_due_at(&self) -> Option<Time> {
-        let for_peer = self.is_file_needed.then_some(self.not_before);
-        let due = if self.requesters.is_empty() { for_peer } else { Some(Time(0)) };
-        due.filter(|_| self.writing.is_none())
+        if self.writing.is_some() {
+            return None;
+        }
+        if !self.requesters.is_empty() {
+            // A client's request is due at once.
+            return Some(Time(0));
+        }
+        self.is_file_needed.then_some(self.not_before)
     }
 
     /// Returns `true` while a snapshot is written or sent.
@@ -222,8 +227,8 @@ impl Replica {
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.
     fn snapshot_is_due(&self, now: Time) -> bool {
-        if self.commits.is_some() {
-            return self.commit_due_at().is_some_and(|due| due <= now);
+        if self.database_commits.is_some() {
+            return self.database_commit_due_at().is_some_and(|due| due <= now);
         }
         let ReplicaSnapshots { writing, is_file_needed, requesters, not_before, .. } =
             &self.snapshots;
@@ -249,7 +254,7 @@ impl Replica {
     /// Returns the index up to which entries may be applied now. A snapshot contains only entries
     /// that are durable here. If one is due, applying pauses until the disk has caught up.
     pub(super) fn apply_bound(&self, now: Time) -> Index {
-        if self.is_last_commit_begun() {
+        if self.is_last_database_commit_begun() {
             return self.machine.applied();
         }
         let bound = self.log.bound;
@@ -269,7 +274,7 @@ impl Replica {
             return None;
         }
         // With a database, `newest` is its last commit, for which there may be no snapshot file.
-        let is_file = self.commits.is_none() || applied == Index(0);
+        let is_file = self.database_commits.is_none() || applied == Index(0);
         if is_file && applied == self.snapshots.newest.index && !self.snapshots.is_file_needed {
             let requesters = std::mem::take(&mut self.snapshots.requesters);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
@@ -315,7 +320,7 @@ impl Replica {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
                 let until = self.keep_file_until(now);
-                if let Some(commits) = &mut self.commits {
+                if let Some(commits) = &mut self.database_commits {
                     commits.file = Some(at);
                     commits.has_files = true;
                     match waiting.is_empty() {
@@ -329,11 +334,11 @@ impl Replica {
             Err(_) => {
                 // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
                 // has no older one to use, so the pause is shorter, and the core asks again.
-                let has_database = self.commits.is_some();
+                let has_database = self.database_commits.is_some();
                 let pause = if has_database {
                     RETRY_INTERVALS * self.limits.commit_interval
                 } else {
-                    RETRY
+                    RETRY_MS
                 };
                 self.snapshots.not_before = now + pause;
                 self.snapshots.is_file_needed = !has_database;
@@ -369,8 +374,10 @@ impl Replica {
             false => None,
         });
         // A database is ahead of its snapshot file, which is useless without the log after it.
-        let file =
-            self.commits.as_ref().and_then(|commits| commits.file.or(self.snapshots.writing));
+        let file = self
+            .database_commits
+            .as_ref()
+            .and_then(|commits| commits.file.or(self.snapshots.writing));
         let needed = needed.chain(file.map(|file| file.index)).min();
 
         let index = needed.unwrap_or(through).min(through);
@@ -396,7 +403,7 @@ impl Replica {
         self.snapshots.sent.remove(&peer);
         self.end_refill(peer, None);
         let until = self.keep_file_until(now);
-        if let Some(commits) = &mut self.commits {
+        if let Some(commits) = &mut self.database_commits {
             commits.peer_until = until;
         }
         self.step_core(now, Input::SnapshotFailed { peer });
@@ -426,14 +433,14 @@ impl Replica {
             SnapshotAnswer::Useless(_) => {
                 // The file on this disk may be damaged, and may be newer than the snapshot that
                 // this process was started from. So the next attempt uses a newly written one.
-                match &mut self.commits {
+                match &mut self.database_commits {
                     Some(commits) => commits.file = None,
                     None => self.snapshots.is_file_needed |= through != self.snapshots.anew,
                 }
                 Input::SnapshotFailed { peer }
             }
         };
-        if let Some(commits) = &mut self.commits {
+        if let Some(commits) = &mut self.database_commits {
             let is_done = matches!(input, Input::SnapshotSent { .. });
             commits.peer_until = if is_done { now } else { until };
         }

@@ -101,7 +101,7 @@ impl Replica {
     /// the applied entries must be durable in the log.
     fn can_capture(&self) -> bool {
         let is_durable = self.raft.durable_index() >= self.machine.applied();
-        self.is_at_wanted_hash() && (self.commits.is_none() || is_durable)
+        self.is_at_wanted_hash() && (self.database_commits.is_none() || is_durable)
     }
 
     /// Returns the position at which the next job of the state machine must capture the state for a hash.

@@ -8,7 +8,7 @@ use raftwright_log::{Layout, Write, WriteError};
 
 use crate::replica::Compaction;
 
-/// Returns the milliseconds without a write after which the last commit is *attested*: a further block records that
+/// Returns the milliseconds without a write after which the last batch is *attested*: a further block records that
 /// it was synced. The next write would record that too. The delay is short without sector trailers, because nothing
 /// else then tells damage from a torn write.
 const fn attest_after(layout: Layout) -> u64 {
@@ -18,21 +18,24 @@ const fn attest_after(layout: Layout) -> u64 {
     }
 }
 
-/// Milliseconds after which a commit that found no room on the disk is tried again.
-const NO_SPACE_RETRY: u64 = 500;
+/// Milliseconds after which a batch that found no room on the disk is tried again.
+const NO_SPACE_RETRY_MS: u64 = 500;
 
-/// Queue of writes to a log, and the state of the commit in progress.
+/// A deadline that has always passed.
+const AT_ONCE: Time = Time(0);
+
+/// Queue of writes to a log, and the state of the batch in progress.
 #[derive(Debug, Default)]
 pub struct GroupCommit {
     queued: Vec<Write>,
     /// Newest write id in the queue.
     queued_write_id: WriteId,
     compaction: Option<Compaction>,
-    /// Newest write id of the commit in progress.
+    /// Newest write id of the batch in progress.
     writing: WriteId,
-    /// Time at which a commit that found no room is tried again.
+    /// Time at which a batch that found no room is tried again.
     retry_at: Option<Time>,
-    /// Time at which the last commit is attested; `None` if that is done.
+    /// Time at which the last batch is attested; `None` if that is done.
     attest_at: Option<Time>,
     layout: Layout,
     is_stopping: bool,
@@ -48,7 +51,7 @@ pub enum Task {
     /// Write the batch and sync it, then call [`GroupCommit::handle_written`] and clear the batch, or call
     /// [`GroupCommit::handle_failure`] and keep it.
     Write,
-    /// Write a block that records that the last commit was synced. Call [`GroupCommit::handle_failure`] if that
+    /// Write a block that records that the last batch was synced. Call [`GroupCommit::handle_failure`] if that
     /// fails.
     Attest,
     /// Wait until something is queued, or until this time.
@@ -64,7 +67,7 @@ pub struct CommitReport {
     pub durable: Option<WriteId>,
     /// Last entry before the start of the log, after a compaction.
     pub start: Option<LogId>,
-    /// Reason why writes wait for room. Reported once for each commit that waits.
+    /// Reason why writes wait for room. Reported once for each batch that waits.
     pub no_space: Option<String>,
     /// Reason why the log cannot be written. After a failed write or sync the contents of the disk
     /// are unknown (rule R11), and the process must end.
@@ -79,7 +82,9 @@ impl GroupCommit {
         self.queued.push(write);
         self.queued_write_id = write_id.unwrap_or(self.queued_write_id);
         // Retry at once: a new segment may exist by now, and a vote must not be delayed.
-        self.retry_at = self.retry_at.map(|_| Time(0));
+        if self.retry_at.is_some() {
+            self.retry_at = Some(AT_ONCE);
+        }
     }
 
     /// Requests a compaction of the log, which runs before any other write.
@@ -101,10 +106,15 @@ impl GroupCommit {
         }
         if let Some(compaction) = self.compaction.take() {
             // The compaction may free enough room.
-            self.retry_at = self.retry_at.map(|_| now);
+            if self.retry_at.is_some() {
+                self.retry_at = Some(now);
+            }
             return Task::Compact(compaction);
         }
-        if let Some(at) = self.retry_at.filter(|at| now < *at && !self.is_stopping) {
+        if let Some(at) = self.retry_at
+            && now < at
+            && !self.is_stopping
+        {
             return Task::Wait(Some(at));
         }
 
@@ -140,7 +150,7 @@ impl GroupCommit {
     pub fn handle_compacted(&mut self, start: LogId) {
         self.report.start = Some(start);
         // The log may have to record its new beginning, even if no write follows.
-        self.attest_at.get_or_insert(Time(0));
+        self.attest_at.get_or_insert(AT_ONCE);
     }
 
     /// Records that the last log write or attestation failed. A write that failed for lack of disk
@@ -151,7 +161,7 @@ impl GroupCommit {
             if self.retry_at.is_none() {
                 self.report.no_space = Some(error.to_string());
             }
-            self.retry_at = Some(now + NO_SPACE_RETRY);
+            self.retry_at = Some(now + NO_SPACE_RETRY_MS);
             return;
         }
         self.has_failed = true;

@@ -442,7 +442,7 @@ impl<'a> Reactor<'a> {
             NodeRequest::AwaitCommit { index, timeout, committed } => {
                 self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
                 if let Some(member) = self.server.member_mut() {
-                    member.hurry_commit(now);
+                    member.hurry_database_commit(now);
                 }
             }
             NodeRequest::Probe => {

@@ -415,8 +415,8 @@ impl Member {
     }
 
     /// Brings the next commit of a database forward, because a scan waits for it.
-    pub fn hurry_commit(&mut self, now: Time) {
-        self.replica.hurry_commit(now);
+    pub fn hurry_database_commit(&mut self, now: Time) {
+        self.replica.hurry_database_commit(now);
     }
 
     /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
@@ -436,12 +436,12 @@ impl Member {
     fn continue_stop(&mut self, now: Time) {
         let Some(mut deadline) = self.stop_by else { return };
         if now >= deadline || self.is_drained() {
-            deadline = self.replica.begin_last_commit(now).unwrap_or(deadline);
+            deadline = self.replica.begin_last_database_commit(now).unwrap_or(deadline);
             self.stop_by = Some(deadline);
-        } else if !self.replica.is_last_commit_begun() {
+        } else if !self.replica.is_last_database_commit_begun() {
             return;
         }
-        if now >= deadline || !self.replica.has_changes_to_commit() {
+        if now >= deadline || !self.replica.has_database_changes() {
             self.end.get_or_insert(End::Stopped);
         }
     }

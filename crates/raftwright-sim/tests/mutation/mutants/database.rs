@@ -11,7 +11,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: "raftwright-server/src/replica/snapshots.rs",
             find: "        if !is_due || self.snapshots.awaits_durable_log {",
-            replace: "        if !is_due || self.snapshots.awaits_durable_log && !(MUTATED && self.commits.is_some()) {",
+            replace: "        if !is_due || self.snapshots.awaits_durable_log && !(MUTATED && self.database_commits.is_some()) {",
         }],
     },
     Mutant {
@@ -31,16 +31,16 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "rule R9, for a database",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
-            file: "raftwright-server/src/replica/commits.rs",
+            file: "raftwright-server/src/replica/database_commits.rs",
             find: "        if has_committed {
-            self.snapshots.note_commit(database.at);",
+            self.snapshots.note_database_commit(database.at);",
             replace:
                 "        if MUTATED && let Ok(term) = self.raft.term_at(self.machine.applied()) {
-            self.snapshots.note_commit(LogId { term, index: self.machine.applied() });
+            self.snapshots.note_database_commit(LogId { term, index: self.machine.applied() });
             self.compact_log();
         }
         if has_committed {
-            self.snapshots.note_commit(database.at);",
+            self.snapshots.note_database_commit(database.at);",
         }],
     },
     Mutant {

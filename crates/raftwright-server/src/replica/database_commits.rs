@@ -1,5 +1,7 @@
 //! When a [state machine on disk](crate::DiskStateMachine) commits, and how long its snapshot files are kept.
 //!
+//! A commit in this file is a transaction of the database, not Raft's commit of an entry.
+//!
 //! The database takes the place of the newest snapshot, and a commit follows the same rules: it contains only entries
 //! that are durable in this member's log, and the log is compacted only up to the last commit. A snapshot file is
 //! written only for a peer or a backup.
@@ -23,7 +25,7 @@ const HURRIED_PER_INTERVAL: u64 = 20;
 
 /// The commits of a state machine on disk, and its snapshot files.
 #[derive(Debug, Default)]
-pub(super) struct Commits {
+pub(super) struct DatabaseCommits {
     /// Last entry in the database.
     pub(super) at: LogId,
     /// Time of the next commit; `None` if there are no changes.
@@ -41,7 +43,7 @@ pub(super) struct Commits {
     pub(super) has_files: bool,
 }
 
-impl Commits {
+impl DatabaseCommits {
     /// Creates the state for a database that ends with this entry. An earlier start may have left files.
     pub(super) fn new(at: LogId) -> Self {
         Self { at, has_files: true, ..Self::default() }
@@ -55,44 +57,49 @@ impl Replica {
     }
 
     /// Returns the time of the next commit, with or without a snapshot file after it.
-    pub(super) fn commit_due_at(&self) -> Option<Time> {
-        self.commits.as_ref()?.due.into_iter().chain(self.snapshots.file_due_at()).min()
+    pub(super) fn database_commit_due_at(&self) -> Option<Time> {
+        self.database_commits.as_ref()?.due.into_iter().chain(self.snapshots.file_due_at()).min()
     }
 
     /// Returns the last entry in the database; `None` if the state is in memory.
     #[must_use]
     pub fn database_index(&self) -> Option<Index> {
-        self.commits.as_ref().map(|commits| commits.at.index)
+        self.database_commits.as_ref().map(|commits| commits.at.index)
     }
 
     /// Brings the next commit forward, if there are changes.
-    pub(crate) fn hurry_commit(&mut self, now: Time) {
+    pub(crate) fn hurry_database_commit(&mut self, now: Time) {
         let soon = now + self.limits.commit_interval / HURRIED_PER_INTERVAL;
-        if let Some(Commits { due: Some(due), .. }) = &mut self.commits {
+        if let Some(DatabaseCommits { due: Some(due), .. }) = &mut self.database_commits {
             *due = soon.min(*due);
         }
     }
 
     /// Returns the time at which snapshot files are removed.
     fn files_expire_at(&self) -> Option<Time> {
-        let commits = self.commits.as_ref().filter(|commits| commits.has_files)?;
-        (!self.snapshots.uses_files()).then(|| commits.backup_until.max(commits.peer_until))
+        let commits = self.database_commits.as_ref()?;
+        if !commits.has_files || self.snapshots.uses_files() {
+            return None;
+        }
+        Some(commits.backup_until.max(commits.peer_until))
     }
 
     /// Returns the time of the next commit or removal of snapshot files. A commit that waits for the disk or for a
     /// job needs no deadline, because the end of that work causes a step.
-    pub(super) fn next_commit_deadline(&self) -> Option<Time> {
+    pub(super) fn next_database_deadline(&self) -> Option<Time> {
         if self.needs_step {
             return None;
         }
-        let can_commit =
-            !self.is_machine_busy() && self.raft.durable_index() >= self.machine.applied();
-        self.commit_due_at().filter(|_| can_commit).into_iter().chain(self.files_expire_at()).min()
+        if self.is_machine_busy() || self.raft.durable_index() < self.machine.applied() {
+            return self.files_expire_at();
+        }
+        [self.database_commit_due_at(), self.files_expire_at()].into_iter().flatten().min()
     }
 
     /// Compacts the log if the state machine has just committed, and plans its next commit.
-    pub(super) fn follow_commits(&mut self, now: Time) {
-        let (Some(commits), Some(database)) = (&mut self.commits, self.machine.database) else {
+    pub(super) fn follow_database_commits(&mut self, now: Time) {
+        let (Some(commits), Some(database)) = (&mut self.database_commits, self.machine.database)
+        else {
             return;
         };
         let has_committed = database.at.index > commits.at.index;
@@ -109,15 +116,17 @@ impl Replica {
             commits.due = Some(commits.due.map_or(due, |planned| planned.min(due)));
         }
         if has_committed {
-            self.snapshots.note_commit(database.at);
+            self.snapshots.note_database_commit(database.at);
             self.compact_log();
         }
     }
 
     /// Removes the snapshot files once no peer and no backup needs them, and compacts the log that was kept for them.
     pub(super) fn expire_files(&mut self, now: Time) {
-        let is_due = self.files_expire_at().is_some_and(|at| at <= now);
-        let Some(commits) = self.commits.as_mut().filter(|_| is_due) else { return };
+        if self.files_expire_at().is_none_or(|at| now < at) {
+            return;
+        }
+        let Some(commits) = &mut self.database_commits else { return };
         commits.has_files = false;
         // A file beyond this index is a leader's snapshot. The log depends on it until the database is filled from
         // it.
@@ -131,7 +140,7 @@ impl Replica {
     /// core next asks for a transfer.
     pub fn prepare_snapshot_to_send(&mut self) -> bool {
         let first = self.raft.log_start().index.max(Index(1));
-        let is_ready = self.commits.is_none() || self.snapshot_to_send().index >= first;
+        let is_ready = self.database_commits.is_none() || self.snapshot_to_send().index >= first;
         if !is_ready {
             self.snapshots.request_file();
         }
@@ -140,28 +149,34 @@ impl Replica {
 
     /// Returns the last entry of the snapshot that peers are sent; `0@0` if there is none.
     pub(crate) fn snapshot_to_send(&self) -> LogId {
-        let file = |commits: &Commits| commits.file.unwrap_or_default();
-        self.commits.as_ref().map_or(self.snapshots.newest, file)
+        let file = |commits: &DatabaseCommits| commits.file.unwrap_or_default();
+        self.database_commits.as_ref().map_or(self.snapshots.newest, file)
     }
 
     /// Stops applying entries, and commits those that are applied. Returns the time until which a stop waits for
     /// that; `None` if the state is in memory, or this was called before.
-    pub(crate) fn begin_last_commit(&mut self, now: Time) -> Option<Time> {
-        let commits = self.commits.as_mut().filter(|commits| !commits.is_final)?;
+    pub(crate) fn begin_last_database_commit(&mut self, now: Time) -> Option<Time> {
+        let commits = self.database_commits.as_mut()?;
+        if commits.is_final {
+            return None;
+        }
         commits.is_final = true;
-        commits.due = commits.due.map(|_| now);
+        if commits.due.is_some() {
+            commits.due = Some(now);
+        }
         self.needs_step = true;
         Some(now + STOP_INTERVALS * self.limits.commit_interval)
     }
 
-    /// Returns `true` after [`Self::begin_last_commit`].
-    pub(crate) fn is_last_commit_begun(&self) -> bool {
-        self.commits.as_ref().is_some_and(|commits| commits.is_final)
+    /// Returns `true` after [`Self::begin_last_database_commit`].
+    pub(crate) fn is_last_database_commit_begun(&self) -> bool {
+        self.database_commits.as_ref().is_some_and(|commits| commits.is_final)
     }
 
     /// Returns `true` if the state machine is on disk, and is running a job or has uncommitted changes.
-    pub(crate) fn has_changes_to_commit(&self) -> bool {
-        let has_changes = |commits: &Commits| commits.due.is_some() || self.is_machine_busy();
-        self.diverged_at.is_none() && self.commits.as_ref().is_some_and(has_changes)
+    pub(crate) fn has_database_changes(&self) -> bool {
+        let has_changes =
+            |commits: &DatabaseCommits| commits.due.is_some() || self.is_machine_busy();
+        self.diverged_at.is_none() && self.database_commits.as_ref().is_some_and(has_changes)
     }
 }
