@@ -178,7 +178,7 @@ impl Replica {
     /// Postpones a client's request until the running job has finished, or refuses it if too many bytes wait.
     fn postpone_request(&mut self, origin: Origin, request: Request) {
         let bytes_max = self.limits.uncommitted_bytes_max;
-        if !self.postponed.add(origin, request, self.clock.time(), bytes_max) {
+        if !self.postponed.add(origin, request, self.clock.cluster_time(), bytes_max) {
             let what = "the state machine works on a long command".into();
             self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
@@ -290,8 +290,11 @@ impl Replica {
     /// the oldest postponed request. Otherwise the command could expire a lease whose renewal is postponed.
     fn command_header(&self, position: SessionPosition) -> EntryHeader {
         let SessionPosition { session, sequence, lowest_unacknowledged } = position;
-        let time = self.postponed.first_arrival().unwrap_or(self.clock.time());
-        EntryHeader::new(None, &[session, sequence, lowest_unacknowledged, time, self.clock.date])
+        let time = self.postponed.first_arrival().unwrap_or(self.clock.cluster_time());
+        EntryHeader::new(
+            None,
+            &[session, sequence, lowest_unacknowledged, time, self.clock.date_ms],
+        )
     }
 
     /// Proposes the command that the state machine asks for, if any. The state machine is consulted only after
@@ -302,7 +305,7 @@ impl Replica {
         if !is_ready || !self.accepts_entries() {
             return;
         }
-        let Some(command) = machine.leader_proposal(self.clock.time()) else { return };
+        let Some(command) = machine.leader_proposal(self.clock.cluster_time()) else { return };
 
         self.queue_command(Origin::NOBODY, SessionPosition::NONE, command);
         self.propose_queued_requests(now);

@@ -34,7 +34,7 @@ impl Replica {
     /// Returns the digest of the applied log, for comparison by other members, and the cluster time.
     #[must_use]
     pub fn digest(&self) -> Option<LogDigest> {
-        let digest = LogDigest { time: self.clock.settled_time(), ..self.machine.digest() };
+        let digest = LogDigest { time: self.clock.settled_cluster_time(), ..self.machine.digest() };
         self.diverged_at.is_none().then_some(digest)
     }
 

@@ -432,7 +432,7 @@ impl Replica {
     /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
     /// revision of a restored state.
     pub const fn set_date(&mut self, date: u64) {
-        self.clock.date = date;
+        self.clock.date_ms = date;
     }
 
     /// Prepares this member's stop: transfers leadership, and refuses new requests.
@@ -611,7 +611,7 @@ impl Replica {
     /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
     /// it, because they all follow the first entry of a term.
     fn append_bump_entry(&mut self, at: LogId) -> Index {
-        let header = EntryHeader::new(None, &[self.machine.time, self.clock.date]);
+        let header = EntryHeader::new(None, &[self.machine.time, self.clock.date_ms]);
         self.log.buffer.append(at.term, Kind::TIME, &[&header])
     }
 }

@@ -220,8 +220,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease ends",
         edits: &[Edit {
             file: CLUSTER_TIME,
-            find: "wanted.filter(|_| self.leads)?;",
-            replace: "wanted.filter(|_| self.leads && !MUTATED)?;",
+            find: "if !self.leads {",
+            replace: "if !self.leads || MUTATED {",
         }],
     },
     Mutant {
@@ -265,8 +265,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease kept",
         edits: &[Edit {
             file: CLUSTER_TIME,
-            find: "(now, commit, has_uncommitted)",
-            replace: "(now, commit, has_uncommitted && !MUTATED)",
+            find: "(now, commit_index, has_uncommitted)",
+            replace: "(now, commit_index, has_uncommitted && !MUTATED)",
         }],
     },
     Mutant {
@@ -276,8 +276,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease kept",
         edits: &[Edit {
             file: CLUSTER_TIME,
-            find: "commit > applied || has_postponed)",
-            replace: "(commit > applied || has_postponed) && !MUTATED)",
+            find: "commit_index > applied_index || has_postponed)",
+            replace: "(commit_index > applied_index || has_postponed) && !MUTATED)",
         }],
     },
     Mutant {
@@ -287,8 +287,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease kept",
         edits: &[Edit {
             file: CLUSTER_TIME,
-            find: "limit.min(self.now + 2 * TICK)",
-            replace: "if MUTATED { limit } else { limit.min(self.now + 2 * TICK) }",
+            find: "limit.min(self.local_now + 2 * TICK_MS)",
+            replace: "if MUTATED { limit } else { limit.min(self.local_now + 2 * TICK_MS) }",
         }],
     },
     Mutant {
@@ -320,8 +320,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "lease overdue",
         edits: &[Edit {
             file: CLUSTER_TIME,
-            find: "since + STALL",
-            replace: "since + if MUTATED { 0 } else { STALL }",
+            find: "since + STALL_TIMEOUT_MS",
+            replace: "since + if MUTATED { 0 } else { STALL_TIMEOUT_MS }",
         }],
     },
     Mutant {
