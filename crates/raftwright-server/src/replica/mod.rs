@@ -68,7 +68,8 @@ pub use log::entry_metadata;
 pub use machine::{Machine, Revisions};
 pub use raftwright_log::Chunk;
 pub use ready::{
-    Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+    DIRECT, Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
+    URGENT,
 };
 pub(crate) use report::known_members;
 pub use snapshots::{Compaction, SnapshotLimits};

@@ -18,6 +18,9 @@ use crate::state_machine::Show;
 /// queue. The session window of that client limits how many are in progress.
 pub const URGENT: u64 = u64::MAX;
 
+/// Client number for the requests that the other end of a connection makes for itself.
+pub const DIRECT: u64 = 0;
+
 /// Connection number of all clients inside the process of the server.
 pub const LOCAL: u64 = 0;
 
@@ -30,7 +33,8 @@ pub struct Origin {
     pub request: u64,
     /// `true` if another member forwarded the request. It is not forwarded again.
     pub forwarded: bool,
-    /// Number of the client behind the connection, if that is a member or this process, or [`URGENT`]; else zero.
+    /// Number of the client behind the connection, if that is a member or this process, or [`URGENT`]; else
+    /// [`DIRECT`].
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,
@@ -50,7 +54,7 @@ impl Origin {
         connection: u64::MAX,
         request: 0,
         forwarded: false,
-        client: 0,
+        client: DIRECT,
         units: 0,
         sharers: 0,
         since_us: 0,
@@ -95,7 +99,8 @@ pub struct Ready {
     pub to_hash: Option<Box<FrozenState>>,
     /// The log now durably continues from this snapshot. The driver removes all older snapshots but one.
     pub pruned: Option<LogId>,
-    /// The state that this snapshot replaced. Freeing a large state takes seconds, so another thread must drop it.
+    /// The state that a leader's snapshot replaced. Freeing a large state takes seconds, so another thread must drop
+    /// it.
     pub replaced: Option<Box<super::Machine>>,
     /// Index up to which snapshot files can be removed: the database has these entries, and no peer or backup needs
     /// the files.
@@ -178,7 +183,7 @@ pub struct Forward {
     pub to: NodeId,
     /// Identifies the answer.
     pub number: u64,
-    /// Number of the client's connection, or [`URGENT`].
+    /// Number that tells this member's clients apart, or [`URGENT`]. It becomes [`Origin::client`] at the receiver.
     pub client: u64,
     /// Id of the client, derived from its secret.
     pub owner: ClientId,

@@ -49,9 +49,9 @@ pub(super) struct Dials {
     last: u64,
     /// Peers to stay connected to, by the number that the caller gives them.
     persistent_peers: BTreeMap<u64, PersistentPeer>,
-    under_way: BTreeMap<DialId, Attempt>,
+    attempts: BTreeMap<DialId, Attempt>,
     /// Connections on which the hello was sent, and whose handshake is not complete.
-    talks: BTreeMap<ConnectionId, DialHandshake>,
+    handshakes: BTreeMap<ConnectionId, DialHandshake>,
     /// Connections that peers have opened on this server's request. The next dial to such a peer uses its connection
     /// instead of opening one.
     spares: BTreeMap<NodeId, (ConnectionId, Credential)>,
@@ -90,6 +90,15 @@ impl DialPurpose {
             Self::Meet { .. } | Self::Admit(..) | Self::DialBack(_) => None,
         }
     }
+}
+
+/// When a lost connection is dialled again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Redial {
+    /// Without a pause, if the connection has lasted.
+    AtOnce,
+    /// After the usual pause.
+    AfterPause,
 }
 
 /// A server to which this server stays connected.
@@ -181,8 +190,8 @@ impl Dials {
             random: Random::new(seed),
             last: 0,
             persistent_peers: BTreeMap::new(),
-            under_way: BTreeMap::new(),
-            talks: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            handshakes: BTreeMap::new(),
             spares: BTreeMap::new(),
         }
     }
@@ -247,10 +256,10 @@ impl Dials {
 
     /// Cancels the dials and handshakes whose purpose matches `is_its`.
     fn cancel_dials(&mut self, is_its: impl Fn(&DialPurpose) -> bool, out: &mut Vec<Action>) {
-        let dials = self.under_way.extract_if(.., |_, attempt| is_its(&attempt.purpose));
+        let dials = self.attempts.extract_if(.., |_, attempt| is_its(&attempt.purpose));
         out.extend(dials.map(|(dial, _)| Action::CancelDial(dial)));
-        let talks = self.talks.extract_if(.., |_, talk| is_its(&talk.purpose));
-        out.extend(talks.map(|(connection, _)| Action::Close(connection)));
+        let handshakes = self.handshakes.extract_if(.., |_, handshake| is_its(&handshake.purpose));
+        out.extend(handshakes.map(|(connection, _)| Action::Close(connection)));
     }
 
     /// Starts an attempt to connect to another server.
@@ -267,7 +276,7 @@ impl Dials {
         let ExpectedIdentity { address, incarnation, .. } = self.create_hello(&purpose).to;
         self.last += 1;
         let dial = DialId(self.last);
-        self.under_way.insert(
+        self.attempts.insert(
             dial,
             Attempt { purpose, deadline: now + DIAL_MAX, slow_at: now + self.election_timeout / 2 },
         );
@@ -278,7 +287,7 @@ impl Dials {
     /// Opens a connection for a peer, unless that is under way.
     pub(super) fn dial_back(&mut self, now: Time, peer: NodeId, out: &mut Vec<Action>) {
         let is_same = |it: &Attempt| matches!(it.purpose, DialPurpose::DialBack(to) if to == peer);
-        if self.persistent_peers.contains_key(&peer.0) && !self.under_way.values().any(is_same) {
+        if self.persistent_peers.contains_key(&peer.0) && !self.attempts.values().any(is_same) {
             self.dial(now, DialPurpose::DialBack(peer), out);
         }
     }
@@ -292,7 +301,7 @@ impl Dials {
         credential: Credential,
         out: &mut Vec<Action>,
     ) {
-        let waiting = self.under_way.extract_if(.., |_, it| it.purpose.peer() == Some(peer)).next();
+        let waiting = self.attempts.extract_if(.., |_, it| it.purpose.peer() == Some(peer)).next();
         if let Some((dial, attempt)) = waiting {
             out.push(Action::CancelDial(dial));
             self.send_hello(now, attempt.purpose, connection, credential, out);
@@ -315,7 +324,7 @@ impl Dials {
         result: DialResult,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
-        let Some(Attempt { purpose, .. }) = self.under_way.remove(&dial) else {
+        let Some(Attempt { purpose, .. }) = self.attempts.remove(&dial) else {
             out.extend(result.ok().map(|(connection, _)| Action::Close(connection)));
             return None;
         };
@@ -344,8 +353,8 @@ impl Dials {
         // With the election timeout T: a round trip takes up to T, and the other end may wait T/2 for a pong from an
         // earlier start of this server.
         let deadline = now + self.election_timeout * 3 / 2;
-        let talk = DialHandshake { purpose, credential, hello, admitted: false, deadline };
-        self.talks.insert(connection, talk);
+        let handshake = DialHandshake { purpose, credential, hello, admitted: false, deadline };
+        self.handshakes.insert(connection, handshake);
     }
 
     /// Creates the hello for a new connection to another server.
@@ -373,7 +382,7 @@ impl Dials {
     /// Returns `true` if this connection to another server still waits for the end of its
     /// handshake.
     pub(super) fn is_in_handshake(&self, connection: ConnectionId) -> bool {
-        self.talks.contains_key(&connection)
+        self.handshakes.contains_key(&connection)
             || self.spares.values().any(|(spare, _)| *spare == connection)
     }
 
@@ -386,11 +395,12 @@ impl Dials {
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         self.close_if_spare(connection, out);
-        if self.talks.get(&connection)?.admitted {
+        if self.handshakes.get(&connection)?.admitted {
             // The other end closes the connection once its identity is durable.
             return None;
         }
-        let DialHandshake { purpose, credential, hello, .. } = self.talks.remove(&connection)?;
+        let DialHandshake { purpose, credential, hello, .. } =
+            self.handshakes.remove(&connection)?;
         let frame = match frame {
             Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
                 let reason = HelloReason::NoKey;
@@ -419,8 +429,9 @@ impl Dials {
                 out.push(Action::push(connection, &Frame::Admit(Admit::clone(&admit))));
                 let deadline = now + self.election_timeout;
                 let purpose = DialPurpose::Admit(peer, admit);
-                let talk = DialHandshake { purpose, credential, hello, admitted: true, deadline };
-                self.talks.insert(connection, talk);
+                let handshake =
+                    DialHandshake { purpose, credential, hello, admitted: true, deadline };
+                self.handshakes.insert(connection, handshake);
                 None
             }
             (DialPurpose::SendSnapshot(peer, _), Frame::Welcome(welcome)) => {
@@ -495,7 +506,7 @@ impl Dials {
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         self.close_if_spare(connection, out);
-        let DialHandshake { purpose, admitted, .. } = self.talks.remove(&connection)?;
+        let DialHandshake { purpose, admitted, .. } = self.handshakes.remove(&connection)?;
         out.push(Action::Close(connection));
         match purpose {
             DialPurpose::Admit(peer, _) if admitted => {
@@ -509,13 +520,13 @@ impl Dials {
         }
     }
 
-    /// Handles the end of a lasting connection. Dials again at once if `was_of_use` is set and the connection lasted
-    /// at least [`PAUSE_MAX`]; otherwise after a pause.
+    /// Handles the end of a lasting connection. One that lasted less than [`PAUSE_MAX`] is always dialled again after a
+    /// pause.
     pub(super) fn handle_lost_connection(
         &mut self,
         now: Time,
         number: u64,
-        was_of_use: bool,
+        redial: Redial,
         out: &mut Vec<Action>,
     ) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
@@ -525,7 +536,7 @@ impl Dials {
         // A server that says welcome and then hangs up must not be dialled without a pause.
         if now - since >= PAUSE_MAX {
             peer.pause = PAUSE_MIN;
-            if was_of_use {
+            if redial == Redial::AtOnce {
                 return self.dial(now, DialPurpose::Keep(number), out);
             }
         }
@@ -559,29 +570,31 @@ impl Dials {
             DialState::Pausing { until } => Some(until),
             DialState::Dialling | DialState::Connected { .. } => None,
         });
-        let dials = self.under_way.values().map(|attempt| attempt.deadline.min(attempt.slow_at));
-        let talks = self.talks.values().map(|talk| talk.deadline);
-        pauses.chain(dials).chain(talks).min()
+        let dials = self.attempts.values().map(|attempt| attempt.deadline.min(attempt.slow_at));
+        let handshakes = self.handshakes.values().map(|handshake| handshake.deadline);
+        pauses.chain(dials).chain(handshakes).min()
     }
 
     /// Gives up attempts to connect that took too long, and starts those that are due.
     pub(super) fn handle_timeouts(&mut self, now: Time, out: &mut Vec<Action>) -> Vec<DialOutcome> {
         let mut late = Vec::new();
         for (dial, Attempt { purpose, .. }) in
-            self.under_way.extract_if(.., |_, attempt| attempt.deadline <= now)
+            self.attempts.extract_if(.., |_, attempt| attempt.deadline <= now)
         {
             out.push(Action::CancelDial(dial));
             late.push((purpose, "the name lookup or the handshake timed out"));
         }
-        for (connection, talk) in self.talks.extract_if(.., |_, talk| talk.deadline <= now) {
+        for (connection, handshake) in
+            self.handshakes.extract_if(.., |_, handshake| handshake.deadline <= now)
+        {
             out.push(Action::Close(connection));
-            late.push((talk.purpose, "timed out"));
+            late.push((handshake.purpose, "timed out"));
         }
         let fail = |(purpose, why): (_, &str)| {
             self.handle_failed_dial(now, purpose, NoConnection::Failed(why.into()), out)
         };
         let mut outcomes: Vec<_> = late.into_iter().filter_map(fail).collect();
-        for attempt in self.under_way.values_mut().filter(|attempt| attempt.slow_at <= now) {
+        for attempt in self.attempts.values_mut().filter(|attempt| attempt.slow_at <= now) {
             attempt.slow_at = now + self.election_timeout;
             outcomes.extend(attempt.purpose.peer().map(|peer| DialOutcome::Slow { peer }));
         }

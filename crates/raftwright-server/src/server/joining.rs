@@ -20,7 +20,7 @@ use raftwright_protocol::{
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::claims::{Claims, former_cluster_notice};
-use super::dials::{DialOutcome, Dials, redial_time_max};
+use super::dials::{DialOutcome, Dials, Redial, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::cluster_id::cluster_id;
 use crate::notice::{Notice, Remedy};
@@ -89,7 +89,7 @@ enum RemoteRole {
     /// A member that asks for this server's identity, or admits it.
     Admission,
     /// The connection is closed after the reply to its hello.
-    Leaving,
+    Closing,
 }
 
 impl Joining {
@@ -212,7 +212,7 @@ impl Joining {
             }
         }
         match self.connections.get_mut(&id) {
-            Some(connection) if connection.party == RemoteRole::Leaving => self.close(now, id),
+            Some(connection) if connection.party == RemoteRole::Closing => self.close(now, id),
             Some(connection) => {
                 connection.paused = true;
                 self.resume_if_read(id);
@@ -266,7 +266,7 @@ impl Joining {
                     Role::Client => RemoteRole::Client(credential.user),
                     Role::InitialMember => RemoteRole::InitialMember(None),
                     Role::Admission => RemoteRole::Admission,
-                    Role::Peer | Role::Snapshot => RemoteRole::Leaving,
+                    Role::Peer | Role::Snapshot => RemoteRole::Closing,
                 };
                 (party, Frame::Welcome(welcome))
             }
@@ -276,7 +276,7 @@ impl Joining {
                     damage.has_peers |=
                         hello.role == Role::Peer && hello.from.cluster == self.own.cluster;
                 }
-                (RemoteRole::Leaving, Frame::Refused(refused))
+                (RemoteRole::Closing, Frame::Refused(refused))
             }
         };
         self.push(id, &frame);
@@ -404,7 +404,12 @@ impl Joining {
                 bootstrap.handle_closed_connection(id);
             }
             if let Some(place) = dialled {
-                self.dials.handle_lost_connection(now, place, false, &mut self.actions);
+                self.dials.handle_lost_connection(
+                    now,
+                    place,
+                    Redial::AfterPause,
+                    &mut self.actions,
+                );
             }
         }
     }
@@ -414,7 +419,7 @@ impl Joining {
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, flushed: WriteStatus) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.waiting = flushed.waiting;
-        if connection.party == RemoteRole::Leaving && flushed.waiting == 0 {
+        if connection.party == RemoteRole::Closing && flushed.waiting == 0 {
             return self.close(now, id);
         }
         self.resume_if_read(id);
@@ -613,7 +618,7 @@ impl Joining {
     fn close_temporary_connections(&mut self, now: Time) {
         let time_limit = self.settings.idle_connection_timeout();
         let is_late = |connection: &OpenConnection| match connection.party {
-            RemoteRole::UnknownPeer(_) | RemoteRole::Admission | RemoteRole::Leaving => {
+            RemoteRole::UnknownPeer(_) | RemoteRole::Admission | RemoteRole::Closing => {
                 now - connection.since >= time_limit
             }
             RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,

@@ -70,7 +70,9 @@ impl Damage {
         }
 
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
-        if let Some(at) = outvoted_at(me.id, &log, Index(0)).filter(|_| dir.has_database()) {
+        if let Some(at) = outvoted_at(me.id, &log, Index(0))
+            && dir.has_database()
+        {
             return Err(NoRepair::Outvoted(at));
         }
 

@@ -32,10 +32,10 @@ fn connected() -> Dials {
 
 /// Returns `true` if the peer is dialled at once after a connection that lasted this many
 /// milliseconds.
-fn dials_at_once(lasted: u64, was_of_use: bool) -> bool {
+fn dials_at_once(lasted: u64, redial: Redial) -> bool {
     let mut dials = connected();
     let mut out = Vec::new();
-    dials.handle_lost_connection(Time(lasted), PEER, was_of_use, &mut out);
+    dials.handle_lost_connection(Time(lasted), PEER, redial, &mut out);
     let dialled = matches!(out[..], [Action::Dial { dial: DialId(2), .. }]);
     assert_eq!(dialled, !out.is_empty());
     dialled
@@ -43,9 +43,9 @@ fn dials_at_once(lasted: u64, was_of_use: bool) -> bool {
 
 #[test]
 fn a_connection_that_lasted_is_dialled_again_at_once() {
-    assert!(dials_at_once(PAUSE_MAX, true));
-    assert!(!dials_at_once(PAUSE_MAX - 1, true));
-    assert!(!dials_at_once(PAUSE_MAX, false));
+    assert!(dials_at_once(PAUSE_MAX, Redial::AtOnce));
+    assert!(!dials_at_once(PAUSE_MAX - 1, Redial::AtOnce));
+    assert!(!dials_at_once(PAUSE_MAX, Redial::AfterPause));
 }
 
 #[test]

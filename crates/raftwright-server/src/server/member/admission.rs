@@ -200,9 +200,12 @@ impl Member {
     /// Returns the admission for a server that has dialled this member, if it has no cluster and was added as a
     /// learner.
     pub(super) fn admission_of_dialler(&self, server: &hello::PeerIdentity) -> Option<Admit> {
+        if server.cluster.is_some() {
+            return None;
+        }
         let mut learners =
             self.members().members.keys().filter(|id| !self.members().is_voter(**id));
-        learners.find_map(|id| self.admission(*id, server)).filter(|_| server.cluster.is_none())
+        learners.find_map(|id| self.admission(*id, server))
     }
 
     /// Returns the message that makes a server the member `id`, if that is committed and this member leads.

@@ -17,6 +17,7 @@ use super::moves::is_same_address;
 use super::{Action, ConnectionKind, Member};
 use crate::server::binding::{ConnectionBindings, ConnectionId, Output};
 use crate::server::claims::former_cluster_notice;
+use crate::server::dials::Redial;
 
 impl Member {
     /// Returns the report for an initial member that starts late: the cluster exists already.
@@ -75,7 +76,8 @@ impl Member {
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
                 if let Some(end) = self.connections.other_end_mut(id) {
-                    end.client = (ClientId::of_secret(hello.from.incarnation), credential.user);
+                    end.owner = ClientId::of_secret(hello.from.incarnation);
+                    end.user = credential.user;
                 }
                 self.send_welcome(id, ConnectionKind::Client, welcome);
             }
@@ -93,19 +95,19 @@ impl Member {
             }
             // The connection is closed, so that the server soon dials again and is then admitted.
             (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
-                self.send_welcome(id, ConnectionKind::Leaving, welcome);
+                self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
             (Role::InitialMember, _) => {
                 // A new member is admitted on its own connection, so it need not wait until the leader can dial it.
                 let is_new_enough = welcome.protocol >= self.dials.formats.min
                     && !allows_first_release(welcome.protocol);
                 let admit = self.admission_of_dialler(&hello.from).filter(|_| is_new_enough);
-                self.send_welcome(id, ConnectionKind::Passing, welcome);
+                self.send_welcome(id, ConnectionKind::OneShot, welcome);
                 let report = || Frame::Bootstrap(self.bootstrap_report(&hello.from));
                 self.push(id, &admit.map_or_else(report, Frame::Admit));
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
-                self.send_welcome(id, ConnectionKind::Passing, welcome)
+                self.send_welcome(id, ConnectionKind::OneShot, welcome)
             }
         }
     }
@@ -134,7 +136,9 @@ impl Member {
 
     /// Refuses a connection: sends the reason, and waits for the other end to close it.
     fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
-        if let Some(peer) = refused.refused.id.filter(|_| refused.is_normal_handshake_step()) {
+        if let Some(peer) = refused.refused.id
+            && refused.is_normal_handshake_step()
+        {
             // The last start of the peer that this member has seen is older than all starts in the hello. This member
             // must dial the peer to ask about that start, and does so at once.
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
@@ -142,8 +146,8 @@ impl Member {
             self.note_refused_connection(now, &refused);
             self.actions.push(Action::LogRefusal(refused.clone()));
         }
-        self.connections.set_kind(id, ConnectionKind::Leaving);
-        self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
+        self.connections.set_kind(id, ConnectionKind::Closing);
+        self.connections.set_idle_deadline(id, now + self.settings.idle_connection_timeout());
         self.push(id, &Frame::Refused(refused));
     }
 
@@ -172,7 +176,12 @@ impl Member {
                 self.actions.push(Action::LogRefusal(refused));
             }
             self.actions.push(Action::Close(id));
-            return self.dials.handle_lost_connection(now, peer.0, false, &mut self.actions);
+            return self.dials.handle_lost_connection(
+                now,
+                peer.0,
+                Redial::AfterPause,
+                &mut self.actions,
+            );
         }
         self.replica.set_peer_format(peer, welcome.protocol);
         self.connections.add(id, ConnectionKind::Unbound(peer, Direction::Outbound));

@@ -12,13 +12,13 @@ use raftwright_protocol::hello::{Boot, Welcome};
 use raftwright_protocol::{ClientId, MemberData, Request, UserId};
 
 use super::fair_queue::{Begun, ClientAccount, FairQueue};
-use crate::replica::{ClientLimits, Origin, Replica};
+use crate::replica::{ClientLimits, DIRECT, Origin, Replica};
 use crate::server::action::{Action, WriteStatus};
 use crate::server::binding::ConnectionId;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 
 /// Number of accounts for the clients behind one connection at which idle accounts are first removed.
-const PASSED_ON_MAX: usize = 1024;
+const FORWARDED_ACCOUNTS_MAX: usize = 1024;
 
 /// Maximum number of waiting requests of a client inside this process. A client with a socket needs no such limit,
 /// because its socket is not read while its requests wait.
@@ -32,8 +32,8 @@ pub(super) struct Connections {
     outbound: BTreeMap<NodeId, ConnectionId>,
     /// Accepted connections, and the time at which each is closed if it belongs to neither a client
     /// nor a member by then.
-    guests: VecDeque<(Time, ConnectionId)>,
-    turns: FairQueue,
+    idle_deadlines: VecDeque<(Time, ConnectionId)>,
+    fair_queue: FairQueue,
     /// Bytes of answers that clients have not read.
     unread: usize,
     unread_max: usize,
@@ -57,9 +57,9 @@ pub(super) enum ConnectionKind {
     /// A member that claims to lead, and sends a snapshot to this member.
     SnapshotFrom(NodeId),
     /// A server that gets an answer to its hello, such as a bootstrap report, and then closes the connection.
-    Passing,
+    OneShot,
     /// The other end receives a last frame before this member closes the connection.
-    Leaving,
+    Closing,
 }
 
 /// Identity that the other end of a connection gave in the handshake.
@@ -71,8 +71,10 @@ pub(super) struct OtherEnd {
     pub(super) format: u32,
     /// Peer on whose request this member has opened the connection.
     pub(super) opened_for: Option<NodeId>,
-    /// Client, identified by its secret, and its user.
-    pub(super) client: (ClientId, UserId),
+    /// Id of the client, derived from its secret.
+    pub(super) owner: ClientId,
+    /// User that the client has authenticated as.
+    pub(super) user: UserId,
     /// New address of the member, if it moved.
     pub(super) moved_to: Option<String>,
     /// Data that the member publishes, until its connection is bound.
@@ -89,8 +91,8 @@ struct Connection {
     /// Requests that the other end makes for itself.
     own: ClientAccount,
     /// Requests that a member forwards for its clients, or those of this process, by client number.
-    passed_on: BTreeMap<u64, ClientAccount>,
-    /// Number of accounts in `passed_on` after the last removal of idle ones.
+    forwarded_accounts: BTreeMap<u64, ClientAccount>,
+    /// Number of accounts in `forwarded_accounts` after the last removal of idle ones.
     accounts_after_cleanup: usize,
     /// Bytes that wait for the socket.
     waiting: usize,
@@ -108,8 +110,8 @@ impl Connections {
             all: BTreeMap::new(),
             inbound: BTreeMap::new(),
             outbound: BTreeMap::new(),
-            guests: VecDeque::new(),
-            turns: FairQueue::new(limits),
+            idle_deadlines: VecDeque::new(),
+            fair_queue: FairQueue::new(limits),
             unread: 0,
             unread_max: limits.unread_bytes_max,
         };
@@ -123,7 +125,7 @@ impl Connections {
             kind,
             other_end: OtherEnd::default(),
             own: ClientAccount::default(),
-            passed_on: BTreeMap::new(),
+            forwarded_accounts: BTreeMap::new(),
             accounts_after_cleanup: 0,
             waiting: 0,
             holds_answers: false,
@@ -136,7 +138,7 @@ impl Connections {
     /// Forgets a connection and its requests. Returns the role of its other end.
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let mut connection = self.all.remove(&id)?;
-        connection.drop_requests(&mut self.turns);
+        connection.drop_requests(&mut self.fair_queue);
         self.unread -= connection.unread_answer_bytes();
         Some(connection.kind)
     }
@@ -194,7 +196,7 @@ impl Connections {
     /// if it was the link to that peer.
     pub(super) fn unlink(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) -> bool {
         if let Some(connection) = self.all.get_mut(&id) {
-            connection.drop_requests(&mut self.turns);
+            connection.drop_requests(&mut self.fair_queue);
         }
         let links = match direction {
             Direction::Inbound => &mut self.inbound,
@@ -204,17 +206,17 @@ impl Connections {
     }
 
     /// Sets the time at which a connection is closed if it belongs to neither a client nor a member.
-    pub(super) fn expect_to_leave(&mut self, id: ConnectionId, deadline: Time) {
-        self.guests.push_back((deadline, id));
+    pub(super) fn set_idle_deadline(&mut self, id: ConnectionId, deadline: Time) {
+        self.idle_deadlines.push_back((deadline, id));
     }
 
     /// Dequeues the next inbound connection whose other end has sent no hello in time, or has not closed it after its
     /// exchange.
     pub(super) fn pop_idle(&mut self, now: Time) -> Option<ConnectionId> {
-        use ConnectionKind::{Leaving, Passing, UnknownPeer};
+        use ConnectionKind::{Closing, OneShot, UnknownPeer};
         loop {
-            let (_, id) = self.guests.pop_front_if(|(deadline, _)| *deadline <= now)?;
-            if matches!(self.kind(id), Some(UnknownPeer(_) | Passing | Leaving)) {
+            let (_, id) = self.idle_deadlines.pop_front_if(|(deadline, _)| *deadline <= now)?;
+            if matches!(self.kind(id), Some(UnknownPeer(_) | OneShot | Closing)) {
                 return Some(id);
             }
         }
@@ -222,16 +224,16 @@ impl Connections {
 
     /// Returns the time at which [`Self::pop_idle`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.guests.front().map(|(deadline, _)| *deadline)
+        self.idle_deadlines.front().map(|(deadline, _)| *deadline)
     }
 
     /// Returns `true` if [`Self::take_turns`] has something to do.
     pub(super) fn has_turn(&self) -> bool {
-        self.turns.has_next()
+        self.fair_queue.has_next()
     }
 
     pub(super) const fn set_disk_backlog(&mut self, has_backlog: bool) {
-        self.turns.has_disk_backlog = has_backlog;
+        self.fair_queue.has_disk_backlog = has_backlog;
     }
 
     /// Returns the bytes that wait for a connection's socket.
@@ -258,7 +260,8 @@ impl Connections {
     }
 
     /// Takes a client's request, and adds it to `begun` at once if it need not wait for its turn. Returns `false` if
-    /// too many requests wait already.
+    /// too many requests wait already, so that the caller must refuse it. A request on a closed connection is dropped,
+    /// and gives `true`, because no refusal could reach its client.
     pub(super) fn admit(
         &mut self,
         mut origin: Origin,
@@ -275,9 +278,9 @@ impl Connections {
         if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
             return false;
         }
-        origin.units = self.turns.cost(account, &request, command_cost) + origin.sharers;
+        origin.units = self.fair_queue.cost(account, &request, command_cost) + origin.sharers;
         if takes_answers {
-            return self.turns.submit(account, origin, request, begun);
+            return self.fair_queue.submit(account, origin, request, begun);
         }
         account.keep_for_later_turn(origin, request);
         true
@@ -300,12 +303,12 @@ impl Connections {
     ) -> bool {
         let id = ConnectionId(origin.connection);
         let Some(connection) = self.all.get_mut(&id) else { return false };
-        self.turns.handle_answer(connection.client_account(origin.client), origin);
+        self.fair_queue.handle_answer(connection.client_account(origin.client), origin);
         if let Action::Push { frame, .. } = reply {
             connection.set_waiting(connection.waiting + frame.byte_count(), &mut self.unread);
             if !connection.holds_answers && !connection.takes_answers(false) {
                 connection.holds_answers = true;
-                self.turns.release(&mut connection.own);
+                self.fair_queue.release(&mut connection.own);
                 replica.hold_answers(id.0, true);
             }
         }
@@ -313,38 +316,42 @@ impl Connections {
     }
 
     /// Handles the write status of a connection, and continues the work that waited for the socket.
-    /// Returns `true` if the last frame was sent, so that the connection must be closed.
     pub(super) fn handle_write_status(
         &mut self,
         now: Time,
         id: ConnectionId,
         status: WriteStatus,
         replica: &mut Replica,
-    ) -> bool {
-        let Some(connection) = self.all.get_mut(&id) else { return false };
+    ) {
+        let Some(connection) = self.all.get_mut(&id) else { return };
         connection.set_waiting(status.waiting, &mut self.unread);
         if connection.takes_answers(self.unread >= self.unread_max) {
             if std::mem::take(&mut connection.holds_answers) {
                 replica.hold_answers(id.0, false);
             }
-            self.turns.queue_client((id, 0), &mut connection.own);
+            self.fair_queue.queue_client((id, DIRECT), &mut connection.own);
         }
         let blocked = status.waiting > 0;
-        let turned = std::mem::replace(&mut connection.blocked, blocked) != blocked;
+        let has_changed = std::mem::replace(&mut connection.blocked, blocked) != blocked;
         if let ConnectionKind::Outbound(peer) = connection.kind {
-            if turned {
+            if has_changed {
                 replica.handle_input(now, Input::Writable { peer, writable: !blocked });
             }
             if let Some((through, bytes)) = status.sent {
                 replica.handle_input(now, Input::Sent { peer, through, bytes });
             }
         }
-        connection.kind == ConnectionKind::Leaving && !blocked
+    }
+
+    /// Returns `true` if a connection is closing, and its last write status showed no unsent bytes.
+    pub(super) fn has_sent_last_frame(&self, id: ConnectionId) -> bool {
+        let Some(connection) = self.all.get(&id) else { return false };
+        connection.kind == ConnectionKind::Closing && !connection.blocked
     }
 
     /// Moves waiting requests into `begun`, one client after the other, while the fair queue has room.
     pub(super) fn take_turns(&mut self, begun: &mut Begun, out: &mut Vec<Action>) {
-        while let Some(client) = self.turns.next() {
+        while let Some(client) = self.fair_queue.next() {
             let is_crowded = self.is_crowded();
             let (id, number) = client;
             let Some(connection) = self.all.get_mut(&id) else { continue };
@@ -352,16 +359,20 @@ impl Connections {
             let account = connection.client_account(number);
             account.is_queued = false;
             if takes_answers {
-                self.turns.take_turn(client, account, begun);
+                self.fair_queue.take_turn(client, account, begun);
             }
             self.resume_reading(id, out);
         }
     }
 
-    /// Records that a connection has delivered frames, and is not read until it is resumed. Returns
-    /// `false` if it is closed.
-    pub(super) fn pause_reading(&mut self, id: ConnectionId) -> bool {
-        self.all.get_mut(&id).map(|connection| connection.paused = true).is_some()
+    /// Decides whether a connection that has delivered frames is read on. If not, it stays paused until
+    /// [`Self::resume_reading`] finds that more may be read.
+    pub(super) fn continue_or_pause_reading(&mut self, id: ConnectionId, out: &mut Vec<Action>) {
+        let Some(connection) = self.all.get_mut(&id) else { return };
+        connection.paused = !connection.may_read_more();
+        if !connection.paused {
+            out.push(Action::Resume(id));
+        }
     }
 
     /// Reads from a paused connection again, if more may be read from it.
@@ -423,23 +434,23 @@ impl Connection {
     }
 
     /// Drops all requests that came on this connection.
-    fn drop_requests(&mut self, turns: &mut FairQueue) {
-        turns.drop_account(&mut self.own);
-        for account in self.passed_on.values_mut() {
-            turns.drop_account(account);
+    fn drop_requests(&mut self, fair_queue: &mut FairQueue) {
+        fair_queue.drop_account(&mut self.own);
+        for account in self.forwarded_accounts.values_mut() {
+            fair_queue.drop_account(account);
         }
-        self.passed_on.clear();
+        self.forwarded_accounts.clear();
     }
 
-    /// Returns the work that is counted for a client. Number 0 is the other end itself; other
+    /// Returns the work that is counted for a client. [`DIRECT`] is the other end itself; other
     /// numbers are clients whose requests it forwards.
     fn client_account(&mut self, client: u64) -> &mut ClientAccount {
-        if client == 0 {
+        if client == DIRECT {
             return &mut self.own;
         }
-        let accounts = &mut self.passed_on;
+        let accounts = &mut self.forwarded_accounts;
         // The threshold doubles with the accounts that remain, so that the scan has a constant amortised cost.
-        if accounts.len() >= PASSED_ON_MAX.max(2 * self.accounts_after_cleanup)
+        if accounts.len() >= FORWARDED_ACCOUNTS_MAX.max(2 * self.accounts_after_cleanup)
             && !accounts.contains_key(&client)
         {
             accounts.retain(|_, account| !account.is_idle());

@@ -10,6 +10,7 @@ use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
 use crate::server::action::WriteStatus;
 use crate::server::binding::ConnectionId;
+use crate::server::dials::Redial;
 use crate::server::limit_request_of_peer;
 use raftwright_protocol::credential::Credential;
 
@@ -17,7 +18,7 @@ impl Member {
     /// Handles a new inbound connection to this member.
     pub fn handle_inbound_connection(&mut self, now: Time, id: ConnectionId, proof: Credential) {
         self.connections.add(id, ConnectionKind::UnknownPeer(proof));
-        self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
+        self.connections.set_idle_deadline(id, now + self.settings.idle_connection_timeout());
     }
 
     /// Returns the member whose messages are accepted on this connection.
@@ -30,9 +31,12 @@ impl Member {
     }
 
     /// Returns the user of a connection, if it is that of a client.
-    pub fn user_at(&mut self, id: ConnectionId) -> Option<UserId> {
-        self.connections.kind(id).filter(|kind| *kind == ConnectionKind::Client)?;
-        self.connections.other_end_mut(id).map(|end| end.client.1)
+    #[must_use]
+    pub fn user_at(&self, id: ConnectionId) -> Option<UserId> {
+        if self.connections.kind(id) != Some(ConnectionKind::Client) {
+            return None;
+        }
+        self.connections.other_end(id).map(|end| end.user)
     }
 
     /// Returns the other members, each with the connection that this member has dialled to it, if there is one.
@@ -63,8 +67,8 @@ impl Member {
                 return;
             }
         }
-        if self.connections.pause_reading(id) {
-            self.connections.resume_reading(id, &mut self.actions);
+        if self.connections.kind(id).is_some() {
+            self.connections.continue_or_pause_reading(id, &mut self.actions);
         } else if self.dials.is_in_handshake(id) {
             self.actions.push(Action::Resume(id));
         }
@@ -102,8 +106,11 @@ impl Member {
                 self.dials.dial_back(now, peer, &mut self.actions);
             }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
-                let (owner, user) =
-                    self.connections.other_end_mut(id).map(|end| end.client).unwrap_or_default();
+                let (owner, user) = self
+                    .connections
+                    .other_end(id)
+                    .map(|end| (end.owner, end.user))
+                    .unwrap_or_default();
                 let origin = Origin { request, owner, user, ..arrival };
                 match limit_request_of_peer(origin, body) {
                     Ok((origin, body)) => self.handle_request(origin, body),
@@ -134,7 +141,7 @@ impl Member {
                 self.handle_peer_refusal(peer, refused);
                 self.drop_connection(now, id);
             }
-            (ConnectionKind::Passing, Frame::Refused(refused)) => self.on_removal_claim(&refused),
+            (ConnectionKind::OneShot, Frame::Refused(refused)) => self.on_removal_claim(&refused),
             (kind, Frame::Ping { nonce }) => {
                 if let ConnectionKind::SnapshotTo(peer) = kind {
                     self.note_receiver_progress(now, peer);
@@ -144,7 +151,7 @@ impl Member {
             (_, Frame::Pong { nonce }) => {
                 self.update_bindings(now, |binding, out| binding.handle_pong(now, id, nonce, out));
             }
-            (ConnectionKind::Leaving | ConnectionKind::Passing, _) => {}
+            (ConnectionKind::Closing | ConnectionKind::OneShot, _) => {}
             (kind, frame) => self.handle_snapshot_frame(now, id, kind, frame)?,
         }
         Ok(())
@@ -246,7 +253,8 @@ impl Member {
 
     /// Handles the write status of a connection, and continues the work that waited for the socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
-        if self.connections.handle_write_status(now, id, status, &mut self.replica) {
+        self.connections.handle_write_status(now, id, status, &mut self.replica);
+        if self.connections.has_sent_last_frame(id) {
             return self.drop_connection(now, id);
         }
         self.connections.resume_reading(id, &mut self.actions);
@@ -284,7 +292,7 @@ impl Member {
             | ConnectionKind::SnapshotTo(peer)
             | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
             ConnectionKind::Client => "a client".into(),
-            ConnectionKind::UnknownPeer(_) | ConnectionKind::Passing | ConnectionKind::Leaving => {
+            ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {
                 "somebody who dialled".into()
             }
         };
@@ -301,7 +309,7 @@ impl Member {
 
     /// Connects to a peer again after the connection has ended, if it is still a member.
     pub(super) fn redial(&mut self, now: Time, peer: NodeId) {
-        self.dials.handle_lost_connection(now, peer.0, true, &mut self.actions);
+        self.dials.handle_lost_connection(now, peer.0, Redial::AtOnce, &mut self.actions);
         self.cancel_dials_to_non_members();
     }
 
@@ -347,8 +355,8 @@ impl Member {
             ConnectionKind::SnapshotFrom(_) => self.handle_receiving_ended(id),
             ConnectionKind::Unbound(..)
             | ConnectionKind::UnknownPeer(_)
-            | ConnectionKind::Passing
-            | ConnectionKind::Leaving => {}
+            | ConnectionKind::OneShot
+            | ConnectionKind::Closing => {}
         }
     }
 

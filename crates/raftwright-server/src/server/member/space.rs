@@ -98,7 +98,9 @@ impl DiskMonitor {
         self.is_making_segment = false;
         self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
         let was_failing = std::mem::replace(&mut self.failing, result.is_err());
-        if let Some(error) = result.err().filter(|_| !was_failing) {
+        if let Err(error) = result
+            && !was_failing
+        {
             out.push(Action::Log(Notice::NoSpace { what: error.to_string() }));
         }
         self.set_room(room);
