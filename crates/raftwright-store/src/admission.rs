@@ -1,6 +1,16 @@
 //! The limits of the store, which the leader checks before it appends a command.
 //!
 //! Members may have different limits, so `apply` must not look at them.
+//!
+//! The size check takes `&self`, but it records its outcome in two atomic fields of the store, which are not
+//! replicated:
+//!
+//! 1. A command that would not fit even without the history is refused as full. If it grows the map, `refused_bytes`
+//!    records its size, and `is_full` reports the alarm from that. A later command that fits and grows the map
+//!    resets the field.
+//! 2. A command that fits after the commands ahead of it is admitted.
+//! 3. Any other command is undecided, and its client tries again. If the history is in its way, `awaited_bytes`
+//!    records its size. That lowers the quota of the history, so the leader compacts it, which resets the field.
 
 use std::sync::atomic::Ordering;
 
@@ -69,7 +79,9 @@ impl Admission for Store {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         self.check_standby_and_fence(command)?;
         // A long scan would stall every member, so it must not reach the log.
-        scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
+        if let Some(txn) = scanning_txn(command) {
+            self.map.check_scans(&txn, ahead)?;
+        }
         self.check_alarms(command)?;
         self.admit_by_size(command, ahead)
     }
@@ -93,11 +105,16 @@ impl Admission for Store {
             bytes: self.staged.bytes,
             bytes_max: self.limits.map_bytes_max,
         };
-        [self.text_log_quota(), self.map_quota(history), self.history_quota()]
+        let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
+        quotas.extend(self.memory_quota(history));
+        if self.is_following() {
+            quotas.push(staged);
+        }
+        if fences.bytes > 0 {
+            quotas.push(fences);
+        }
+        quotas
             .into_iter()
-            .chain(self.memory_quota(history))
-            .chain(self.is_following().then_some(staged))
-            .chain(Some(fences).filter(|fences| fences.bytes > 0))
             .map(|Quota { what, bytes, bytes_max }| Usage {
                 what: what.to_owned(),
                 evicts: what == status::HISTORY,
@@ -247,8 +264,9 @@ impl Store {
     /// Returns the size above which the leader compacts the history.
     pub(crate) fn history_bytes_max(&self) -> u64 {
         let room = self.tightest_quota(Area::Map, 0).room();
-        let unawaited = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
-        self.limits.history.bytes_max(room).min(unawaited)
+        let room_after_waiting_command =
+            room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
+        self.limits.history.bytes_max(room).min(room_after_waiting_command)
     }
 }
 

@@ -8,6 +8,9 @@ use crate::map::VersionedMap;
 /// Number of compactions per retention period.
 const STEPS: u64 = 10;
 
+/// A compaction by size frees a margin below the limit of the history: the limit divided by this number, so 5 %.
+const MARGIN_DIVISOR: u64 = 20;
+
 /// History that the leader keeps: the changes of some time, and the last revisions however old they are. The oldest
 /// ones go earlier if they take too much memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +75,7 @@ impl Retention {
 
         let by_size = if map.history.bytes() > bytes_max {
             // The margin keeps the next put from causing another compaction.
-            let target_bytes = bytes_max - bytes_max / (2 * STEPS);
+            let target_bytes = bytes_max - bytes_max / MARGIN_DIVISOR;
             map.history.compaction_to_fit(target_bytes).unwrap_or(map.revision)
         } else {
             0
