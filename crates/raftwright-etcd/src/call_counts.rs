@@ -129,7 +129,9 @@ impl Drop for CountedCall {
 
 impl CountedWrite<'_> {
     pub(crate) fn end(mut self, has_failed: bool) {
-        self.0 = self.0.filter(|_| has_failed);
+        if !has_failed {
+            self.0 = None;
+        }
     }
 }
 

@@ -62,7 +62,7 @@ use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
 
 /// Pause after an error of the node, before the next question.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// After changes for many watchers, the feed pauses. Their responses take time on the thread that also answers
 /// writes. The pause lets those writes in, and the next response carries all their events.
@@ -260,7 +260,7 @@ impl Etcd {
             if self.node.has_ended() {
                 return;
             }
-            sleep(RETRY).await;
+            sleep(RETRY_PAUSE).await;
         }
         self.is_current.store(true, Ordering::Relaxed);
         // The state may be busy at the first call.
@@ -271,7 +271,7 @@ impl Etcd {
             match self.update_feed(version).await {
                 Ok(newer) => version = newer,
                 Err(_) if self.node.has_ended() => return,
-                Err(_) => sleep(RETRY).await,
+                Err(_) => sleep(RETRY_PAUSE).await,
             }
         }
     }

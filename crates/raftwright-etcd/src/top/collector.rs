@@ -155,7 +155,9 @@ fn serve(collector: &Weak<Collector>, requests: &Receiver<ReportRequest>) {
         let began = Instant::now();
         let mut pending = iter::once(first);
         if began >= due {
-            sizes = sizes.filter(|_| began < due + STALE_AFTER);
+            if began >= due + STALE_AFTER {
+                sizes = None;
+            }
             let answer_early =
                 || collector.answer(pending.by_ref().chain(requests.try_iter()), sizes.as_ref());
             if let Some((counted, records)) = collector.count_sizes(answer_early) {

@@ -41,6 +41,13 @@ pub(super) struct BodyReader {
     charge: Charge,
 }
 
+/// A gRPC message as it was sent.
+struct RawMessage {
+    bytes: Bytes,
+    /// Length after decompression; `None` if the message is not compressed.
+    plain_length: Option<usize>,
+}
+
 /// Checks the bytes of an encoded request.
 pub(super) fn check_message_size(bytes: usize) -> Result<(), Status> {
     if bytes <= MESSAGE_BYTES_MAX {
@@ -99,9 +106,9 @@ impl BodyReader {
     /// Waits for the gRPC message of a call that has only one.
     pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Bytes, Status> {
         let read = async {
-            let (message, plain_bytes) = self.next_frame().await?.ok_or_else(Status::incomplete)?;
-            etcd.throttle(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
-            decompress(message, plain_bytes)
+            let message = self.next_frame().await?.ok_or_else(Status::incomplete)?;
+            etcd.throttle(GZIP_WORK * message.plain_length.unwrap_or(0)).await;
+            decompress(message)
         };
         let message = timeout(REQUEST_TIMEOUT, read).await.map_err(|_| Status::incomplete())??;
         etcd.counters.count_received(message.len());
@@ -110,15 +117,15 @@ impl BodyReader {
 
     /// Waits for the next gRPC message of a stream. Returns `None` after the last one.
     pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some((message, plain_bytes)) = self.next_frame().await? else { return Ok(None) };
-        if plain_bytes.unwrap_or(message.len()) > STREAMED_BYTES_MAX {
+        let Some(message) = self.next_frame().await? else { return Ok(None) };
+        if message.plain_length.unwrap_or(message.bytes.len()) > STREAMED_BYTES_MAX {
             return Err(Status::too_large("a request in a stream takes at most 64 KiB"));
         }
-        decompress(message, plain_bytes).map(Some)
+        decompress(message).map(Some)
     }
 
-    /// Returns the next message as it was sent, and its plain length if it is compressed.
-    async fn next_frame(&mut self) -> Result<Option<(Bytes, Option<usize>)>, Status> {
+    /// Returns the next message as it was sent, or `None` after the last one.
+    async fn next_frame(&mut self) -> Result<Option<RawMessage>, Status> {
         self.charge.set(0);
         let mut head = self.take(HEAD_BYTES).await?;
         if head.len() < HEAD_BYTES {
@@ -133,9 +140,9 @@ impl BodyReader {
             return Err(Status::incomplete());
         }
 
-        let plain_bytes = is_compressed.then(|| gzip_length(&message)).transpose()?;
-        self.charge.grow(COPIES * plain_bytes.unwrap_or(0))?;
-        Ok(Some((message, plain_bytes)))
+        let plain_length = is_compressed.then(|| gzip_length(&message)).transpose()?;
+        self.charge.grow(COPIES * plain_length.unwrap_or(0))?;
+        Ok(Some(RawMessage { bytes: message, plain_length }))
     }
 }
 
@@ -149,11 +156,11 @@ fn gzip_length(message: &[u8]) -> Result<usize, Status> {
     check_message_size(length).map(|()| length)
 }
 
-fn decompress(message: Bytes, plain_bytes: Option<usize>) -> Result<Bytes, Status> {
-    let Some(length) = plain_bytes else { return Ok(message) };
+fn decompress(message: RawMessage) -> Result<Bytes, Status> {
+    let Some(length) = message.plain_length else { return Ok(message.bytes) };
     let mut plain = Vec::with_capacity(length);
     // The client names the length, and may lie. One more byte shows that, without inflating all.
-    let read = GzDecoder::new(&*message).take(length as u64 + 1).read_to_end(&mut plain);
+    let read = GzDecoder::new(&*message.bytes).take(length as u64 + 1).read_to_end(&mut plain);
     match read.map_err(Status::malformed)? == length {
         true => Ok(plain.into()),
         false => Err(Status::malformed("gzip gives another length than it names")),
