@@ -25,21 +25,29 @@ pub(crate) async fn check_continuity(
     users_version(source, &state).await.map(drop)
 }
 
+/// Returns the text of an [`Error::Gap`]. The leader stores it in the standby's `problem`, where [`check_no_gap`] looks
+/// for it. So the text is part of the stored format, and must not change.
+pub(crate) fn gap_text(revision: u64) -> String {
+    format!(
+        "the standby has stopped following: the source has compacted revision {revision}, so nothing proves that it \
+        continues this copy; the standby was too far behind, or the source was restored from a backup, or wiped"
+    )
+}
+
 /// Fails if the leader has recorded an [`Error::Gap`]. That is no divergence: the source may be sound, and must not be given
 /// up for it.
 pub(crate) fn check_no_gap(state: &Standby) -> Result<(), Error> {
-    let gap = Error::Gap(state.revision);
-    if state.problem.starts_with(&gap.to_string()) { Err(gap) } else { Ok(()) }
+    if state.problem.starts_with(&gap_text(state.revision)) {
+        return Err(Error::Gap(state.revision));
+    }
+    Ok(())
 }
 
-/// Returns the id and the revision of the source, unless they contradict a state from before.
-pub(crate) async fn poll_source(
-    source: &impl Source,
-    before: &Standby,
-) -> Result<(u64, u64), Error> {
+/// Returns the revision of the source, unless its id or its revision contradicts a state from before.
+pub(crate) async fn poll_source(source: &impl Source, before: &Standby) -> Result<u64, Error> {
     let (id, revision) = source.revision().await?;
     if before.phase == Phase::Importing {
-        return Ok((id, revision));
+        return Ok(revision);
     }
     if id != before.source {
         return Err(Error::OtherSource { found: id, wanted: before.source });
@@ -50,7 +58,7 @@ pub(crate) async fn poll_source(
             "the source went back from revision {known} to {revision}"
         )));
     }
-    Ok((id, revision))
+    Ok(revision)
 }
 
 /// Returns the version of the source's users, unless it is below that of a state from before. Changes of users make no
@@ -67,8 +75,8 @@ pub(crate) async fn users_version(
     }
 }
 
-/// Compares all keys at a revision, page by page, and returns their number. With 0, each page is compared at the revision
-/// that the standby has then. `report` gets the numbers of the compared keys, and of all.
+/// Compares all keys at a revision, page by page, and returns their number. With [`CURRENT_REVISION`], each page is
+/// compared at the revision that the standby has then. `report` gets the numbers of the compared keys, and of all.
 pub(crate) async fn compare_keys<C: Cluster>(
     cluster: &C,
     source: &impl Source,

@@ -241,7 +241,7 @@ impl<C: Cluster> Follower<'_, C> {
         let mut good_polls = 0;
         loop {
             let date_ms = self.cluster.date_ms();
-            let (_, revision) = poll_source(source, &before).await?;
+            let revision = poll_source(source, &before).await?;
             let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
             if state.reimport != Reimport::No {
                 // An import needs a new connection.

@@ -133,10 +133,7 @@ pub enum Error {
     OtherSource { found: u64, wanted: u64 },
     #[error("the standby has stopped following: {0}")]
     Diverged(String),
-    #[error(
-        "the standby has stopped following: the source has compacted revision {0}, so nothing proves that it \
-        continues this copy; the standby was too far behind, or the source was restored from a backup, or wiped"
-    )]
+    #[error("{}", continuity::gap_text(*.0))]
     Gap(u64),
     #[error("the source has compacted the revision at which the keys were being compared")]
     Compacted,

@@ -508,7 +508,7 @@ async fn check_fences_are_own(source: &impl Source, state: &Standby) -> Result<V
 /// Waits until the standby has the revision that the source has now, and returns it.
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
     let before = read_following(cluster).await?;
-    let (_, revision) = poll_source(source, &before).await?;
+    let revision = poll_source(source, &before).await?;
     wait_for_state(cluster, |state| state.revision >= revision).await?;
     Ok(revision)
 }
