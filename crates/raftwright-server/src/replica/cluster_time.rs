@@ -180,7 +180,8 @@ impl ClusterClock {
         }
     }
 
-    /// Returns the local time of the next step that the cluster time needs, if it runs. `machine` is `None` during a job.
+    /// Returns the local time of the next step that the cluster time needs, if it runs. `machine` is `None` during
+    /// a job.
     pub(super) fn next_deadline(&self, machine: Option<&Machine>) -> Option<Time> {
         let tick = self.local_tick?;
         let wake =
