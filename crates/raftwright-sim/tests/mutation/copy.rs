@@ -23,8 +23,8 @@ pub fn is_mutated(name: &str) -> bool {
 }
 "#;
 
-/// Code that is added to the copy of raftwright-server, for raftwright-store, which depends on no other crate.
-const PASSED_ON: &str = "\npub use raftwright_core::is_mutated;\n";
+/// Crates whose copies export the switch again, for the crates above them that do not depend on raftwright-core.
+const REEXPORTING: [&str; 2] = ["raftwright-server", "raftwright-store"];
 
 /// The root of the repository.
 pub(crate) fn root() -> PathBuf {
@@ -46,13 +46,18 @@ fn find_once(text: &str, edit: &Edit) -> Result<(), String> {
 /// Returns the text of a file with the mutant applied.
 pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, String> {
     find_once(text, edit).map_err(|what| format!("{name}: {what}"))?;
-    let home = match edit.file.split('/').next() {
+    let question = format!("{}::is_mutated({name:?})", home_of_switch(edit.file));
+    Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
+}
+
+/// Returns the crate through which the code at this path below `crates/` reaches the switch.
+fn home_of_switch(path: &str) -> &'static str {
+    match path.split('/').next() {
         Some("raftwright-core") => "crate",
         Some("raftwright-store") => "raftwright_server",
+        Some("raftwright-migrate") => "raftwright_store",
         _ => "raftwright_core",
-    };
-    let question = format!("{home}::is_mutated({name:?})");
-    Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
+    }
 }
 
 /// Copies the sources below `target`, applies all mutants, and returns the path of the copy.
@@ -89,10 +94,11 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
                         Err(what) => wrong.push(what),
                     }
                 }
-                if file.ends_with("raftwright-core/src/lib.rs") {
+                let is_root_of = |krate: &str| file.ends_with(format!("{krate}/src/lib.rs"));
+                if is_root_of("raftwright-core") {
                     text.push_str(SWITCH);
-                } else if file.ends_with("raftwright-server/src/lib.rs") {
-                    text.push_str(PASSED_ON);
+                } else if let Some(krate) = REEXPORTING.into_iter().find(|it| is_root_of(it)) {
+                    text.push_str(&format!("\npub use {}::is_mutated;\n", home_of_switch(krate)));
                 } else if file.ends_with("Cargo.toml") {
                     text = without_tests(&text);
                 }
@@ -132,13 +138,23 @@ pub(crate) fn without_tests(manifest: &str) -> String {
 /// so it needs no network.
 pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
     let target = target.join("built");
+    // In a debug build, an assertion that users do not have might stop a fault before the checker sees it.
+    compile(copy, &target, &["build", "--release"]);
+    target.join("release/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
+}
+
+/// Checks that the mutated copy compiles, which is much quicker than to build it.
+pub(crate) fn check(copy: &Path, target: &Path) {
+    compile(copy, &target.join("checked"), &["check"]);
+}
+
+fn compile(copy: &Path, target: &Path, command: &[&str]) {
     let output = cargo()
-        // In a debug build, an assertion that users do not have might stop a fault before the
-        // checker sees it.
-        .args(["build", "--release", "--offline", "--locked"])
+        .args(command)
+        .args(["--offline", "--locked"])
         .args(["--package", "raftwright-sim", "--example", "hunter"])
         .current_dir(copy)
-        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_TARGET_DIR", target)
         // The crates are compiled one after the other, so each may use both cores.
         .env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "2")
         .env_remove("RUSTFLAGS")
@@ -146,7 +162,6 @@ pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
         .expect("cargo starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "the mutated copy does not compile:\n{said}");
-    target.join("release/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
 }
 
 /// The cargo that runs this test, or else the one in `PATH`.

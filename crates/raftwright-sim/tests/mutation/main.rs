@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The first command takes about twenty minutes, so only `.ci/search` runs it; `.ci/run` skips the search, and
-//! checks that all mutants still apply. The second command searches only for the faults in a list with commas, and prints what other checkers report. The third
+//! checks that all mutants still apply and compile. The second command searches only for the faults in a list with commas, and prints what other checkers report. The third
 //! writes the table of `docs/internals/mutation-tests.md` again, with the times of this machine.
 
 #![allow(
@@ -129,7 +129,8 @@ fn missed_it(mutant: &Mutant, hunt: &Hunt) -> String {
 
 #[test]
 fn every_mutant_still_applies() {
-    copy::mutate_all(&all(), &Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-check"));
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-check");
+    copy::check(&copy::mutate_all(&all(), &target), &target);
     if !is_set(table::UPDATE) {
         table::compare(&all());
     }
