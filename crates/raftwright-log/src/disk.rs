@@ -4,13 +4,14 @@
 use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IoSlice};
+use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 /// File access within one directory, which a simulator can replace. Names are relative: `NODE`,
@@ -65,17 +66,13 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Writes zeros to the first `bytes` bytes of the file.
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
         let write = |part: &[u8], offset| self.write_at(&[part], offset);
-        write_zeros(bytes, ZERO_STEP_BYTES, write, &mut |_| Ok(()))
+        write_zeros(bytes, ZERO_STEP_BYTES, write, &mut |_| Ok(ControlFlow::Continue(()))).map(drop)
     }
-    /// Like `fill_with_zeros`, in steps. After each step `pace` gets the number of bytes written so
-    /// far; it may block, or stop the filling with an error.
-    fn fill_with_zeros_slowly(
-        &self,
-        bytes: u64,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<()> {
+    /// Like `fill_with_zeros`, in steps, between which `pace` is called. If that breaks off, the rest is only allocated
+    /// (`fallocate`): it reads as zeros, too, but the first sync of each page there is slower.
+    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
         self.fill_with_zeros(bytes)?;
-        pace(bytes)
+        pace(bytes).map(drop)
     }
     /// Makes the file's contents durable, with the metadata needed to read them (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
@@ -87,6 +84,9 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// lock. The lock ends when the file is closed, however the process ends.
     fn try_lock(&self) -> io::Result<bool>;
 }
+
+/// Callback after each step of filling a file, with the number of bytes written so far. It may block, or fail the filling.
+pub type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<ControlFlow<()>>;
 
 /// A directory of the file system as a [`Disk`]. New files are accessible only to their owner.
 /// Symbolic links to files are not followed.
@@ -251,13 +251,13 @@ impl RealDisk {
 
 impl RealFile {
     /// Fills the beginning of a file with zeros, if possible without the page cache, because nobody
-    /// reads the zeros.
+    /// reads the zeros. Returns the bytes written before `pace` broke off.
     fn write_zeros_to_file(
         &self,
         bytes: u64,
         step: usize,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<()> {
+        pace: FillCallback<'_>,
+    ) -> io::Result<u64> {
         if let Some(direct) =
             self.direct.as_ref().filter(|_| bytes.is_multiple_of(ALIGNMENT as u64))
         {
@@ -294,16 +294,18 @@ fn write_zeros(
     bytes: u64,
     step_max: usize,
     write: impl Fn(&[u8], u64) -> io::Result<()>,
-    pace: &mut dyn FnMut(u64) -> io::Result<()>,
-) -> io::Result<()> {
+    pace: FillCallback<'_>,
+) -> io::Result<u64> {
     let mut offset = 0;
     while offset < bytes {
         let step = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(step_max);
         write(&ZEROS.0[..step], offset)?;
         offset += step as u64;
-        pace(offset)?;
+        if pace(offset)?.is_break() {
+            break;
+        }
     }
-    Ok(())
+    Ok(offset)
 }
 
 impl Disk for RealDisk {
@@ -441,15 +443,19 @@ impl DiskFile for RealFile {
     }
 
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        self.write_zeros_to_file(bytes, ZERO_STEP_BYTES, &mut |_| Ok(()))
+        self.write_zeros_to_file(bytes, ZERO_STEP_BYTES, &mut |_| Ok(ControlFlow::Continue(())))
+            .map(drop)
     }
 
-    fn fill_with_zeros_slowly(
-        &self,
-        bytes: u64,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.write_zeros_to_file(bytes, SMALL_STEP_BYTES, pace)
+    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
+        let filled = self.write_zeros_to_file(bytes, SMALL_STEP_BYTES, pace)?;
+        if filled == bytes {
+            return Ok(());
+        }
+        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), filled, bytes - filled) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => self.fill_with_zeros(bytes),
+            allocated => Ok(allocated?),
+        }
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -35,7 +35,7 @@ pub use buffer::LogBuffer;
 pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity, is_data_dir};
-pub use disk::{Disk, DiskFile, RealDisk};
+pub use disk::{Disk, DiskFile, FillCallback, RealDisk};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError,
 };

@@ -2,10 +2,11 @@
 //! contains the state that the writer, the readers and the helper share.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::disk::{Disk, DiskFile, remove_file_if_exists};
+use crate::disk::{Disk, DiskFile, FillCallback, remove_file_if_exists};
 use crate::error::{SpareSegmentError, is_full};
 use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors};
 use crate::format::segment::{
@@ -81,10 +82,11 @@ impl SpareMaker {
         self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN), None)
     }
 
-    /// Like `make`, but in small steps and no faster than the log needs it, because every sync of
-    /// any log on this disk waits for the zeros written before it. Between steps `pause` sleeps for
-    /// some milliseconds, or returns `false` to give up. It is not called while the log fills up
-    /// faster than the new segment, or waits for it.
+    /// Like `make`, but in small steps, because every sync of any log on this disk waits for the zeros written before
+    /// it. Between steps `pause` sleeps for some milliseconds, or returns `false` to give up.
+    ///
+    /// Once the log fills up faster than the new segment, or waits for it, the rest is only allocated. Zeros would
+    /// take half of a disk that is busy already.
     pub fn make_slowly(
         &self,
         bytes: u64,
@@ -99,8 +101,11 @@ impl SpareMaker {
             let is_late =
                 u128::from(2 * used) * u128::from(bytes) > u128::from(filled) * u128::from(free);
             let is_awaited = self.shared.waits.load(Ordering::Relaxed);
-            if is_late || filled == bytes || is_awaited || pause() {
-                return Ok(());
+            if is_late || is_awaited {
+                return Ok(ControlFlow::Break(()));
+            }
+            if filled == bytes || pause() {
+                return Ok(ControlFlow::Continue(()));
             }
             Err(io::Error::new(io::ErrorKind::Interrupted, "the log is closed"))
         };
@@ -321,9 +326,6 @@ impl SharedLogState {
         Ok(file)
     }
 }
-
-/// Callback between the steps of making a segment. It gets the number of bytes filled so far.
-type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 
 /// Returns the space for log blocks in a segment file of this size, in bytes.
 pub(crate) fn capacity(segment_bytes: u64) -> u64 {

@@ -1,5 +1,8 @@
 //! Files of the real disk.
 
+use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt;
+
 use raftwright_log::{Disk, RealDisk};
 
 #[test]
@@ -18,4 +21,22 @@ fn data_written_past_the_cache_is_read_correctly() {
         assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
         assert!(found == expected, "{first} and {second} bytes at {offset}");
     }
+}
+
+#[test]
+fn a_file_whose_filling_breaks_off_has_all_its_space_and_reads_as_zeros() {
+    const BYTES: u64 = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
+    let mut steps = 0;
+    let mut pace = |_| {
+        steps += 1;
+        Ok(ControlFlow::Break(()))
+    };
+    file.fill_with_zeros_slowly(BYTES, &mut pace).unwrap();
+    assert_eq!(steps, 1);
+
+    let path = dir.path().join("data/segment");
+    assert!(std::fs::read(&path).unwrap() == vec![0; BYTES as usize]);
+    assert!(path.metadata().unwrap().blocks() * 512 >= BYTES, "a later write must find room");
 }

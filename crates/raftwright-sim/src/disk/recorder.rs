@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use raftwright_log::{Disk, DiskFile};
+use raftwright_log::{Disk, DiskFile, FillCallback};
 
 use crate::lock;
 use crate::trace::hash::TraceHash;
@@ -154,11 +154,7 @@ impl DiskFile for RecordedFile {
         self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros(bytes))
     }
 
-    fn fill_with_zeros_slowly(
-        &self,
-        bytes: u64,
-        pace: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<()> {
+    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
         self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros_slowly(bytes, pace))
     }
 
