@@ -1,10 +1,13 @@
 //! The schedule in which everything works, but slowly or only in one direction. Its faults last from the first
 //! moment on. **Progress**: the cluster forms, keeps its leader, and takes a member back that was away.
 
-use raftwright_core::{Raft, Random, Term};
+use raftwright_core::{Raft, Random, Term, Time};
+use raftwright_protocol::Request;
+use raftwright_server::replica::Origin;
+use raftwright_server::server::LOCAL;
 
 use crate::cluster::Cluster;
-use crate::host::Host;
+use crate::host::{Host, Incoming};
 use crate::network::{LinkFault, Participant};
 use crate::world::random::{pick, random_stream};
 
@@ -24,7 +27,11 @@ impl Cluster {
 
         let term = self.highest_term();
         self.stall_all_members(random);
-        self.run_until(self.world.time() + 6 * t);
+        let end = self.world.time() + 6 * t;
+        if random_stream(self.world.plan.seed, "steady", 0).below(2) == 0 {
+            self.append_steadily(self.world.time() + 2 * t);
+        }
+        self.run_until(end);
         self.expect_progress("after all members were stalled");
         if self.highest_term() != term {
             self.world
@@ -65,6 +72,21 @@ impl Cluster {
                 true => self.world.hang_disk(host, time),
                 false => self.pause_process(host, time),
             }
+        }
+    }
+
+    /// Lets the leader append entries so often that it sends no heartbeats. The simulated clients wait for their
+    /// answers, so during a stall they are too few for that.
+    fn append_steadily(&mut self, until: Time) {
+        let Some(leader) = self.current_leader() else { return };
+        let pause = self.world.settings.heartbeat * 3 / 4;
+        for time in (self.world.time().0..until.0).step_by(pause as usize) {
+            // The clients inside the server use the low numbers.
+            let request = u64::MAX - time;
+            let origin = Origin { connection: LOCAL, request, ..Origin::default() };
+            let register = Request::Register { one_shot: true };
+            self.deliver_input(leader, Incoming::Request(Box::new((origin, register))));
+            self.run_until(Time(time + pause));
         }
     }
 

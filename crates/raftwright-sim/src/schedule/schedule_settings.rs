@@ -72,10 +72,7 @@ impl RunSettings {
                 self.faults.clear();
                 self.initial_members = pick(random, [1, 2, 3, 3, 3, 5]);
                 self.tight = false;
-                // The busiest clients stay so: their entries then take the place of all heartbeats.
-                if self.think_every > t / 20 {
-                    self.think_every = t;
-                }
+                self.think_every = t;
                 self.sync_min = pick(random, [0, 0, t / 2, t, 2 * t]);
                 self.lookup_time = pick(random, [0, 0, 5000]);
             }
