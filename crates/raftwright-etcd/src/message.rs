@@ -140,11 +140,11 @@ impl Records {
         Self { list, has_values, len, largest }
     }
 
-    pub(crate) fn push(&mut self, record: &Record) {
-        let len = field_len(record_len(record, self.has_values));
+    pub(crate) fn push(&mut self, record: Record) {
+        let len = field_len(record_len(&record, self.has_values));
         self.len += len;
         self.largest = self.largest.max(len);
-        self.list.push(record.clone());
+        self.list.push(record);
     }
 
     /// Returns the length of their encoding.

@@ -19,7 +19,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use raftwright::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
-use raftwright_store::Refusal;
+use raftwright_store::{ReadError, Refusal};
 
 /// A gRPC status other than success.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,6 +203,13 @@ impl From<OverBudget> for Status {
     }
 }
 
+impl From<ReadError> for Status {
+    fn from(error: ReadError) -> Self {
+        // The server has logged the name of a damaged file, which is no business of a client.
+        Refusal::from(error).into()
+    }
+}
+
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         let (code, text) = match refusal {
@@ -232,6 +239,11 @@ impl From<Refusal> for Status {
             Refusal::Fenced => {
                 return Self::new(Code::DataLoss, "corrupt cluster")
                     .because(format_args!("not applied: {refusal}; see: etcdctl alarm list"));
+            }
+            Refusal::Unreadable => {
+                let text =
+                    format_args!("{refusal}; ask another member, and see the log of this one");
+                return Self::refusal(Code::Unavailable, text);
             }
             Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::StaleStep => {
                 let text = format_args!("{refusal}; check that all members run the same version");

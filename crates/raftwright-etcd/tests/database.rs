@@ -5,7 +5,7 @@ use std::io::{self, Cursor, ErrorKind};
 use raftwright::StateMachine;
 use raftwright::users::{Access, Scope};
 use raftwright_etcd::{Imported, is_database, read_database};
-use raftwright_store::{Keys, Store};
+use raftwright_store::{Keys, ReadMode, Store};
 use raftwright_testkit::fuzz::{Cap, Random, within};
 
 const SNAPSHOTS: [&[u8]; 4] = [
@@ -57,14 +57,15 @@ fn keys_history_leases_and_users_are_read() {
         assert_eq!((hash.is_checked, has_corrupt_alarm), (file.len() % PAGE > 0, false));
         assert_eq!((store.oldest_revision(), store.revision()), (5, 9));
         let view = store.read_view(5);
-        assert_eq!(view.count(&Keys::prefix("")), 33);
-        assert_eq!(view.scan(&Keys::prefix(""), 6).unwrap().flatten().count(), 41);
+        assert_eq!(view.count(&Keys::prefix(""), 0, ReadMode::Fast), Ok(33));
+        assert_eq!(view.count(&Keys::prefix(""), 6, ReadMode::Fast), Ok(41));
         let (changes, _) = store.changes(&Keys::One("beer".into()), 5, u64::MAX).unwrap();
         assert_eq!(
             format!("{:?}", (&changes[0].before, &changes[0].record)),
             "(Some(beer=warm (created 3, modified 3, version 1)), beer=cold (created 3, modified 6, version 2))"
         );
-        let lease = store.lease(view.get(b"lock").unwrap().lease()).unwrap();
+        let lease =
+            store.lease(view.get(b"lock", ReadMode::Fast).unwrap().unwrap().lease()).unwrap();
         assert_eq!((lease.ttl_ms, lease.ends_at, lease.keys.len()), (1_000_000, 1_000_000, 1));
 
         let all = users.whole_view();

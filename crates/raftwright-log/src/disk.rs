@@ -4,6 +4,7 @@
 use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IoSlice};
+use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Uid};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 /// File access within one directory, which a simulator can replace. Names are relative: `NODE`,
@@ -19,6 +20,10 @@ use rustix::io::Errno;
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
+    /// Opens an existing file that is only read.
+    fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.open(name)
+    }
     /// Creates a new, empty file; fails if the name exists.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a directory; does nothing if it exists.
@@ -43,6 +48,8 @@ pub trait Disk: fmt::Debug + Send + Sync {
 pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Reads until the buffer is full or the file ends; returns the number of bytes read.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
+    /// Tells the system that these bytes will be read soon.
+    fn prefetch(&self, _offset: u64, _bytes: u64) {}
     /// Writes several byte slices to the file, one after another, starting at `offset`.
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()>;
     /// Like `write_at`, for whole pages of a log: they are rarely read soon, so they need not stay
@@ -190,8 +197,13 @@ impl RealDisk {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
 
-    fn open_file(&self, name: &str, extra: OFlags) -> io::Result<Arc<dyn DiskFile>> {
-        let access = if self.read_only { OFlags::RDONLY } else { OFlags::RDWR };
+    fn open_file(
+        &self,
+        name: &str,
+        extra: OFlags,
+        read_only: bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
         let flags = access | OFlags::CLOEXEC | OFlags::NOFOLLOW | extra;
         let mode = Mode::RUSR | Mode::WUSR;
         let fd =
@@ -203,8 +215,8 @@ impl RealDisk {
             make_private(&fd);
         }
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
-        let direct = if self.read_only { None } else { self.open_direct(name) };
-        Ok(Arc::new(RealFile { file, direct, staging, read_only: self.read_only }))
+        let direct = if read_only { None } else { self.open_direct(name) };
+        Ok(Arc::new(RealFile { file, direct, staging, read_only }))
     }
 
     fn open_direct(&self, name: &str) -> Option<File> {
@@ -313,12 +325,16 @@ fn write_zeros(
 
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_file(name, OFlags::empty())
+        self.open_file(name, OFlags::empty(), self.read_only)
+    }
+
+    fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        self.open_file(name, OFlags::empty(), true)
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.check_writable()?;
-        self.open_file(name, OFlags::CREATE | OFlags::EXCL)
+        self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
@@ -389,6 +405,11 @@ impl DiskFile for RealFile {
             }
         }
         Ok(done)
+    }
+
+    fn prefetch(&self, offset: u64, bytes: u64) {
+        // It is only a hint.
+        let _given = rustix::fs::fadvise(&self.file, offset, NonZero::new(bytes), Advice::WillNeed);
     }
 
     fn write_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {

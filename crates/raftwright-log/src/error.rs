@@ -285,7 +285,8 @@ impl From<SpareSegmentError> for OpenError {
 }
 
 /// Returns `true` if an input/output error means that the disk or the user's quota is full.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -311,5 +312,15 @@ fn holder_text(pid: Option<u32>, address: Option<&str>) -> String {
         (Some(pid), Some(address)) => format!("process {pid}, which serves {address}"),
         (Some(pid), None) => format!("process {pid}"),
         _ => "another process".into(),
+    }
+}
+
+impl SnapshotError {
+    /// Converts the error for a state machine. [`SnapshotReader::unusable`](crate::SnapshotReader::unusable) converts it back.
+    pub(crate) fn into_io(self) -> io::Error {
+        match self {
+            Self::Io { source, .. } => source,
+            error => io::Error::new(io::ErrorKind::InvalidData, error),
+        }
     }
 }

@@ -10,6 +10,7 @@
 //! - [`LogWriter`] makes writes durable, many in one sync. After its first failure all calls fail.
 //! - [`LogReader`] reads entries during writes; [`SpareMaker`] makes segments ahead of need.
 //! - [`Snapshots`] writes, reads, sends and receives snapshots; unchanging parts are written once.
+//! - [`StateFiles`] creates the files of a state machine that snapshots only list.
 //! - [`LogBuffer`] holds the tail of the log in memory, encoded, each entry once.
 //! - [`inspect`] reads a directory without changing it, even while a server uses it.
 //!
@@ -39,7 +40,7 @@ pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::{Disk, DiskFile, FillCallback, RealDisk};
 pub use error::{
-    OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError,
+    OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
 };
 pub use format::block::Layout;
 pub use format::entry::{
@@ -55,8 +56,9 @@ pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use snapshot::{
-    InspectedSnapshot, ReadProgress, SnapshotInfo, SnapshotPart, SnapshotReader, SnapshotReceiver,
-    SnapshotWriter, Snapshots, StateReader,
+    InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotPart, SnapshotReader,
+    SnapshotReceiver, SnapshotWriter, Snapshots, Span, StateFile, StateFileWriter, StateFiles,
+    StateReader, Writing,
 };
 pub use write::spares::{Options, SpareMaker};
 pub use write::{LogWriter, Write, WriteCounters};

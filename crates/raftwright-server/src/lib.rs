@@ -17,13 +17,16 @@ pub mod users;
 
 pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId};
+pub use raftwright_log::{
+    ListedFile, Span, StateFile, StateFileWriter, StateFiles, Writing, is_full,
+};
 pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
 
 pub use state_machine::{
-    Admission, Authorization, Codec, DiskStateMachine, DynStateMachine, Entry, Extensions, Hosted,
-    Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Snapshot, StateMachine,
-    StateView,
+    Admission, Authorization, Codec, DiskStateMachine, DynStateMachine, Entry, Extensions,
+    FileNeeds, FileStorage, FileWork, Hosted, Maintenance, NotAdmitted, Output, Part, Queries,
+    Render, Show, Snapshot, StateMachine, StateView,
 };
 #[cfg(feature = "serde")]
 pub use state_machine::{from_json, to_json};

@@ -19,6 +19,7 @@ use raftwright_server::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
 use crate::map::cost::{scanning_txn, txn_in};
+use crate::permissions::leases_of;
 use crate::standby::{STANDBY_FORMAT, Step};
 use crate::{
     Command, LARGE_TXN_FORMAT, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal,
@@ -83,6 +84,7 @@ impl Admission for Store {
             self.map.check_scans(&txn, ahead)?;
         }
         self.check_alarms(command)?;
+        self.check_memory_for_leases(command)?;
         self.admit_by_size(command, ahead)
     }
 
@@ -94,7 +96,7 @@ impl Admission for Store {
     }
 
     fn usage(&self) -> Vec<Usage> {
-        let history = self.map.history.bytes();
+        let history = self.map.history_bytes;
         let fences = Quota {
             what: status::FENCES,
             bytes: 8 * self.fences.0.len() as u64,
@@ -167,11 +169,28 @@ impl Store {
         Err(NotAdmitted::Full(why.into()))
     }
 
+    /// Refuses a new lease, or a key for one, if the memory is full. Of a map on disk, only these stay in memory.
+    fn check_memory_for_leases(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+        let memory =
+            self.memory_quota(0).filter(|memory| self.map.is_on_disk() && memory.room() == 0);
+        let needs_memory = |command| match command {
+            Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
+            command => matches!(command, Command::GrantLease { .. }),
+        };
+        match memory.filter(|_| Command::decode(command).is_ok_and(needs_memory)) {
+            Some(memory) => Err(NotAdmitted::Full(format!(
+                "the memory for messages and leases is full: {}",
+                memory.describe()
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Admits a command if it fits after `ahead` bytes of other commands. If only the history is in its way,
     /// raises `awaited_bytes` to request a compaction.
     fn admit_by_size(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         let area = Area::of(command)?;
-        let quota = self.tightest_quota(area, self.map.history.bytes());
+        let quota = self.tightest_quota(area, self.map.history_bytes);
         let fits = |added: u64| area.growth(ahead).saturating_add(added) <= quota.room();
 
         // Far from a limit, which is the usual case, a put is not even decoded.
@@ -228,19 +247,24 @@ impl Store {
 
     /// Returns the bytes that count for the quota of the map.
     pub(crate) fn map_bytes(&self) -> u64 {
-        self.map_quota(self.map.history.bytes()).bytes
+        self.map_quota(self.map.history_bytes).bytes
     }
 
     /// Returns the quota of the map, if its history had this size.
     fn map_quota(&self, history_bytes: u64) -> Quota {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES;
         let bytes = self.map.bytes + history_bytes + lease_bytes;
-        Quota { what: status::MAP, bytes, bytes_max: self.limits.map_bytes_max }
+        let on_disk = self.storage.quota().filter(|_| self.map.is_on_disk());
+        Quota { what: status::MAP, bytes, bytes_max: on_disk.unwrap_or(self.limits.map_bytes_max) }
     }
 
-    /// Returns the quota of text log and map together, if there is one.
+    /// Returns the quota of the text log together with what the map needs in memory, if there is one.
     fn memory_quota(&self, history_bytes: u64) -> Option<Quota> {
-        let bytes = self.text_log_quota().bytes + self.map_quota(history_bytes).bytes;
+        let of_map = match self.map.is_on_disk() {
+            true => self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes(),
+            false => self.map_quota(history_bytes).bytes,
+        };
+        let bytes = self.text_log_quota().bytes + of_map;
         Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
 
@@ -248,6 +272,7 @@ impl Store {
     fn tightest_quota(&self, area: Area, history_bytes: u64) -> Quota {
         let own = match area {
             Area::TextLog => self.text_log_quota(),
+            Area::Map if self.map.is_on_disk() => return self.map_quota(history_bytes),
             Area::Map => self.map_quota(history_bytes),
         };
         self.memory_quota(history_bytes).filter(|memory| memory.room() < own.room()).unwrap_or(own)
@@ -256,7 +281,7 @@ impl Store {
     fn history_quota(&self) -> Quota {
         Quota {
             what: status::HISTORY,
-            bytes: self.map.history.bytes(),
+            bytes: self.map.history_bytes,
             bytes_max: self.history_bytes_max(),
         }
     }
@@ -282,6 +307,12 @@ fn added_map_bytes(command: &Command) -> u64 {
         Command::Standby(Step::Publish { bytes, .. }) => bytes.len() as u64,
         _ => 0,
     }
+}
+
+/// Returns `true` if a command adds a message, a key or a lease.
+pub(crate) fn adds_data(command: &Command) -> bool {
+    matches!(command, Command::Message(_) | Command::Standby(Step::Stage { .. }))
+        || added_map_bytes(command) > 0
 }
 
 /// Returns `true` if an earlier refusal no longer counts as an alarm after this command, whichever leader has

@@ -6,6 +6,8 @@
 //! map, which keeps its history for a while: a [`Query`] can read the state at an older revision,
 //! and the changes since.
 //!
+//! A server gives the store a place for [files](FileStorage), into which the map grows beyond its memory.
+//!
 //! Applying a command is deliberately cheap. A `print` takes a shared [`View`] of the messages, which
 //! another thread turns into text, and a snapshot shares all data.
 //!
@@ -33,6 +35,7 @@
 mod admission;
 mod alarms;
 mod command;
+mod files;
 mod map;
 mod permissions;
 mod retention;
@@ -49,11 +52,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftwright_server::{
-    Authorization, Entry, Extensions, Index, Maintenance, Output, Permissions, Queries, Show,
-    Snapshot, StateMachine,
+    Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile, Maintenance,
+    Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
 };
 
-use admission::ends_refusal;
+use admission::{adds_data, ends_refusal};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::{is_large_txn, parse_single_put};
@@ -74,7 +77,11 @@ pub use command::{
     COMMANDS_VERSION, Command, LARGE_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
     TXN_FORMAT, message,
 };
-pub use map::{KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadView, Record, RecordMeta};
+pub use files::{ReadMode, Storage, StorageOptions};
+pub use map::{
+    BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError, ReadView,
+    Record, RecordMeta, SizeOf,
+};
 pub use permissions::permits_txn;
 pub use retention::Retention;
 pub use status::StoreStatus;
@@ -97,6 +104,7 @@ pub const MESSAGE_BYTES: u64 = 4;
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
+    storage: Arc<Storage>,
     /// The text log.
     messages: Messages,
     /// Keys with their history, and leases.
@@ -109,7 +117,8 @@ pub struct Store {
     standby: Option<Standby>,
     /// Records that a standby has received, but not yet added to the map.
     staged: Staged,
-    /// Cluster time of the last command.
+    /// Index and cluster time of the last command.
+    index: Index,
     time_ms: u64,
     /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
     refused_bytes: AtomicU64,
@@ -125,12 +134,13 @@ pub struct Store {
 pub struct Limits {
     /// Maximum bytes of all messages together, with [`MESSAGE_BYTES`] for each.
     pub text_bytes_max: u64,
-    /// Maximum bytes of the map's records, including its history and leases.
+    /// Maximum bytes of the map's records, including its history and leases. See also [`Storage::set_quota`].
     pub map_bytes_max: u64,
     /// Maximum bytes of the line that `print` shows. Of a longer one it shows the beginning and the
     /// end.
     pub print_bytes_max: u64,
-    /// Maximum bytes of text log and map together, if the memory of the process is known.
+    /// Maximum bytes of text log and map together, if the memory of the process is known. Of a map that uses files, only
+    /// the leases and their keys count.
     pub memory_bytes_max: Option<u64>,
     /// History that is kept.
     pub history: Retention,
@@ -158,6 +168,12 @@ impl Store {
         Self { limits, ..Self::default() }
     }
 
+    /// Returns this empty store with other sizes for its memory and its files, and a cache that it may share.
+    #[must_use]
+    pub fn with_storage(self, storage: &Arc<Storage>) -> Self {
+        Self { storage: Arc::clone(storage), ..self }
+    }
+
     /// Replaces the limits from now on.
     pub const fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
@@ -173,6 +189,12 @@ impl Store {
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.map.revision
+    }
+
+    /// Returns the number of keys, without reading the disk.
+    #[must_use]
+    pub fn key_count(&self) -> u64 {
+        self.map.key_count()
     }
 
     /// Returns the present state of the map. Its records are shared, not copied.
@@ -207,7 +229,7 @@ impl Store {
 
     /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
     /// There are only whole revisions, as many as fit into `bytes_max`, and at least one. One call searches a few
-    /// thousand revisions.
+    /// thousand revisions. It may wait for the disk; a server reads from a [view](Self::changes_view) instead.
     ///
     /// # Errors
     /// [`Refusal::Compacted`] if the history begins later, and this member does not [hold](Self::hold_changes) them.
@@ -217,7 +239,15 @@ impl Store {
         after: u64,
         bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        self.map.changes(keys, after, bytes_max)
+        Ok(self.changes_view(after)?.changes(keys, after, bytes_max, true, ReadMode::Blocking)?)
+    }
+
+    /// Returns a view for the [changes](ReadView::changes) after a revision.
+    ///
+    /// # Errors
+    /// The same as for [`Self::changes`].
+    pub fn changes_view(&self, after: u64) -> Result<ReadView, Refusal> {
+        self.map.changes_view(after)
     }
 
     /// Keeps the changes after a revision for [`Self::changes`], even if they are compacted. A member may apply
@@ -305,9 +335,22 @@ impl Store {
         (oldest > self.map.oldest).then_some(oldest)
     }
 
-    fn compact(&mut self, revision: u64) -> Answer {
+    fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         *self.awaited_bytes.get_mut() = 0;
         self.map.compact(revision)
+    }
+
+    /// Returns a snapshot that contains the whole map.
+    fn capture(&self) -> StoreSnapshot {
+        StoreSnapshot {
+            messages: self.messages.clone(),
+            map: self.map.view(),
+            files: None,
+            alarms: self.alarms.clone(),
+            fences: self.fences.clone(),
+            standby: self.standby.clone(),
+            staged: self.staged.clone(),
+        }
     }
 
     fn record_time(&mut self, time_ms: u64) {
@@ -333,7 +376,7 @@ impl Store {
 
 impl StateMachine for Store {
     const NAME: &str = "raft-store";
-    const EXTENSIONS: Extensions<Self> = Extensions::all();
+    const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -341,8 +384,9 @@ impl StateMachine for Store {
     /// [`Answer`].
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] for a command in an unknown format.
+    /// [`io::ErrorKind::Unsupported`] for a command in an unknown format; any error of the files.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        self.index = entry.id.index;
         self.time_ms = entry.time_ms;
 
         // Most commands are single puts, which are read in place.
@@ -350,7 +394,7 @@ impl StateMachine for Store {
             && self.write_refusal().is_none()
         {
             *self.refused_bytes.get_mut() = 0;
-            let revision = self.map.apply_put(key, value);
+            let revision = self.map.apply_put(key, value)?;
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
@@ -363,13 +407,13 @@ impl StateMachine for Store {
 
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
-            Ok(Command::Txn(txn)) => self.map.apply(&txn),
+            Ok(Command::Txn(txn)) => self.map.apply(&txn)?,
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.map.grant_lease(id, ttl_ms, entry.time_ms)
             }
             Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
-            Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
-            Ok(Command::Compact(revision)) => self.compact(revision),
+            Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id)?,
+            Ok(Command::Compact(revision)) => self.compact(revision)?,
             Ok(Command::MarkCompacted(revision)) => {
                 self.map.marked_compacted = self.map.marked_compacted.max(revision);
                 Answer::Changed { revision: self.revision() }
@@ -382,7 +426,7 @@ impl StateMachine for Store {
                 self.fences.set(id, is_on);
                 Answer::Changed { revision: self.revision() }
             }
-            Ok(Command::Standby(step)) => self.apply_step(step, entry.time_ms, entry.date_ms),
+            Ok(Command::Standby(step)) => self.apply_step(step, entry.time_ms, entry.date_ms)?,
             // A newer version has sent this command, and may have changed its state.
             Err(refusal @ Refusal::UnknownFormat { .. }) => {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
@@ -403,7 +447,7 @@ impl StateMachine for Store {
 
     /// Deletes the keys of leases that have ended.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        self.map.end_leases(entry.time_ms);
+        self.map.end_leases(entry.time_ms)?;
         self.record_time(entry.time_ms);
         Ok(())
     }
@@ -419,19 +463,41 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(StoreSnapshot {
-            messages: self.messages.clone(),
-            map: self.map.view(),
-            alarms: self.alarms.clone(),
-            fences: self.fences.clone(),
-            standby: self.standby.clone(),
-            staged: self.staged.clone(),
-        }))
+        Ok(Box::new(self.capture()))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        *self = Self { limits: self.limits, ..snapshot::read_snapshot(from)? };
+        self.restore_checkpoint(from, Vec::new())
+    }
+}
+
+impl FileStorage for Store {
+    fn use_files(&mut self, files: StateFiles, at: Index) {
+        // Sequence 0 is that of an import.
+        self.map.use_files(files, &self.storage, at.0 + 1);
+    }
+
+    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        let files = self.map.checkpoint();
+        Ok(Box::new(StoreSnapshot { files, ..self.capture() }))
+    }
+
+    fn restore_checkpoint(
+        &mut self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<()> {
+        *self =
+            Self { limits: self.limits, ..snapshot::read_snapshot(from, files, &self.storage)? };
         Ok(())
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        self.map.file_needs()
+    }
+
+    fn adds_data(command: &Bytes) -> bool {
+        Command::decode(command).is_ok_and(|command| adds_data(&command))
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: 
 }
 
 /// Returns the leases that a transaction may attach keys to.
-fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let leases = |op: &Op| match op {
         Op::Update { lease: Some(lease), .. } => BTreeSet::from([*lease]),
         Op::Txn(txn) => leases_of(txn),

@@ -12,7 +12,7 @@ const STEPS: u64 = 10;
 const MARGIN_DIVISOR: u64 = 20;
 
 /// History that the leader keeps: the changes of some time, and the last revisions however old they are. The oldest
-/// ones go earlier if they take too much memory.
+/// ones go earlier if they take too much room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// Cluster time for which a change is kept, in milliseconds.
@@ -73,10 +73,10 @@ impl Retention {
         let expired = times.0.iter().take_while(|it| self.has_expired(it.time_ms, now));
         let by_age = expired.last().map_or(0, |it| it.revision);
 
-        let by_size = if map.history.bytes() > bytes_max {
+        let by_size = if map.history_bytes > bytes_max {
             // The margin keeps the next put from causing another compaction.
             let target_bytes = bytes_max - bytes_max / MARGIN_DIVISOR;
-            map.history.compaction_to_fit(target_bytes).unwrap_or(map.revision)
+            map.compaction_to_fit(target_bytes)
         } else {
             0
         };

@@ -7,22 +7,28 @@
 //!
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
+//!
+//! In a checkpoint the rest has format 3, and its map has only numbers and leases: the records are in the files.
 
 use std::io::{self, BufReader, Read, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_server::{Part, Snapshot};
+use raftwright_server::{ListedFile, Part, Snapshot, StateFiles};
 
 use crate::Store;
 use crate::alarms::Alarms;
 use crate::command::codec::Reader;
-use crate::map::{MapView, VersionedMap};
+use crate::files::Storage;
+use crate::map::{CheckpointFiles, MapView, VersionedMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 use crate::standby::{Staged, Standby};
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
 const FORMAT: u8 = 2;
+/// Format version of the rest in a checkpoint.
+const CHECKPOINT_FORMAT: u8 = 3;
 
 const SEGMENT: u8 = 1;
 const REST: u8 = 2;
@@ -35,6 +41,8 @@ const BUFFER_BYTES: usize = 64 * 1024;
 pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
     pub(crate) map: MapView,
+    /// `None` if the snapshot contains the whole map.
+    pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
     pub(crate) standby: Option<Standby>,
@@ -47,50 +55,80 @@ impl Snapshot for StoreSnapshot {
         (0..sealed.len() as u64).map(Part::Sealed).chain([Part::Changing]).collect()
     }
 
-    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
-        let (sealed, open) = self.messages.segments();
-        if let Some(segment) = sealed.get(part) {
-            write_messages(SEGMENT, part, segment, to)?;
-        } else if part == sealed.len() {
-            write_messages(REST, part, open, to)?;
-            self.map.write(to)?;
-            to.write_all(&self.map.marked_compacted.to_le_bytes())?;
-            self.alarms.write(to)?;
-            self.fences.write(to)?;
+    fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
+        self.files.as_ref().map_or(Ok(Vec::new()), |files| files.write(place))
+    }
 
-            let mut standby = Vec::new();
-            if let Some(state) = &self.standby {
-                state.encode(&mut standby);
-            }
-            write_piece(to, &standby)?;
-            to.write_all(&(self.staged.pieces.len() as u64).to_le_bytes())?;
-            for piece in &self.staged.pieces {
-                write_piece(to, piece)?;
+    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
+        let (sealed, _) = self.messages.segments();
+        match (sealed.get(part), &self.files) {
+            (Some(segment), _) => write_messages([SEGMENT, FORMAT], part, segment, to),
+            _ if part > sealed.len() => Ok(()),
+            (None, None) => self.write_rest(FORMAT, to, |to| self.map.write(to)),
+            (None, Some(files)) => {
+                self.write_rest(CHECKPOINT_FORMAT, to, |to| self.map.write_checkpoint(files, to))
             }
         }
-        Ok(())
+    }
+
+    fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
+        (0..self.messages.segments().0.len()).try_for_each(|part| self.write(part, hasher))?;
+        self.write_rest(FORMAT, hasher, |to| self.map.hash(to))
+    }
+}
+
+impl StoreSnapshot {
+    /// Writes the last part, with the map as `write_map` writes it.
+    fn write_rest(
+        &self,
+        format: u8,
+        to: &mut dyn Write,
+        write_map: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (sealed, open) = self.messages.segments();
+        write_messages([REST, format], sealed.len(), open, to)?;
+        write_map(to)?;
+        to.write_all(&self.map.marked_compacted.to_le_bytes())?;
+        self.alarms.write(to)?;
+        self.fences.write(to)?;
+
+        let mut standby = Vec::new();
+        if let Some(state) = &self.standby {
+            state.encode(&mut standby);
+        }
+        write_piece(to, &standby)?;
+        to.write_all(&(self.staged.pieces.len() as u64).to_le_bytes())?;
+        self.staged.pieces.iter().try_for_each(|piece| write_piece(to, piece))
     }
 }
 
 fn write_messages(
-    kind: u8,
+    kind_and_format: [u8; 2],
     number: usize,
     segment: &Segment,
     to: &mut dyn Write,
 ) -> io::Result<()> {
-    to.write_all(&[kind, FORMAT])?;
+    to.write_all(&kind_and_format)?;
     to.write_all(&(number as u64).to_le_bytes())?;
     to.write_all(&segment.count().to_le_bytes())?;
     segment.iter().try_for_each(|message| write_piece(to, message))
 }
 
 /// Reads a snapshot into a store with the default limits.
-pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
+pub(crate) fn read_snapshot(
+    from: &mut dyn Read,
+    files: Vec<ListedFile>,
+    storage: &Arc<Storage>,
+) -> io::Result<Store> {
     let input = BufReader::with_capacity(BUFFER_BYTES, from);
     let from = &mut SnapshotReader::new(input);
 
-    let messages = read_messages(from)?;
-    let mut map = VersionedMap::read(from)?;
+    let (messages, format) = read_messages(from)?;
+    let mut map = match format {
+        CHECKPOINT_FORMAT => VersionedMap::read_checkpoint(from, files, storage)?,
+        _ if files.is_empty() => VersionedMap::read(from)?,
+        _ => return Err(damage_error("it has the whole map, and files too")),
+    };
     map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
@@ -100,15 +138,24 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
         staged.push(Bytes::copy_from_slice(from.piece()?));
     }
     from.end()?;
-    Ok(Store { messages, map, alarms, fences, standby, staged, ..Store::default() })
+    Ok(Store {
+        messages,
+        map,
+        alarms,
+        fences,
+        standby,
+        staged,
+        storage: Arc::clone(storage),
+        ..Store::default()
+    })
 }
 
-/// Reads the sealed segments, and the messages with which the last part begins.
-fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<Messages> {
+/// Reads the sealed segments, and the messages with which the last part begins. Returns the format of that part, too.
+fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<(Messages, u8)> {
     let mut messages = Messages::default();
     loop {
         let sealed_before = messages.segments().0.len();
-        let kind = read_part_header(from, sealed_before)?;
+        let [kind, format] = read_part_header(from, sealed_before)?;
         for _ in 0..from.u64()? {
             messages.push(&Bytes::copy_from_slice(from.piece()?));
         }
@@ -119,7 +166,7 @@ fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<Messages> {
             if sealed.len() != sealed_before {
                 return Err(damage_error("the rest of the text log is more than a segment"));
             }
-            return Ok(messages);
+            return Ok((messages, format));
         }
         if sealed.len() != sealed_before + 1 || open.count() != 0 {
             return Err(damage_error("a segment of the text log is not whole"));
@@ -127,17 +174,19 @@ fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<Messages> {
     }
 }
 
-/// Checks the format and the number of the next part. Returns its kind.
-fn read_part_header(from: &mut SnapshotReader<impl Read>, number: usize) -> io::Result<u8> {
+/// Checks the format and the number of the next part. Returns its kind and its format.
+fn read_part_header(from: &mut SnapshotReader<impl Read>, number: usize) -> io::Result<[u8; 2]> {
     let [kind, format] = from.array()?;
-    if format != FORMAT {
-        let what = format!("the store's snapshot has format {format}; this version reads {FORMAT}");
+    if format != FORMAT && [kind, format] != [REST, CHECKPOINT_FORMAT] {
+        let what = format!(
+            "the store's snapshot has format {format}; this version reads {FORMAT} and {CHECKPOINT_FORMAT}"
+        );
         return Err(io::Error::new(io::ErrorKind::Unsupported, what));
     }
     if !matches!(kind, SEGMENT | REST) || from.u64()? != number as u64 {
         return Err(damage_error("a part is missing or at a wrong place"));
     }
-    Ok(kind)
+    Ok([kind, format])
 }
 
 fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {

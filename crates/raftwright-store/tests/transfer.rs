@@ -24,7 +24,7 @@ fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
 
 fn copy(store: &Store, keeps_history: bool) -> Store {
     let mut map = MapImport::new(store.oldest_revision(), keeps_history, u64::MAX).unwrap();
-    for record in store.map_view().all_records() {
+    for record in store.map_view().all_records().map(Result::unwrap) {
         let meta = RecordMeta { lease: 0, ..record.meta() };
         map.add_change(record.key(), record.value(), meta).unwrap();
     }
@@ -89,7 +89,8 @@ fn a_rewind_brings_back_keys_unless_their_lease_has_ended() {
     assert!(store.rewind(7).is_err());
     assert_eq!(store.rewind(3), Ok(1));
     let view = store.map_view();
-    let keys = Vec::from_iter(view.records().map(|record| (record.key(), record.mod_revision())));
+    let records = Vec::from_iter(view.records().map(Result::unwrap));
+    let keys = Vec::from_iter(records.iter().map(|record| (record.key(), record.mod_revision())));
     assert_eq!((keys, store.revision()), (vec![(&b"held"[..], 2)], 6));
     assert_eq!(store.lease(7).map(|lease| lease.keys.clone()), Some(["held".into()].into()));
     assert!(store.rewind(3).is_err(), "the history is gone");

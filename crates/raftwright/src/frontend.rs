@@ -88,6 +88,17 @@ pub trait Frontend<M: StateMachine>: Sized {
         read: impl FnOnce(&M) -> T,
     ) -> Result<T, ClientError>;
 
+    /// Runs `work` on one of the threads of [`Node::read`], without the state. It may wait for the disk, as a read of a
+    /// view does that misses its cache.
+    ///
+    /// # Errors
+    /// The node has ended.
+    #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ClientError>;
+
     /// Returns the budget for the clients of this node. A program charges its own listeners to it.
     #[must_use]
     fn budget(&self) -> &Arc<Budget>;
@@ -166,6 +177,14 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
         read: impl FnOnce(&M) -> T,
     ) -> Result<T, ClientError> {
         self.read_inline(consistency, read, |_permissions, _result| true).await
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ClientError> {
+        let result = self.shared.readers.run(work).await;
+        result.ok_or_else(|| ClientError::refused(Reason::ShuttingDown))
     }
 
     fn budget(&self) -> &Arc<Budget> {

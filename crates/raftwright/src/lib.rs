@@ -172,8 +172,9 @@ pub mod users {
 /// Optional parts of the interface of state machines.
 pub mod state_machine {
     pub use raftwright_server::{
-        Admission, Authorization, Extensions, Index, Maintenance, NotAdmitted, Output, Part,
-        Queries, Render, Show, Usage,
+        Admission, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index, ListedFile,
+        Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Span, StateFile,
+        StateFileWriter, StateFiles, Usage, Writing,
     };
 
     pub use crate::workers::output::{Line, Lines};

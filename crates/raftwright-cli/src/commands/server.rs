@@ -10,6 +10,7 @@ mod listeners;
 pub(crate) mod log;
 mod notices;
 pub(crate) mod peers;
+pub(crate) mod quota;
 mod readiness;
 mod show;
 mod stdin;
@@ -32,7 +33,7 @@ use raftwright_log::is_data_dir;
 use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
 use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
-use raftwright_store::{COMMANDS_VERSION, Limits, Store};
+use raftwright_store::{COMMANDS_VERSION, Limits, Storage, StorageOptions, Store};
 use tracing::subscriber::with_default;
 
 use crate::context::Context;
@@ -132,7 +133,11 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     };
     import.run()?;
     let listeners = listen_for_http(config, source.as_ref(), notices)?;
-    let store = move || Store::new(limits);
+    let storage = Storage::new(storage_options(&config.options));
+    let store = {
+        let storage = Arc::clone(&storage);
+        move || Store::new(limits).with_storage(&storage)
+    };
     let serves_commands =
         matches!(peers, PeerTrust::Secret) || !secret::cluster_secret().is_empty();
     let mut builder = builder_in(&dir);
@@ -146,8 +151,17 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
             route::set_own_url(selection.address(), url);
         }
     }
+    let volume_bytes = quota::volume_bytes(&dir);
+    if let Some(bytes) = volume_bytes {
+        builder = builder.member_data(quota::MEMBER_DISK_BYTES, bytes.to_string());
+    }
     let start = || with_default(notices.clone(), || builder.start(store)).map_err(problem);
     let node = force_new_cluster::start_node(config, &dir, notices, start)?;
+    match (config.options.quota.or(config.default_quota), volume_bytes) {
+        (Some(quota), _) => storage.set_quota(quota),
+        (None, Some(bytes)) => quota::follow_smallest_disk(&node, storage, bytes)?,
+        (None, None) => {}
+    }
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
     let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
@@ -349,6 +363,13 @@ pub(crate) fn default_quota(wanted: Option<u64>) -> u64 {
     wanted.unwrap_or(Limits::default().map_bytes_max).min(available_memory() / STATE_SHARE)
 }
 
+fn storage_options(options: &ServerOptions) -> StorageOptions {
+    let sizes = options
+        .cache
+        .map_or_else(|| StorageOptions::for_memory(available_memory()), StorageOptions::for_cache);
+    StorageOptions { compresses: options.compress, ..sizes }
+}
+
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(config: &ServerConfig, notices: &Notices, output: &Printer) -> Limits {
     let options = &config.options;
@@ -359,20 +380,13 @@ fn store_limits(config: &ServerConfig, notices: &Notices, output: &Printer) -> L
     limits.text_bytes_max = options.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = options.quota.unwrap_or_else(|| default_quota(config.default_quota));
     limits.history = options.history.unwrap_or(limits.history);
-    match options.quota {
-        Some(quota) if quota > memory / 4 * 3 => notices.note(format!(
-            "warning: the quota is {} MiB, and this process has {} MiB of memory, which may run \
-             out before a write is refused: a full store needs about 1.3 times the quota",
-            quota >> 20,
-            memory >> 20
-        )),
-        None if limits.text_bytes_max > room => notices.note(format!(
-            "warning: --text-log-max is {}, but messages and keys may take {} MiB, a third of the \
+    if options.quota.is_none() && limits.text_bytes_max > room {
+        notices.note(format!(
+            "warning: --text-log-max is {}, but messages and leases may take {} MiB, a third of the \
              memory of this process: beyond, writes are refused",
             limits.text_bytes_max,
             room >> 20
-        )),
-        _ => {}
+        ));
     }
     let is_read_by_people = io::stdout().is_terminal() && !output.format.is_json();
     let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use clap::Args;
 use raftwright::backup::NewCluster;
 use raftwright_server::StateMachine;
-use raftwright_store::Store;
 use raftwright_store::standby::Phase;
+use raftwright_store::{ReadError, Store};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -35,7 +35,13 @@ impl RevisionArgs {
         }
         let Some(revision) = self.to_revision else { return Ok(()) };
         let possible = describe_range(&store.restorable_revisions());
-        let left_out = store.rewind(revision).map_err(|_| {
+        let left_out = store.rewind(revision).map_err(|error| {
+            if let ReadError::Failed(why) = error {
+                return Problem::new(
+                    Exit::Damaged,
+                    format!("cannot go back to revision {revision}: {why}"),
+                );
+            }
             let what =
                 format!("the history has only {possible}, not {revision}; nothing was changed");
             Problem::new(Exit::Refused, what)

@@ -1,5 +1,6 @@
 //! Writes the keys with their history, the leases and the users as etcd's database.
 
+use std::cell::RefCell;
 use std::io::{self, Write};
 
 use bytes::Bytes;
@@ -15,7 +16,8 @@ use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 /// The content of a database.
 pub(crate) struct Export<'a> {
     map: &'a MapView,
-    records: Vec<&'a Record>,
+    /// The error that has ended the records early.
+    error: RefCell<Option<io::Error>>,
     /// Revision up to which the history is compacted, as etcd counts it; 0 if it is not.
     compacted: u64,
     users: &'a Users,
@@ -26,7 +28,7 @@ fn revision_key(revision: u64, place: u64) -> Vec<u8> {
 }
 
 /// Returns key and value of a change, which has this place among those of its revision.
-fn change((place, record): (u64, &&Record)) -> (Vec<u8>, Vec<u8>) {
+fn change(place: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
     let mut key = revision_key(record.mod_revision(), place);
     let mut value = key_value(record);
     if record.is_deleted() {
@@ -39,22 +41,35 @@ fn change((place, record): (u64, &&Record)) -> (Vec<u8>, Vec<u8>) {
 impl<'a> Export<'a> {
     pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users) -> Self {
         // etcd would continue from a compacted revision that is above the newest one.
-        Self { map, records: map.all_records(), compacted: compacted.min(map.revision()), users }
+        Self { map, error: RefCell::default(), compacted: compacted.min(map.revision()), users }
     }
 
     /// Returns the layout of the file. This takes about as long as writing it.
     pub(crate) fn layout(&self) -> io::Result<Layout> {
-        Layout::of(self.user_buckets().into_iter().chain(self.map_buckets()))
+        self.unless_unread(Layout::of(self.user_buckets().into_iter().chain(self.map_buckets())))
     }
 
     pub(crate) fn write(&self, layout: Layout, to: &mut dyn Write) -> io::Result<()> {
-        layout.write(self.user_buckets().into_iter().chain(self.map_buckets()), to)
+        self.unless_unread(
+            layout.write(self.user_buckets().into_iter().chain(self.map_buckets()), to),
+        )
+    }
+
+    /// Returns the result, unless some records could not be read for it.
+    fn unless_unread<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        self.error.take().map_or(result, Err)
     }
 
     fn map_buckets(&self) -> [Bucket<'_>; 3] {
-        let revisions =
-            self.records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
-        let changes = revisions.flat_map(|changes| (0..).zip(changes)).map(change);
+        let records = self
+            .map
+            .all_records()
+            .map_while(|it| it.map_err(|error| self.error.replace(Some(error))).ok());
+        let changes = records.scan((0, 0), |(revision, place), record| {
+            *place = if *revision == record.mod_revision() { *place + 1 } else { 0 };
+            *revision = record.mod_revision();
+            Some(change(*place, &record))
+        });
         let leases = self.map.leases().map(|(id, ttl_ms)| {
             let ttl = ttl_ms.div_ceil(1000).cast_signed();
             let lease = StoredLease { id: id.cast_signed(), ttl, remaining_ttl: 0 };

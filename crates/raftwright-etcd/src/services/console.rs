@@ -10,7 +10,7 @@ use raftwright::frontend::Frontend;
 use raftwright::users::{Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
-use raftwright_store::{Command, Keys, Lease, Record, Store};
+use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
 
 use crate::message::Message;
 use crate::messages::{
@@ -79,7 +79,7 @@ impl ConsoleService<'_> {
         let (spans, _) = self.readable()?;
         let header = self.etcd.header(view.revision()).await?;
         let within = span_of(&request.prefix);
-        let count = count_keys(&view, &spans, &within)?;
+        let count = count_keys(&view, &spans, &within).await?;
         let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
 
         let mut from = request.from.clone();
@@ -94,7 +94,7 @@ impl ConsoleService<'_> {
                     response.next = Bytes::copy_from_slice(record.key());
                     break 'spans;
                 }
-                let (row, after) = key_row(&view, &spans, &request, &record)?;
+                let (row, after) = key_row(&mut view, &spans, &request, &record).await?;
                 response.rows.push(row);
                 from = after;
                 work += ROW_WORK;
@@ -167,12 +167,18 @@ fn part_of(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
     }
 }
 
-fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
-    let parts = spans.iter().filter_map(|span| part_of(span, within, &within.0));
-    parts.map(|keys| view.count(&keys).map(|count| count as u64)).sum()
+async fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
+    let mut count = 0;
+    for span in spans {
+        if let Some(keys) = part_of(span, within, &within.0) {
+            count += view.count(&keys, 0).await?;
+        }
+    }
+    Ok(count)
 }
 
-/// Returns the first record whose key contains `search`, or the one at which `work` passes its limit.
+/// Returns the first record whose key contains `search`, or the one at which `work` passes its limit. It may lack
+/// its value.
 async fn find_match(
     view: &mut View<'_>,
     keys: &Keys,
@@ -180,21 +186,22 @@ async fn find_match(
     work: &mut usize,
 ) -> Result<Option<Record>, Status> {
     let mut found = None;
-    let visit = |record: &Record| {
+    let visit = |record: Record| {
         *work += KEY_WORK + record.key().len();
         if String::from_utf8_lossy(record.key()).contains(search) || *work > WORK_MAX {
-            found = Some(record.clone());
+            found = Some(record);
             return None;
         }
         Some(0)
     };
-    view.scan(keys, 0, visit).await?;
+    let limit = search.is_empty().into();
+    view.scan(&Range { limit, only: Only::Keys, ..Range::of(keys.clone()) }, visit).await?;
     Ok(found)
 }
 
 /// Returns the row that a record belongs to, and the lowest key after that row.
-fn key_row(
-    view: &View<'_>,
+async fn key_row(
+    view: &mut View<'_>,
     spans: &[Span],
     request: &KeyListRequest,
     record: &Record,
@@ -206,13 +213,19 @@ fn key_row(
         let key = Bytes::copy_from_slice(&key[..=depth + slash]);
         // `0` follows the slash.
         let after = [&key[..depth + slash], b"0"].concat().into();
-        let count = count_keys(view, spans, &span_of(&key))?;
+        let count = count_keys(view, spans, &span_of(&key)).await?;
         return Ok((KeyRow { key, count, ..KeyRow::default() }, after));
     }
+    let mut value_bytes = 0;
+    let measure = |whole: Record| {
+        value_bytes = whole.value().len() as u64;
+        Some(0)
+    };
+    view.scan(&Range::of(Keys::One(Bytes::copy_from_slice(key))), measure).await?;
     let row = KeyRow {
         key: Bytes::copy_from_slice(key),
         count: 0,
-        value_bytes: record.value().len() as u64,
+        value_bytes,
         mod_revision: record.mod_revision(),
         lease: record.lease(),
     };

@@ -29,7 +29,10 @@ use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, UserId};
-use raftwright_store::{ANSWER_BYTES_MAX, Answer, Command, Keys, Store};
+use raftwright_store::watcher::EventBatch;
+use raftwright_store::{
+    ANSWER_BYTES_MAX, Answer, Command, Keys, ReadError, ReadView, Refusal, Store,
+};
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
@@ -279,7 +282,6 @@ impl Etcd {
 
     /// Reads the changes for the feed, and then waits for the next ones.
     async fn update_feed(&self, version: u64) -> Result<u64, ClientError> {
-        let everything = Keys::From(Bytes::from_static(&[0]));
         loop {
             let (after, has_watchers) = {
                 let feed = self.feed();
@@ -288,11 +290,14 @@ impl Etcd {
             let read = |store: &Store| {
                 store.hold_changes(after);
                 // Without watchers, only the revision is needed.
-                let changes =
-                    has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
-                (changes, store.revision(), store.oldest_revision(), store.replaced_revisions())
+                let view = has_watchers.then(|| store.changes_view(after));
+                (view, store.revision(), store.oldest_revision(), store.replaced_revisions())
             };
-            let (changes, revision, oldest, generation) = self.read_own(read).await?;
+            let (view, revision, oldest, generation) = self.read_own(read).await?;
+            let changes = match view {
+                Some(view) => Some(self.read_all_changes(view, after).await),
+                None => None,
+            };
 
             let is_replaced = generation != self.feed().generation();
             let (through, marked) = match changes {
@@ -303,10 +308,15 @@ impl Etcd {
                     (revision, 0)
                 }
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
-                // The history no longer has these changes.
+                // The history no longer has these changes, or they are too many.
+                Some(Err(ReadError::Refused(Refusal::Compacted { oldest: first }))) => {
+                    self.feed().restart(oldest.max(first));
+                    (oldest.max(first), 0)
+                }
+                // The watchers fail when they try to read these changes themselves.
                 Some(Err(_)) => {
-                    self.feed().restart(oldest);
-                    (oldest, 0)
+                    self.feed().restart(revision);
+                    (revision, 0)
                 }
                 None => {
                     self.feed().restart(revision);
@@ -322,6 +332,19 @@ impl Etcd {
                 return self.own.changed(version).await;
             }
         }
+    }
+
+    /// Reads the next changes of all keys. A watcher that wants a replaced record from the files reads that itself.
+    async fn read_all_changes(
+        &self,
+        view: Result<ReadView, Refusal>,
+        after: u64,
+    ) -> Result<EventBatch, ReadError> {
+        let everything = Keys::From(Bytes::new());
+        let read = move |map: &ReadView, mode| {
+            map.changes(&everything, after, ANSWER_BYTES_MAX, false, mode)
+        };
+        self.read_view(&Arc::new(view?), read).await
     }
 
     /// Reads this member's state for the service itself. `read` must be short.
@@ -352,13 +375,13 @@ impl Etcd {
             let lag = standby
                 .map(|it| StandbyLag { ms: it.lag_ms(date_ms()), revisions: it.lag_revisions() });
             let has_problem = standby.is_some_and(|it| it.diagnose(date_ms()).is_some());
-            (store.newest_view().count(&Keys::prefix("")), store.lease_count(), lag, has_problem)
+            (store.key_count(), store.lease_count(), lag, has_problem)
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
         let (keys, leases, standby_lag, has_standby_problem) =
             own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
         Some(Counts {
-            keys: keys as u64,
+            keys,
             leases,
             watchers: self.feed().watchers(),
             standby_lag,

@@ -8,18 +8,20 @@ use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Users};
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Keys, ReadView, Record, Refusal, Store};
+use raftwright_store::{
+    BATCH_KEYS, Keys, Range, ReadError, ReadMode, ReadView, Record, Refusal, Store,
+};
 use tokio::time::Instant;
 
 use crate::services::Etcd;
 use crate::status::Status;
 
-/// Number of keys that a scan visits without a pause.
-const SLICE_KEYS: usize = 2048;
-
 /// Work for a key of a scan, and for a revision through which it goes back.
 const KEY_WORK: usize = 64;
 const REVISION_WORK: usize = 16;
+
+/// Work for a read that misses the cache: two switches of threads, and a read of the disk.
+const DISK_WORK: usize = 32 * 1024;
 
 /// Memory that a view is charged once it pauses, for the nodes of the tree that the store copies meanwhile.
 const VIEW_BYTES: usize = 128 * 1024;
@@ -33,7 +35,7 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 /// The keys and values at one revision, as the user of a call may read them.
 pub(crate) struct View<'a> {
     etcd: &'a Etcd,
-    map: ReadView,
+    map: Arc<ReadView>,
     /// Never older than `map`.
     users: Arc<Users>,
     memory: ViewMemory,
@@ -42,7 +44,7 @@ pub(crate) struct View<'a> {
 /// The memory that a view and the records found in it take.
 struct ViewMemory {
     charge: Charge,
-    /// Keys visited since the last pause.
+    /// Keys visited since the last pause. Bytes from files count as keys, too.
     visited: usize,
     /// Time of the first pause.
     paused: Option<Instant>,
@@ -77,7 +79,25 @@ impl Etcd {
 
         let charge = self.caller.account.empty_charge();
         let memory = ViewMemory { charge, visited: 0, paused: None };
-        Ok(View { etcd: self, map, users: self.node.users(), memory })
+        Ok(View { etcd: self, map: Arc::new(map), users: self.node.users(), memory })
+    }
+
+    /// Reads a view of the store: on this thread if that needs only memory, and else on one that may wait for the disk.
+    pub(crate) async fn read_view<T: Send + 'static>(
+        &self,
+        view: &Arc<ReadView>,
+        read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        match read(view, ReadMode::Fast) {
+            Err(ReadError::WouldBlock) => {}
+            result => return result,
+        }
+        let view = Arc::clone(view);
+        let from_disk = async {
+            self.throttle(DISK_WORK).await;
+            self.node.run_blocking(move || read(&view, ReadMode::Blocking)).await
+        };
+        Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
     }
 
     /// Refuses a call if this member is a standby. To know that it is none any more, it must have caught up.
@@ -100,12 +120,12 @@ impl Etcd {
 }
 
 impl View<'_> {
-    pub(crate) const fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.map.revision()
     }
 
     /// Returns the revision up to which the history is compacted; 0 if it is not.
-    pub(crate) const fn compacted(&self) -> u64 {
+    pub(crate) fn compacted(&self) -> u64 {
         self.map.compacted()
     }
 
@@ -118,59 +138,80 @@ impl View<'_> {
         self.check(|user| user.allow(Access::Read, &keys.scope()))
     }
 
-    /// Returns the number of some keys at the newest revision.
-    pub(crate) fn count(&self, keys: &Keys) -> Result<usize, Status> {
-        self.check_keys(keys).map(|()| self.map.count(keys))
+    /// Returns the revision of a response with records of this view, if the store keeps those in memory anyway.
+    pub(crate) fn shared_at(&self) -> Option<u64> {
+        self.map.is_in_memory().then(|| self.revision())
     }
 
-    /// Calls `visit` for the records of some keys at a revision, in order, until it returns `None`. Otherwise it
-    /// returns the bytes of memory that it has taken. Revision 0 is the newest.
+    /// Returns the number of some keys at a revision; 0 is the newest.
+    pub(crate) async fn count(&self, keys: &Keys, revision: u64) -> Result<u64, Status> {
+        self.check_keys(keys)?;
+        let keys = keys.clone();
+        let count = move |map: &ReadView, mode| map.count(&keys, revision, mode);
+        let count = self.etcd.read_view(&self.map, count).await?;
+        if ![0, self.revision()].contains(&revision) {
+            // Only the keys of the newest revision are counted without a visit.
+            self.etcd.throttle(count as usize * KEY_WORK).await;
+        }
+        Ok(count)
+    }
+
+    /// Calls `visit` for the records of a range, in order, up to its limit or until `visit` returns `None`. Otherwise that
+    /// returns the bytes of memory that it has taken; if any, it keeps the record. Returns `true` if there are no others.
     pub(crate) async fn scan(
         &mut self,
-        keys: &Keys,
-        revision: u64,
-        mut visit: impl FnMut(&Record) -> Option<usize>,
-    ) -> Result<(), Status> {
-        self.check_keys(keys)?;
-        let is_newest = revision == 0 || revision == self.revision();
-        if let Keys::One(key) = keys
-            && is_newest
-        {
-            if let Some(record) = self.map.get(key) {
-                visit(record);
-            }
-            return Ok(());
+        range: &Range,
+        mut visit: impl FnMut(Record) -> Option<usize>,
+    ) -> Result<bool, Status> {
+        self.check_keys(&range.keys)?;
+        if range.revision != 0 {
+            self.etcd
+                .throttle(self.revision().saturating_sub(range.revision) as usize * REVISION_WORK)
+                .await;
         }
 
-        let records = self.map.scan(keys, revision)?;
-        if !is_newest {
-            self.etcd.throttle((self.revision() - revision) as usize * REVISION_WORK).await;
-        }
-
-        let mut bytes = 0;
-        for record in records {
-            self.memory.visited += 1;
-            if self.memory.visited == SLICE_KEYS {
-                self.memory.pause(self.etcd, std::mem::take(&mut bytes)).await?;
+        let mut rest = range.clone();
+        loop {
+            let part = rest.clone();
+            let batch =
+                self.etcd.read_view(&self.map, move |map, mode| map.read(&part, mode)).await?;
+            let found = batch.records.len() as u64;
+            let Some(taken) = batch.records.into_iter().map(&mut visit).sum::<Option<usize>>()
+            else {
+                return Ok(false);
+            };
+            self.memory.charge.grow(if taken > 0 {
+                taken + batch.read_bytes as usize
+            } else {
+                0
+            })?;
+            self.memory.visited += batch.visited + batch.read_bytes as usize / KEY_WORK;
+            if self.memory.visited >= BATCH_KEYS {
+                self.memory.pause(self.etcd).await?;
             }
-            let Some(taken) = record.map_or(Some(0), &mut visit) else { break };
-            bytes += taken;
+
+            let Some(next) = batch.next else { return Ok(true) };
+            if rest.limit == found && found > 0 {
+                return Ok(false);
+            }
+            rest.keys = rest.keys.starting_at(next);
+            rest.limit = rest.limit.saturating_sub(found);
         }
-        Ok(self.memory.charge.grow(bytes)?)
     }
 }
 
 impl ViewMemory {
-    /// Charges more bytes, and lets other calls run.
-    async fn pause(&mut self, etcd: &Etcd, bytes: usize) -> Result<(), Status> {
-        self.visited = 0;
-        let view_bytes = if self.paused.is_none() { VIEW_BYTES } else { 0 };
-        self.charge.grow(bytes + view_bytes)?;
+    /// Lets other calls run.
+    async fn pause(&mut self, etcd: &Etcd) -> Result<(), Status> {
+        let visited = std::mem::take(&mut self.visited);
+        if self.paused.is_none() {
+            self.charge.grow(VIEW_BYTES)?;
+        }
         let first_pause = self.paused.get_or_insert_with(Instant::now);
         if first_pause.elapsed() > VIEW_TIMEOUT {
             return Err(Status::too_many_requests("the read has waited 30 s for its turns"));
         }
-        etcd.throttle(SLICE_KEYS * KEY_WORK).await;
+        etcd.throttle(visited * KEY_WORK).await;
         Ok(())
     }
 }

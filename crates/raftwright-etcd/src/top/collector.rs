@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright::monitor::{Call, Monitor, Value};
 use raftwright::{Consistency, Node, UserId, block_on};
-use raftwright_store::{MESSAGE_FORMAT, Query, Record, Store, verb_and_key};
+use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
 
 use super::recorder::{Recorder, SECONDS_MAX};
 use super::report::{ClientName, Load, Report, Size, Sizes};
@@ -125,23 +125,22 @@ impl Collector {
         let read = self.node.read_inline_for_any_user(Consistency::Local, Store::map_view);
         let view = block_on(read).ok()?;
         let counted_ms = date_ms();
-        let bytes = |record: &Record| record.as_bytes().len() as u64;
-        let present =
-            view.records().map(|it| (it, Size { keys: 1, bytes: bytes(it), history_bytes: 0 }));
-        let past = view
-            .history_records()
-            .map(|it| (it, Size { history_bytes: bytes(it), ..Size::default() }));
         let mut prefixes = Ranking::default();
         let mut records = 0;
         let mut since = Instant::now();
-        for (record, size) in present.chain(past) {
-            prefixes.add_key(record.key(), &size);
+        let add = |key: &[u8], of, bytes| {
+            let size = match of {
+                SizeOf::Key => Size { keys: 1, bytes, history_bytes: 0 },
+                SizeOf::History => Size { history_bytes: bytes, ..Size::default() },
+            };
+            prefixes.add_key(key, &size);
             records += 1;
             if records % SLICE_RECORDS == 0 && since.elapsed() > SIZES_TIMEOUT {
                 meanwhile();
                 since = Instant::now();
             }
-        }
+        };
+        view.visit_sizes(add).ok()?;
         prefixes.shrink();
         Some((Sizes { revision: view.revision(), counted_ms, prefixes }, records))
     }

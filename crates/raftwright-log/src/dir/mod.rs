@@ -234,6 +234,7 @@ impl DataDir {
         let (NodeState::Member(identity), Some(snapshots)) = (&self.node.state, snapshots) else {
             return Err(OpenError::NotMember { dir: self.disk.path(".") });
         };
+        snapshots.seed_names(options.seed);
         let owner = LogOwner {
             cluster: identity.cluster,
             incarnation: identity.incarnation,

@@ -6,12 +6,17 @@
 //! snapshots with the same part share the file, so it is written once, and removed with the last of
 //! them. Files are written under temporary names, synced, and renamed. A snapshot's own name comes
 //! last, so that every file it refers to is durable before it.
+//!
+//! A snapshot may also list [state files](StateFile), which the state machine has written and reads itself.
 
+mod file_list;
 mod inspect;
 mod reader;
 mod receiver;
 mod save;
+mod scrub;
 mod section;
+mod state_file;
 mod streamed;
 mod writer;
 
@@ -24,11 +29,17 @@ use raftwright_core::{Index, LogId};
 use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
 use crate::format::le;
+use crate::nonces::NonceGenerator;
+use file_list::FileRow;
 use section::{EndSection, FileId, FileKind, SectionReader};
+use state_file::{STATE_FILE_SUFFIX, StateFileId};
 
+pub use file_list::{ListedFile, Span};
 pub use inspect::InspectedSnapshot;
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
+pub use scrub::Scrub;
+pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing};
 pub use writer::SnapshotWriter;
 
 /// Directory of the snapshots.
@@ -83,6 +94,10 @@ struct SnapshotDirectory {
     /// Sealed parts that this process wrote, or read to their ends: reading all of them again for
     /// each snapshot would take too long.
     proven: Mutex<BTreeSet<u64>>,
+    /// Source of the names of state files.
+    names: Mutex<NonceGenerator>,
+    /// Names of the state files in which damage was found, each with a description.
+    damaged: Mutex<BTreeMap<u64, String>>,
 }
 
 /// Prevents the removal of snapshot files that are being read or written, until it is dropped.
@@ -103,8 +118,24 @@ struct PartRow {
 
 impl Snapshots {
     pub(crate) fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
-        let (held, proven) = (Mutex::default(), Mutex::default());
-        Self { store: Arc::new(SnapshotDirectory { disk, cluster, held, proven }) }
+        Self { store: Arc::new(SnapshotDirectory::new(disk, cluster)) }
+    }
+
+    /// Makes the names of state files follow from a seed, if there is one.
+    pub(crate) fn seed_names(&self, seed: Option<u64>) {
+        *locked(&self.store.names) = NonceGenerator::new(seed.map(|seed| !seed));
+    }
+
+    /// Returns the path of the directory, for messages.
+    #[must_use]
+    pub fn path(&self) -> std::path::PathBuf {
+        self.store.disk.path(SNAPSHOT_DIR)
+    }
+
+    /// Returns the place for the state files that these snapshots list.
+    #[must_use]
+    pub fn state_files(&self) -> StateFiles {
+        StateFiles { store: Arc::clone(&self.store), is_scratch: false }
     }
 
     /// Returns the id of the cluster that the snapshots belong to.
@@ -125,7 +156,18 @@ impl Snapshots {
     /// Begins to write a snapshot of the state at log entry `id`, which must be durable in the log.
     /// `own` contains the bytes that the server adds to those of the state machine.
     pub fn write(&self, id: LogId, own: &[u8]) -> Result<SnapshotWriter, SnapshotError> {
-        SnapshotWriter::begin(&self.store, id, own)
+        self.write_with_files(id, own, Vec::new())
+    }
+
+    /// Like [`Self::write`], for a snapshot that lists state files. Those that are not in this directory are copied
+    /// into it. The snapshot may replace one of the same entry.
+    pub fn write_with_files(
+        &self,
+        id: LogId,
+        own: &[u8],
+        files: Vec<ListedFile>,
+    ) -> Result<SnapshotWriter, SnapshotError> {
+        SnapshotWriter::begin(&self.store, id, own, files)
     }
 
     /// Opens a snapshot for reading. Checks the headers and ends of its files; the rest is verified
@@ -136,7 +178,17 @@ impl Snapshots {
 
     /// Begins to receive a snapshot from the leader, or continues an interrupted transfer.
     pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
-        SnapshotReceiver::begin(&self.store, info)
+        SnapshotReceiver::begin(&self.store, info, Vec::new())
+    }
+
+    /// Like [`Self::receive`], but the state files of this member's last snapshot take the place of those whose
+    /// [spans](Span) they cover. The member's state must not have differed from that of the others.
+    pub fn catch_up(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
+        // A later state may lack records that the offered one needs.
+        let earlier = self.list()?.into_iter().find(|id| id.index < info.id.index);
+        let earlier = earlier.and_then(|id| self.open(id).ok());
+        let own = earlier.map(|reader| reader.file_rows).unwrap_or_default();
+        SnapshotReceiver::begin(&self.store, info, own)
     }
 
     /// Makes the next snapshot read every file that it shares with older ones to its end. Called
@@ -145,8 +197,9 @@ impl Snapshots {
         self.store.lock_proven().clear();
     }
 
-    /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps one undamaged
-    /// older snapshot, and all files that are being read or written.
+    /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps all files that are
+    /// being read or written. Also keeps one undamaged older snapshot, unless `newest` lists state files: the older one
+    /// would share most of them, and keep the rest from being removed.
     pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
         self.remove_needless_files(newest, None)
     }
@@ -176,7 +229,9 @@ impl Snapshots {
             }
             match self.open(id) {
                 Ok(reader) => {
-                    older += u32::from((id.index, id.term) < (newest.index, newest.term));
+                    let is_older = (id.index, id.term) < (newest.index, newest.term);
+                    older += u32::from(is_older || id == newest && reader.lists_files());
+                    needed.extend(reader.file_rows.iter().map(|row| row.id.file_name()));
                     needed.extend(reader.parts().into_iter().filter_map(sealed_file));
                 }
                 // The snapshot may be readable again later, and its parts are unknown until then:
@@ -190,7 +245,7 @@ impl Snapshots {
         }
         for name in store.names()? {
             let full = format!("{SNAPSHOT_DIR}/{name}");
-            let useless = if name.ends_with(".part") {
+            let useless = if name.ends_with(".part") || name.ends_with(STATE_FILE_SUFFIX) {
                 !unknown && !needed.contains(&full)
             } else {
                 let is_awaited = in_database.is_some_and(|at| received_index(&name) > Some(at));
@@ -227,13 +282,44 @@ pub(crate) fn select_snapshots(
     Ok((sound, notes))
 }
 
+/// Locks a mutex, even if it is poisoned: each change of its contents is a single step.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl SnapshotDirectory {
+    fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
+        Self {
+            disk,
+            cluster,
+            held: Mutex::default(),
+            proven: Mutex::default(),
+            names: Mutex::new(NonceGenerator::new(None)),
+            damaged: Mutex::default(),
+        }
+    }
+
+    fn new_name(&self) -> u64 {
+        locked(&self.names).next_u64()
+    }
+
+    /// Remembers that a state file is damaged, and returns the error.
+    fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
+        locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
+        error
+    }
+
+    /// Returns the full names of the files in the directory.
+    fn full_names(&self) -> Result<BTreeSet<String>, SnapshotError> {
+        Ok(self.names()?.iter().map(|name| format!("{SNAPSHOT_DIR}/{name}")).collect())
+    }
+
     fn lock_held(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.held)
     }
 
     fn lock_proven(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.proven.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.proven)
     }
 
     /// Returns the last section of a sealed part's file, if the file exists and is undamaged.
@@ -261,11 +347,21 @@ impl SnapshotDirectory {
 
     fn snapshot_id(&self, id: LogId) -> FileId {
         let (kind, cluster) = (FileKind::Snapshot, self.cluster);
-        FileId { kind, cluster, numbers: (id.index.0, id.term.0) }
+        FileId { kind, cluster, numbers: (id.index.0, id.term.0), embedded_bytes: None }
+    }
+
+    /// Returns the header of a snapshot in this directory that lists these files.
+    fn listing_id(&self, id: LogId, rows: &[FileRow]) -> FileId {
+        FileId { embedded_bytes: (!rows.is_empty()).then_some(0), ..self.snapshot_id(id) }
     }
 
     fn sealed_id(&self, name: u64) -> FileId {
-        FileId { kind: FileKind::Sealed, cluster: self.cluster, numbers: (name, 0) }
+        FileId {
+            kind: FileKind::Sealed,
+            cluster: self.cluster,
+            numbers: (name, 0),
+            embedded_bytes: None,
+        }
     }
 
     /// Creates the directory of the snapshots and makes its name durable.

@@ -3,16 +3,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
 
+use super::file_list::{FileRow, ListedFile};
 use super::section::{
     HEADER_BYTES, SECTION_BYTES_MAX, SECTION_HEADER_BYTES, SectionKind, SectionReader,
 };
+use super::state_file::{RunningChecksum, StateFile, StateFileId};
 use super::{
-    FileRemovalGuard, PartRow, ROW_BYTES, SnapshotDirectory, SnapshotInfo, SnapshotPart,
+    FileRemovalGuard, PartRow, ROW_BYTES, SnapshotDirectory, SnapshotInfo, SnapshotPart, locked,
     sealed_name,
 };
 use crate::error::SnapshotError;
@@ -23,10 +25,23 @@ pub struct SnapshotReader {
     store: Arc<SnapshotDirectory>,
     info: SnapshotInfo,
     name: String,
+    /// The snapshot's own file, after its list of state files. It stays open, because another snapshot of the same
+    /// entry may take its name.
+    pub(super) main: SectionReader,
     rows: Vec<PartRow>,
-    /// Files in the order in which they are sent: name, begin and end in the stream of all files.
-    files: Vec<(String, u64, u64)>,
+    pub(super) file_rows: Vec<FileRow>,
+    /// Files in the order in which they are sent, each with its begin and end in the stream of all files.
+    files: Vec<(SentFile, u64, u64)>,
+    /// Checksum of the state file that is being sent, and its name. The sender must learn if its own file is damaged.
+    sending: Mutex<(u64, RunningChecksum)>,
     _hold: FileRemovalGuard,
+}
+
+#[derive(Debug)]
+enum SentFile {
+    Main,
+    Sealed(String),
+    State(StateFileId),
 }
 
 /// Reads the state machine's data from a snapshot, and verifies it on the way.
@@ -54,9 +69,10 @@ impl SnapshotReader {
     ) -> Result<Self, SnapshotError> {
         let mut hold = FileRemovalGuard::new(store);
         hold.add(name.clone());
-        let main = SectionReader::open(&*store.disk, &name, store.snapshot_id(id))?;
+        let mut main = SectionReader::open(&*store.disk, &name, store.snapshot_id(id))?;
         let rows = read_table(&main)?;
-        let mut files = vec![(name.clone(), 0, main.bytes())];
+        let file_rows = read_file_rows(&mut main)?;
+        let mut files = vec![(SentFile::Main, 0, main.bytes())];
         let mut bytes = main.bytes();
         let mut seen = BTreeSet::new();
         for row in &rows {
@@ -65,13 +81,45 @@ impl SnapshotReader {
             hold.add(file.clone());
             let sealed = open_sealed(store, part, row)?;
             if seen.insert(part) {
-                files.push((file, bytes, bytes + sealed.bytes()));
+                files.push((SentFile::Sealed(file), bytes, bytes + sealed.bytes()));
                 bytes += sealed.bytes();
             }
         }
+        for FileRow { id, .. } in file_rows.iter().filter(|_| main.embedded_bytes == Some(0)) {
+            hold.add(id.file_name());
+            let end = bytes.checked_add(id.bytes);
+            let end = end.ok_or_else(|| main.damaged(0, "the list of files is damaged"))?;
+            files.push((SentFile::State(*id), bytes, end));
+            bytes = end;
+        }
         let (file_bytes, checksum) = (main.bytes(), main.end.checksum);
         let info = SnapshotInfo { id, file_bytes, bytes, checksum };
-        Ok(Self { store: Arc::clone(store), info, name, rows, files, _hold: hold })
+        let (store, sending) = (Arc::clone(store), Mutex::default());
+        Ok(Self { store, info, name, main, rows, file_rows, files, sending, _hold: hold })
+    }
+
+    /// Returns `true` if the snapshot lists state files.
+    #[must_use]
+    pub const fn lists_files(&self) -> bool {
+        !self.file_rows.is_empty()
+    }
+
+    /// Opens the state files that the snapshot lists, without reading them.
+    pub fn state_files(&self) -> Result<Vec<ListedFile>, SnapshotError> {
+        let is_embedded = self.main.embedded_bytes > Some(0);
+        let mut base = HEADER_BYTES as u64;
+        let open = |FileRow { id, span, label }: &FileRow| {
+            let file = if is_embedded {
+                let file = Arc::clone(&self.main.file);
+                let file = StateFile::new(&self.store, *id, file, base, self.path());
+                base += id.bytes;
+                file
+            } else {
+                StateFile::open(&self.store, *id)?
+            };
+            Ok(ListedFile { file: Arc::new(file), span: *span, label: label.clone() })
+        };
+        self.file_rows.iter().map(open).collect()
     }
 
     /// Returns the identity, size and checksum of the snapshot.
@@ -95,14 +143,9 @@ impl SnapshotReader {
     /// Begins to read the snapshot's data from the start. The returned reader has already read the
     /// bytes that the server added to those of the state machine.
     pub fn contents(&self) -> Result<StateReader<'_>, SnapshotError> {
-        let id = self.store.snapshot_id(self.info.id);
-        let main = SectionReader::open(&*self.store.disk, &self.name, id)?;
-        if main.end.checksum != self.info.checksum {
-            return Err(main.damaged(0, "another snapshot took its place"));
-        }
         let mut reader = StateReader {
             snapshot: self,
-            main,
+            main: self.main.clone(),
             own: Vec::new(),
             ahead: None,
             part: 0,
@@ -148,10 +191,26 @@ impl SnapshotReader {
         &self,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), SnapshotError> {
-        let (mut contents, mut done) = (self.contents()?, 0);
-        while contents.load_next_section()? {
-            done += std::mem::take(&mut contents.ready).len() as u64;
+        let mut done = 0;
+        let mut count = |bytes: usize| {
+            done += bytes as u64;
             progress(done);
+        };
+        let files = self.state_files()?;
+        self.verify_parts(&mut count)?;
+        files.iter().try_for_each(|listed| {
+            listed.file.read_all(|bytes| {
+                count(bytes.len());
+                Ok(())
+            })
+        })
+    }
+
+    /// Verifies the snapshot without its state files; `count` gets the size of each piece.
+    pub(super) fn verify_parts(&self, count: &mut dyn FnMut(usize)) -> Result<(), SnapshotError> {
+        let mut contents = self.contents()?;
+        while contents.load_next_section()? {
+            count(std::mem::take(&mut contents.ready).len());
         }
         Ok(())
     }
@@ -164,17 +223,41 @@ impl SnapshotReader {
     /// Reads bytes of the snapshot to send them to a follower, from `offset` in the concatenation
     /// of all files. Returns fewer than `bytes_max` where a file ends, and none at the end.
     pub fn read_at(&self, offset: u64, bytes_max: usize) -> Result<Bytes, SnapshotError> {
-        let file = self.files.iter().find(|(_, begin, end)| (*begin..*end).contains(&offset));
-        let Some((name, begin, end)) = file else { return Ok(Bytes::new()) };
-        let error = |source| self.store.error(name, "read", source);
+        let position = self.files.partition_point(|(_, _, end)| *end <= offset);
+        let Some((file, begin, end)) = self.files.get(position) else { return Ok(Bytes::new()) };
         let length = usize::try_from(end - offset).unwrap_or(usize::MAX).min(bytes_max);
+        let (name, file) = match file {
+            SentFile::Main => (&self.name, Ok(Arc::clone(&self.main.file))),
+            SentFile::Sealed(name) => (name, self.store.disk.open(name)),
+            SentFile::State(id) => return self.read_state_file(*id, offset - begin, length),
+        };
+        let error = |source| self.store.error(name, "read", source);
+        let file = file.map_err(error)?;
         let mut bytes = vec![0; length];
-        let file = self.store.disk.open(name).map_err(error)?;
         let read = file.read_at(&mut bytes, offset - begin).map_err(error)?;
         bytes.truncate(read);
         if bytes.is_empty() && bytes_max > 0 {
             return Err(error(io::ErrorKind::UnexpectedEof.into()));
         }
+        Ok(bytes.into())
+    }
+
+    /// Reads bytes of a state file. If it is read in order from its beginning, it is verified at its end.
+    fn read_state_file(
+        &self,
+        id: StateFileId,
+        offset: u64,
+        length: usize,
+    ) -> Result<Bytes, SnapshotError> {
+        let file = StateFile::open(&self.store, id)?;
+        let (name, checksum) = &mut *locked(&self.sending);
+        if offset == 0 {
+            (*name, *checksum) = (id.name, RunningChecksum::default());
+        }
+        let bytes = match (*name, checksum.offset) == (id.name, offset) {
+            true => file.read_next(checksum, length)?,
+            false => file.read_bytes(offset, length)?,
+        };
         Ok(bytes.into())
     }
 }
@@ -287,10 +370,7 @@ impl StateReader<'_> {
 impl Read for StateReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.ready.is_empty() {
-            let more = self.load_next_section().map_err(|error| match error {
-                SnapshotError::Io { source, .. } => source,
-                error => io::Error::new(io::ErrorKind::InvalidData, error),
-            })?;
+            let more = self.load_next_section().map_err(SnapshotError::into_io)?;
             if !more {
                 return Ok(0);
             }
@@ -319,6 +399,19 @@ fn open_sealed(
         return Err(file.damaged(0, "another part than the snapshot names"));
     }
     Ok(file)
+}
+
+/// Reads the list of state files, with which the sections of the snapshot file begin.
+pub(super) fn read_file_rows(main: &mut SectionReader) -> Result<Vec<FileRow>, SnapshotError> {
+    let rows = FileRow::decode_all(main.read_file_list()?.into());
+    let is_complete = |rows: &Vec<FileRow>| match main.embedded_bytes {
+        None => true,
+        Some(0) => !rows.is_empty(),
+        embedded => {
+            embedded == rows.iter().try_fold(0_u64, |sum, row| sum.checked_add(row.id.bytes))
+        }
+    };
+    rows.filter(is_complete).ok_or_else(|| main.damaged(0, "the list of files is damaged"))
 }
 
 /// Reads the list of the state machine's parts, which is near the end of the snapshot file.

@@ -2,14 +2,18 @@
 //! temporary file, named after the snapshot and its checksum, so that a later start or another
 //! sender of the same snapshot can continue. The snapshot is valid once all of it was verified.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use super::reader::SnapshotReader;
-use super::section::{FileId, SectionReader};
+use super::file_list::{FileRow, substitute_own_files};
+use super::reader::{SnapshotReader, read_file_rows, read_table};
+use super::section::{FileId, SECTION_BYTES_MAX, SectionReader};
+use super::state_file::{RunningChecksum, StateFile, StateFileId};
+use super::writer::TemporaryFile;
 use super::{
     FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
-    sealed_name,
+    locked, sealed_name,
 };
 use crate::disk::DiskFile;
 use crate::error::SnapshotError;
@@ -25,8 +29,10 @@ pub struct SnapshotReceiver {
     hold: FileRemovalGuard,
     /// Temporary name of the snapshot's own file.
     temporary: String,
-    /// Sealed parts still to be received, the next one last.
+    /// Sealed parts and state files still to be received, the next one last.
     parts: Vec<ExpectedFile>,
+    /// State files of this member that may serve the snapshot. Once the snapshot's own file is here, all that serve it.
+    file_rows: Vec<FileRow>,
     /// File that is being received; `None` once all are complete.
     now: Option<IncomingFile>,
 }
@@ -34,10 +40,17 @@ pub struct SnapshotReceiver {
 /// A snapshot file to be received, and its place in the concatenation of all files.
 #[derive(Clone, Debug)]
 struct ExpectedFile {
-    part: Option<u64>,
+    kind: ExpectedKind,
     begin: u64,
     bytes: u64,
     checksum: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ExpectedKind {
+    Main,
+    Sealed(u64),
+    State(StateFileId),
 }
 
 #[derive(Debug)]
@@ -47,11 +60,16 @@ struct IncomingFile {
     file: Arc<dyn DiskFile>,
     have: u64,
     unsynced: usize,
+    /// Checksum of a state file, which is so not read again.
+    checksum: RunningChecksum,
 }
 
 impl IncomingFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(&[bytes], self.have)?;
+        if self.checksum.offset == self.have {
+            self.checksum.add(bytes);
+        }
         self.have += bytes.len() as u64;
         self.unsynced += bytes.len();
         if self.unsynced >= UNSYNCED_MAX {
@@ -66,15 +84,21 @@ impl SnapshotReceiver {
     pub(super) fn begin(
         store: &Arc<SnapshotDirectory>,
         info: SnapshotInfo,
+        mut file_rows: Vec<FileRow>,
     ) -> Result<Self, SnapshotError> {
         store.make_dir()?;
         let temporary = temporary_name(&info);
         let mut hold = FileRemovalGuard::new(store);
         hold.add(temporary.clone());
+        let present = intact_state_files(store)?;
+        file_rows.retain(|row| present(row.id));
+        file_rows.iter().for_each(|row| hold.add(row.id.file_name()));
+
+        let kind = ExpectedKind::Main;
         let piece =
-            ExpectedFile { part: None, begin: 0, bytes: info.file_bytes, checksum: info.checksum };
+            ExpectedFile { kind, begin: 0, bytes: info.file_bytes, checksum: info.checksum };
         let (store, now, parts) = (Arc::clone(store), None, Vec::new());
-        let mut receiver = Self { store, info, hold, temporary, parts, now };
+        let mut receiver = Self { store, info, hold, temporary, parts, file_rows, now };
         receiver.open_incoming_file(piece)?;
         receiver.finish_incoming_file()?;
         Ok(receiver)
@@ -113,23 +137,49 @@ impl SnapshotReceiver {
     ///
     /// # Panics
     /// If bytes are still wanted.
-    pub fn finish(self) -> Result<SnapshotInfo, SnapshotError> {
+    pub fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
         assert!(self.now.is_none(), "a snapshot counts once all of it came");
         let reader = SnapshotReader::open(&self.store, self.info.id, self.temporary.clone());
-        let verified = reader.and_then(|reader| reader.verify().map(|()| reader.info()));
-        let verified = verified.and_then(|found| {
-            if found == self.info { Ok(found) } else { Err(self.other_snapshot_error()) }
+        let verified = reader.and_then(|reader| {
+            reader.verify_parts(&mut |_| {})?;
+            if reader.info() == self.info { Ok(reader) } else { Err(self.other_snapshot_error()) }
         });
         if let Err(error @ SnapshotError::Damaged { .. }) = verified {
             self.store.remove(&self.temporary)?;
             return Err(error);
         }
-        let info = verified?;
-        // The names of new sealed parts must be durable before that of the snapshot that uses them.
+        let reader = verified?;
+        let relisted = match reader.file_rows == self.file_rows {
+            true => None,
+            false => Some(self.write_with_own_list(reader.main)?),
+        };
+        let name = relisted.as_ref().map_or(&self.temporary, |relisted| &relisted.name);
+        // The names of new sealed parts and state files must be durable before that of the snapshot that uses them.
         self.store.sync_names()?;
-        self.store.rename(&self.temporary, &file_name(info.id))?;
+        self.store.rename(name, &file_name(self.info.id))?;
         self.store.sync_names()?;
-        Ok(info)
+        // The snapshot has none of the files that were known to be damaged.
+        locked(&self.store.damaged).clear();
+        Ok(self.info)
+    }
+
+    /// Copies the sections of the received file, after a list of the state files that serve it here.
+    fn write_with_own_list(
+        &mut self,
+        mut received: SectionReader,
+    ) -> Result<TemporaryFile, SnapshotError> {
+        let store = &self.store;
+        let header = store.listing_id(self.info.id, &self.file_rows);
+        let (temporary, mut file) =
+            TemporaryFile::create(store, file_name(self.info.id), header, &mut self.hold)?;
+        let failed = |source| store.error(&temporary.name, "write", source);
+        file.add_file_list(&self.file_rows).map_err(failed)?;
+        while let Some((section, body)) = received.next()? {
+            file.add(section.kind, section.part, &body).map_err(failed)?;
+            file.flush(section.kind, section.part).map_err(failed)?;
+        }
+        file.finish(received.end).map_err(failed)?;
+        Ok(temporary)
     }
 
     fn other_snapshot_error(&self) -> SnapshotError {
@@ -139,7 +189,11 @@ impl SnapshotReceiver {
 
     /// Opens or creates the next snapshot file to be received.
     fn open_incoming_file(&mut self, piece: ExpectedFile) -> Result<(), SnapshotError> {
-        let name = piece.part.map_or_else(|| self.temporary.clone(), receiving_name);
+        let name = match piece.kind {
+            ExpectedKind::Main => self.temporary.clone(),
+            ExpectedKind::Sealed(part) => receiving_name(part),
+            ExpectedKind::State(id) => format!("{}.recv", id.file_name()),
+        };
         self.hold.add(name.clone());
         let disk = &self.store.disk;
         let file = match disk.open(&name) {
@@ -149,7 +203,8 @@ impl SnapshotReceiver {
         let file = file.map_err(|source| self.store.error(&name, "make", source))?;
         let have = file.bytes().map_err(|source| self.store.error(&name, "measure", source))?;
         let have = have.min(piece.bytes);
-        self.now = Some(IncomingFile { piece, name, file, have, unsynced: 0 });
+        let checksum = RunningChecksum::default();
+        self.now = Some(IncomingFile { piece, name, file, have, unsynced: 0, checksum });
         Ok(())
     }
 
@@ -176,36 +231,79 @@ impl SnapshotReceiver {
     fn accept_file(&mut self, incoming: &IncomingFile) -> Result<(), SnapshotError> {
         let synced = incoming.file.sync_all();
         synced.map_err(|source| self.store.error(&incoming.name, "sync", source))?;
-        let id = match incoming.piece.part {
-            Some(part) => self.store.sealed_id(part),
-            None => self.store.snapshot_id(self.info.id),
+        let IncomingFile { name, piece, .. } = incoming;
+        let is_intact = match piece.kind {
+            ExpectedKind::Main => {
+                self.is_file_intact(name, self.store.snapshot_id(self.info.id), piece)?
+            }
+            ExpectedKind::Sealed(part) => {
+                self.is_file_intact(name, self.store.sealed_id(part), piece)?
+            }
+            ExpectedKind::State(id) => self.is_state_file_intact(incoming, id),
         };
-        if !self.is_file_intact(&incoming.name, id, &incoming.piece)? {
+        if !is_intact {
             return Err(self.other_snapshot_error());
         }
-        match incoming.piece.part {
-            Some(part) => self.store.rename(&incoming.name, &sealed_name(part)),
-            None => self.plan_sealed_parts(),
+        match piece.kind {
+            ExpectedKind::Main => self.plan_other_files(),
+            ExpectedKind::Sealed(part) => self.store.rename(name, &sealed_name(part)),
+            ExpectedKind::State(id) => self.store.rename(name, &id.file_name()),
         }
     }
 
-    /// Lists all sealed parts of the snapshot. Those that this member already has are skipped
-    /// later.
-    fn plan_sealed_parts(&mut self) -> Result<(), SnapshotError> {
+    /// Returns `true` if a received state file has its checksum. One of an earlier transfer is read for that.
+    fn is_state_file_intact(&self, incoming: &IncomingFile, id: StateFileId) -> bool {
+        let mut checksum = incoming.checksum;
+        // The damage of a file that is not in use must not count as that of the directory.
+        let nowhere = Arc::new(SnapshotDirectory::new(Arc::clone(&self.store.disk), 0));
+        let path = self.store.disk.path(&incoming.name);
+        let file = StateFile::new(&nowhere, id, Arc::clone(&incoming.file), 0, path);
+        while checksum.offset < id.bytes {
+            if file.read_next(&mut checksum, SECTION_BYTES_MAX).is_err() {
+                return false;
+            }
+        }
+        !checksum.contradicts(id)
+    }
+
+    /// Lists all sealed parts of the snapshot, and the state files that this member lacks. The parts that it already
+    /// has are skipped later.
+    fn plan_other_files(&mut self) -> Result<(), SnapshotError> {
         let id = self.store.snapshot_id(self.info.id);
-        let main = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
+        let mut main = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
         let mut begin = self.info.file_bytes;
-        let mut seen = std::collections::BTreeSet::new();
-        for row in super::reader::read_table(&main)? {
+        let mut seen = BTreeSet::new();
+        for row in read_table(&main)? {
             let SnapshotPart::Sealed(part) = row.part else { continue };
             if seen.insert(part) {
                 let (bytes, checksum) = (super::section::sealed_bytes(row.bytes), row.checksum);
                 self.hold.add(sealed_name(part));
-                self.parts.push(ExpectedFile { part: Some(part), begin, bytes, checksum });
+                let kind = ExpectedKind::Sealed(part);
+                self.parts.push(ExpectedFile { kind, begin, bytes, checksum });
                 begin = begin.saturating_add(bytes);
             }
         }
-        if begin != self.info.bytes {
+
+        let offered = read_file_rows(&mut main)?;
+        self.file_rows = substitute_own_files(&offered, &self.file_rows);
+        self.file_rows.iter().for_each(|row| self.hold.add(row.id.file_name()));
+        let present = intact_state_files(&self.store)?;
+        let lacking = self.file_rows.iter().filter(|row| !present(row.id));
+        let mut lacking: BTreeSet<u64> = lacking.map(|row| row.id.name).collect();
+        for FileRow { id, .. } in offered {
+            if lacking.remove(&id.name) {
+                let kind = ExpectedKind::State(id);
+                self.parts.push(ExpectedFile {
+                    kind,
+                    begin,
+                    bytes: id.bytes,
+                    checksum: id.checksum,
+                });
+            }
+            begin = begin.saturating_add(id.bytes);
+        }
+        // An own file may have turned out to be damaged since the transfer began. The next one does without it.
+        if begin != self.info.bytes || !lacking.is_empty() {
             return Err(self.other_snapshot_error());
         }
         self.parts.reverse();
@@ -215,7 +313,7 @@ impl SnapshotReceiver {
     /// Returns `true` if this member already has a sealed part of the snapshot, from an earlier
     /// snapshot or transfer.
     fn has_sealed_part(&self, piece: &ExpectedFile) -> bool {
-        let Some(part) = piece.part else { return false };
+        let ExpectedKind::Sealed(part) = piece.kind else { return false };
         // A part that cannot be read is received again, like a damaged one.
         self.is_file_intact(&sealed_name(part), self.store.sealed_id(part), piece).unwrap_or(false)
     }
@@ -241,6 +339,15 @@ impl SnapshotReceiver {
         }
         drop(self.store.remove(&self.temporary));
     }
+}
+
+/// Returns a test for the state files that the directory has, and in which no damage was found.
+fn intact_state_files(
+    store: &SnapshotDirectory,
+) -> Result<impl Fn(StateFileId) -> bool + use<>, SnapshotError> {
+    let names = store.full_names()?;
+    let damaged = locked(&store.damaged).clone();
+    Ok(move |id: StateFileId| names.contains(&id.file_name()) && !damaged.contains_key(&id.name))
 }
 
 /// Returns the temporary name of a snapshot file that is being received, such as

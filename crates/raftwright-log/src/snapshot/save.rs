@@ -1,5 +1,5 @@
 //! Saves a snapshot as a single file, to be kept elsewhere. The format is the same, with all parts
-//! inside.
+//! and state files inside.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -30,6 +30,10 @@ impl Snapshots {
     ) -> Result<Option<(LogId, Vec<SnapshotError>)>, SnapshotError> {
         for look in 1.. {
             let (ids, mut faults) = (self.list()?, Vec::new());
+            // Another snapshot of the same entry may replace the newest one, with other state files.
+            let newest =
+                || self.list().ok()?.first().and_then(|id| self.open(*id).ok()).map(|it| it.info());
+            let before = newest();
             for id in &ids {
                 let saved = self.open(*id).and_then(|reader| reader.save(to, name, progress));
                 match saved {
@@ -43,7 +47,7 @@ impl Snapshots {
                     Err(fault) => faults.push(fault),
                 }
             }
-            if look == PASSES_MAX || self.list()? == ids {
+            if look == PASSES_MAX || self.list()? == ids && newest() == before {
                 return faults.into_iter().next().map_or(Ok(None), Err);
             }
         }
@@ -55,7 +59,9 @@ impl Snapshots {
         let (main, FileId { cluster, numbers, .. }) =
             SectionReader::open_unidentified(&*disk, name)?;
         let rows = super::reader::read_table(&main)?;
-        if rows.iter().any(|row| row.part != SnapshotPart::Changing) {
+        if rows.iter().any(|row| row.part != SnapshotPart::Changing)
+            || main.embedded_bytes == Some(0)
+        {
             let what = "it shares parts with others: not a saved snapshot, but one of a data \
                         directory";
             return Err(main.damaged(0, what));
@@ -102,16 +108,31 @@ impl SnapshotReader {
     ) -> Result<(), SnapshotError> {
         let id = self.info().id;
         let numbers = (id.index.0, id.term.0);
-        let id = FileId { kind: FileKind::Snapshot, cluster: self.cluster(), numbers };
+        // They are opened first, because the server removes them when it has a newer snapshot.
+        let state_files = self.state_files()?;
+        let embedded: u64 = state_files.iter().map(|listed| listed.file.bytes()).sum();
+        let embedded_bytes = (embedded > 0).then_some(embedded);
+        let id =
+            FileId { kind: FileKind::Snapshot, cluster: self.cluster(), numbers, embedded_bytes };
         let mut contents = self.contents()?;
         let made = remove_file_if_exists(to, temporary);
         let made = made.and_then(|()| SectionWriter::create(to, temporary, id));
         let mut file = made.map_err(&failed)?;
+        let total = embedded + self.part_bytes().sum::<u64>();
+        let mut done = 0;
+        for listed in &state_files {
+            listed.file.read_all(|bytes| {
+                done += bytes.len() as u64;
+                progress(ReadProgress { done, total });
+                file.embed(bytes).map_err(&failed)
+            })?;
+        }
+        file.add_file_list(&self.file_rows).map_err(&failed)?;
+
         let own = contents.take_server_bytes();
         let added = file.add(SectionKind::Own, 0, &own);
         added.and_then(|()| file.flush(SectionKind::Own, 0)).map_err(&failed)?;
-        let total = self.part_bytes().sum();
-        let (mut piece, mut done) = (vec![0; SECTION_BYTES_MAX], 0);
+        let mut piece = vec![0; SECTION_BYTES_MAX];
         let mut rows = Vec::new();
         for (number, bytes) in (0..).zip(self.part_bytes()) {
             let mut left = bytes;

@@ -4,9 +4,12 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use raftwright_core::NUMBER_MAX;
 
+use super::file_list::FileRow;
+use super::state_file::Writing;
 use super::streamed::StreamedFile;
 use crate::disk::{Disk, DiskFile};
 use crate::error::SnapshotError;
@@ -23,6 +26,8 @@ const END_BODY_BYTES: usize = 40;
 const END_BYTES: usize = SECTION_HEADER_BYTES + END_BODY_BYTES;
 
 const MAJOR: u16 = 2;
+/// Feature of a snapshot that lists state files.
+const LISTS_FILES: u64 = 1;
 const SECTION_MAGIC: u32 = u32::from_le_bytes(*b"RSEC");
 
 /// Kind of a snapshot file. The first bytes of the file identify it.
@@ -44,6 +49,8 @@ pub(super) enum SectionKind {
     Table = 3,
     /// The last section.
     End = 4,
+    /// The list of state files. It precedes all other sections.
+    Files = 5,
 }
 
 /// Identity of a snapshot file, as its header states it.
@@ -53,6 +60,8 @@ pub(super) struct FileId {
     pub(super) cluster: u128,
     /// Index and term of the last entry; for a sealed part, its name and zero.
     pub(super) numbers: (u64, u64),
+    /// `None` unless the snapshot lists state files. A saved one has this many bytes of them after its header.
+    pub(super) embedded_bytes: Option<u64>,
 }
 
 /// Contents of the last section of a snapshot file: sizes and a checksum.
@@ -97,6 +106,10 @@ impl FileId {
         le::put_u128(&mut bytes, 32, self.cluster);
         le::put_u64(&mut bytes, 48, self.numbers.0);
         le::put_u64(&mut bytes, 56, self.numbers.1);
+        if let Some(embedded_bytes) = self.embedded_bytes {
+            le::put_u64(&mut bytes, 16, LISTS_FILES);
+            le::put_u64(&mut bytes, 64, embedded_bytes);
+        }
         let crc = le::crc_without(&bytes, 12);
         le::put_u32(&mut bytes, 12, crc);
         bytes
@@ -119,13 +132,14 @@ impl FileId {
         if major < MAJOR {
             return Err(SnapshotError::TooOld { file: of.path.clone() });
         }
-        if major > MAJOR || features != 0 {
+        if major > MAJOR || features & !LISTS_FILES != 0 {
             let minor = le::u16_at(bytes, 10);
             let version = format!("{major}.{minor} with features {features:#x}");
             return Err(SnapshotError::TooNew { file: of.path.clone(), version });
         }
         let numbers = (le::u64_at(bytes, 48), le::u64_at(bytes, 56));
-        Ok(Self { kind, cluster: le::u128_at(bytes, 32), numbers })
+        let embedded_bytes = (features == LISTS_FILES).then(|| le::u64_at(bytes, 64));
+        Ok(Self { kind, cluster: le::u128_at(bytes, 32), numbers, embedded_bytes })
     }
 }
 
@@ -153,6 +167,7 @@ impl Section {
             2 => SectionKind::Part,
             3 => SectionKind::Table,
             4 => SectionKind::End,
+            5 => SectionKind::Files,
             _ => return Err("a section of a kind that does not exist"),
         };
         let length = le::u64_at(bytes, 16);
@@ -185,9 +200,11 @@ impl EndSection {
 }
 
 /// Reads and verifies the sections of a snapshot file, one after another.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct SectionReader {
-    file: std::sync::Arc<dyn DiskFile>,
+    pub(super) file: Arc<dyn DiskFile>,
+    /// See [`FileId::embedded_bytes`].
+    pub(super) embedded_bytes: Option<u64>,
     path: PathBuf,
     bytes: u64,
     pub(super) end: EndSection,
@@ -231,14 +248,21 @@ impl SectionReader {
         let file = disk.open(name).map_err(io)?;
         let bytes = file.bytes().map_err(io)?;
         let (end, offset) = (EndSection::default(), HEADER_BYTES as u64);
-        let mut reader = Self { file, path, bytes, end, offset, sections: 0, checksum: 0 };
+        let mut reader =
+            Self { file, embedded_bytes: None, path, bytes, end, offset, sections: 0, checksum: 0 };
         if bytes < (HEADER_BYTES + END_BYTES) as u64 {
             return Err(reader.damaged(0, "the file was cut"));
         }
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header, 0)?;
         reader.checksum = crc32c::crc32c(&header);
-        FileId::decode(kind, &header, &reader).map(|id| (reader, id))
+        let id = FileId::decode(kind, &header, &reader)?;
+        reader.embedded_bytes = id.embedded_bytes;
+        reader.offset = reader.offset.saturating_add(id.embedded_bytes.unwrap_or(0));
+        if reader.offset > reader.end_section_offset() {
+            return Err(reader.damaged(0, "the file was cut"));
+        }
+        Ok((reader, id))
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -267,6 +291,21 @@ impl SectionReader {
         self.sections += 1;
         self.offset += (SECTION_HEADER_BYTES + section.length) as u64;
         Ok(Some((section, body)))
+    }
+
+    /// Reads the list of state files, with which the sections begin.
+    pub(super) fn read_file_list(&mut self) -> Result<Vec<u8>, SnapshotError> {
+        let mut list = Vec::new();
+        while self.embedded_bytes.is_some() && self.offset < self.end_section_offset() {
+            let mut head = [0; SECTION_HEADER_BYTES];
+            self.read_exact(&mut head, self.offset)?;
+            let section = Section::decode(&head).map_err(|what| self.damaged(self.offset, what))?;
+            if section.kind != SectionKind::Files {
+                break;
+            }
+            list.extend(self.next()?.into_iter().flat_map(|(_, body)| body));
+        }
+        Ok(list)
     }
 
     /// Reads and verifies the section of the snapshot file at the offset `at`.
@@ -331,10 +370,24 @@ pub(super) struct SectionWriter {
 
 impl SectionWriter {
     pub(super) fn create(disk: &dyn Disk, name: &str, id: FileId) -> io::Result<Self> {
-        let mut file = StreamedFile::new(disk.create(name)?);
+        let mut file = StreamedFile::new(disk.create(name)?, Writing::Background);
         let header = id.encode();
         file.add(&header);
         Ok(Self { file, sections: 0, checksum: crc32c::crc32c(&header), body: 0 })
+    }
+
+    /// Appends bytes of the state files in a saved snapshot. They precede all sections.
+    pub(super) fn embed(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.append(bytes)?;
+        self.file.write()
+    }
+
+    /// Adds the list of state files, as the first sections.
+    pub(super) fn add_file_list(&mut self, rows: &[FileRow]) -> io::Result<()> {
+        let mut list = Vec::new();
+        rows.iter().for_each(|row| row.encode(&mut list));
+        self.add(SectionKind::Files, 0, &list)?;
+        self.flush(SectionKind::Files, 0)
     }
 
     /// Appends bytes to the sections of this kind and part in the snapshot file.

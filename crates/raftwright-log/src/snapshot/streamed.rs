@@ -1,10 +1,11 @@
-//! A long file that is written from beginning to end and not read soon. It bypasses the page cache,
+//! A long file that is written from beginning to end. Unless it is read soon, it bypasses the page cache,
 //! because copying the bytes there would be most of the work.
 
 use std::io;
 use std::sync::Arc;
 
 use super::section::SECTION_BYTES_MAX;
+use super::state_file::Writing;
 use crate::disk::{ALIGNMENT, DiskFile};
 
 /// Size of the buffer in bytes: a section, the rest of the one before it, and room to align both.
@@ -15,6 +16,7 @@ const BUFFER_BYTES: usize = SECTION_BYTES_MAX + 4 * ALIGNMENT;
 #[derive(Debug)]
 pub(super) struct StreamedFile {
     file: Arc<dyn DiskFile>,
+    writing: Writing,
     /// Bytes to write next. They begin at `begin`, where memory is aligned.
     buffer: Vec<u8>,
     begin: usize,
@@ -23,17 +25,31 @@ pub(super) struct StreamedFile {
 }
 
 impl StreamedFile {
-    pub(super) fn new(file: Arc<dyn DiskFile>) -> Self {
+    pub(super) fn new(file: Arc<dyn DiskFile>, writing: Writing) -> Self {
         let mut buffer: Vec<u8> = Vec::with_capacity(BUFFER_BYTES);
         let begin = buffer.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
         buffer.resize(begin, 0);
-        Self { file, buffer, begin, offset: 0 }
+        Self { file, writing, buffer, begin, offset: 0 }
     }
 
     /// Adds bytes to the write buffer of a snapshot file. Adding more than one section at once
     /// loses the alignment.
     pub(super) fn add(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Adds any number of bytes, and writes the buffer whenever it is full.
+    pub(super) fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let room = SECTION_BYTES_MAX - (self.buffer.len() - self.begin);
+            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            self.add(now);
+            bytes = later;
+            if now.len() == room {
+                self.write()?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the last `many` buffered bytes of a snapshot file, to change them. None of them may
@@ -52,7 +68,16 @@ impl StreamedFile {
         if whole.is_empty() {
             return Ok(());
         }
-        self.file.write_bypassing_cache(whole, self.offset)?;
+        match self.writing {
+            Writing::Background => self.file.write_bypassing_cache(whole, self.offset)?,
+            Writing::Cached => {
+                self.file.write_at(&[whole], self.offset)?;
+                // One large sync at the end would delay the syncs of the log.
+                if whole.len() == SECTION_BYTES_MAX {
+                    self.file.sync_data()?;
+                }
+            }
+        }
         self.offset += whole.len() as u64;
         self.buffer.copy_within(end.., self.begin);
         self.buffer.truncate(self.begin + rest);

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, LogId};
 
+use super::file_list::{FileRow, ListedFile};
 use super::reader::SnapshotReader;
 use super::section::{EndSection, FileId, SectionKind, SectionWriter};
+use super::state_file::{StateFile, Writing};
+use super::streamed::StreamedFile;
 use super::{
     FileRemovalGuard, PartRow, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
     sealed_name,
@@ -22,6 +25,7 @@ pub struct SnapshotWriter {
     id: LogId,
     file: SectionWriter,
     rows: Vec<PartRow>,
+    state_files: Vec<ListedFile>,
     own_bytes: u64,
     temporary: TemporaryFile,
     hold: FileRemovalGuard,
@@ -29,9 +33,9 @@ pub struct SnapshotWriter {
 
 /// A temporary snapshot file. It is removed on drop, unless it was renamed.
 #[derive(Debug)]
-struct TemporaryFile {
+pub(super) struct TemporaryFile {
     store: Arc<SnapshotDirectory>,
-    name: String,
+    pub(super) name: String,
 }
 
 /// Implements [`Write`] for the data of one part of the state machine: writes it to the snapshot in
@@ -47,18 +51,30 @@ impl SnapshotWriter {
         store: &Arc<SnapshotDirectory>,
         id: LogId,
         own: &[u8],
+        state_files: Vec<ListedFile>,
     ) -> Result<Self, SnapshotError> {
         assert!(id.index > Index(0), "a snapshot stands for an entry");
         store.make_dir()?;
         let mut hold = FileRemovalGuard::new(store);
-        let (temporary, mut file) =
-            TemporaryFile::create(store, file_name(id), store.snapshot_id(id), &mut hold)?;
-        let written = file.add(SectionKind::Own, 0, own);
+        // The directory must keep them from here on, whatever happens to the snapshots that listed them before.
+        state_files.iter().for_each(|listed| hold.add(listed.file.id.file_name()));
+        let mut present = store.full_names()?;
+        for ListedFile { file, .. } in &state_files {
+            if present.insert(file.id.file_name()) {
+                copy_into(store, file, &mut hold)?;
+            }
+        }
+
+        let file_rows: Vec<FileRow> = state_files.iter().map(FileRow::of).collect();
+        let header = store.listing_id(id, &file_rows);
+        let (temporary, mut file) = TemporaryFile::create(store, file_name(id), header, &mut hold)?;
+        let written =
+            file.add_file_list(&file_rows).and_then(|()| file.add(SectionKind::Own, 0, own));
         written
             .and_then(|()| file.flush(SectionKind::Own, 0))
             .map_err(|source| store.error(&temporary.name, "write", source))?;
         let (store, own_bytes) = (Arc::clone(store), own.len() as u64);
-        Ok(Self { store, id, file, rows: Vec::new(), own_bytes, temporary, hold })
+        Ok(Self { store, id, file, rows: Vec::new(), state_files, own_bytes, temporary, hold })
     }
 
     /// Adds the next part of the state machine to the snapshot; `write` supplies its bytes. `write`
@@ -86,13 +102,15 @@ impl SnapshotWriter {
 
     /// Makes the snapshot durable and gives it its final name.
     pub fn finish(self) -> Result<SnapshotInfo, SnapshotError> {
-        let Self { store, id, file, rows, own_bytes, temporary, hold: _hold } = self;
+        let Self { store, id, file, rows, state_files, own_bytes, temporary, hold: _hold } = self;
         let ended = write_part_list(file, &rows, own_bytes);
         ended.map_err(|source| store.error(&temporary.name, "write", source))?;
-        // The names of new sealed parts must be durable before that of the snapshot that uses them.
+        // The names of new sealed parts and state files must be durable before that of the snapshot that uses them.
         store.sync_names()?;
+        state_files.iter().for_each(|listed| listed.file.keep());
         store.rename(&temporary.name, &file_name(id))?;
         store.sync_names()?;
+        state_files.iter().for_each(|listed| listed.file.release());
         Ok(SnapshotReader::open(&store, id, file_name(id))?.info())
     }
 
@@ -120,6 +138,21 @@ impl SnapshotWriter {
         self.store.lock_proven().insert(name);
         Ok(end)
     }
+}
+
+/// Copies a state file from another directory, or from a saved snapshot, and verifies it.
+fn copy_into(
+    store: &Arc<SnapshotDirectory>,
+    file: &StateFile,
+    hold: &mut FileRemovalGuard,
+) -> Result<(), SnapshotError> {
+    let temporary = TemporaryFile::named_after(store, &file.id.file_name(), hold)?;
+    let failed = |source| store.error(&temporary.name, "write", source);
+    let copy = store.disk.create(&temporary.name).map_err(failed)?;
+    let mut copy = StreamedFile::new(copy, Writing::Cached);
+    file.read_all(|bytes| copy.append(bytes).map_err(failed))?;
+    copy.finish().map_err(failed)?;
+    store.rename(&temporary.name, &file.id.file_name())
 }
 
 /// Writes the list of the state machine's parts and the last section of the snapshot file.
@@ -166,17 +199,27 @@ impl Write for PartWriter<'_> {
 }
 
 impl TemporaryFile {
-    fn create(
+    /// Returns the temporary name for a file, and removes what an earlier attempt has left under it.
+    fn named_after(
+        store: &Arc<SnapshotDirectory>,
+        name: &str,
+        hold: &mut FileRemovalGuard,
+    ) -> Result<Self, SnapshotError> {
+        let name = format!("{name}.tmp");
+        hold.add(name.clone());
+        let removed = remove_file_if_exists(&*store.disk, &name);
+        removed.map_err(|source| store.error(&name, "make", source))?;
+        Ok(Self { store: Arc::clone(store), name })
+    }
+
+    pub(super) fn create(
         store: &Arc<SnapshotDirectory>,
         name: String,
         id: FileId,
         hold: &mut FileRemovalGuard,
     ) -> Result<(Self, SectionWriter), SnapshotError> {
-        let name = format!("{name}.tmp");
-        hold.add(name.clone());
-        let temporary = Self { store: Arc::clone(store), name };
-        let removed = remove_file_if_exists(&*store.disk, &temporary.name);
-        let file = removed.and_then(|()| SectionWriter::create(&*store.disk, &temporary.name, id));
+        let temporary = Self::named_after(store, &name, hold)?;
+        let file = SectionWriter::create(&*store.disk, &temporary.name, id);
         let file = file.map_err(|source| store.error(&temporary.name, "make", source))?;
         Ok((temporary, file))
     }

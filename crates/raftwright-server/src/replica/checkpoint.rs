@@ -118,7 +118,7 @@ impl Machine {
     pub(crate) fn fill_database(&mut self, file: &SnapshotReader) -> Result<(), FillError> {
         let Some(is) = self.base.clone() else { return Ok(()) };
         self.apply.make_current(&self.users, true);
-        let restored = self.apply.restore(&mut file.contents()?);
+        let restored = self.apply.restore(&mut file.contents()?, file.state_files()?);
         restored.map_err(|error| FillError::Restore(is.at, error))?;
         self.commit(&is).map_err(|error| FillError::Restore(is.at, error))?;
         self.make_current();

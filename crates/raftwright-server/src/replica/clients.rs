@@ -384,8 +384,20 @@ impl Replica {
         let bytes = queued.encoded_bytes() as u64;
         match queued.ends_session() {
             true => bytes + self.proposals.bytes(),
-            false => self.log_bytes_to_admit(bytes),
+            false => self.log_bytes_to_admit(bytes) + self.bytes_to_leave_free(queued),
         }
+    }
+
+    /// Returns the disk space that a request must leave to the files of the state machine. So a full disk always has
+    /// room to delete, and to get the space back.
+    fn bytes_to_leave_free(&self, queued: &QueuedRequest) -> u64 {
+        let reserved = self.machine.file_needs.reserved_bytes;
+        let needed = self.log_bytes_to_admit(queued.encoded_bytes() as u64) + reserved;
+        // Far from a full disk, the command is not decoded.
+        let must_leave = !self.space.has_room(needed, &self.raft)
+            && matches!(queued.kind, Kind::COMMAND | Kind::USER_COMMAND)
+            && self.machine.apply.adds_data(&queued.command);
+        if must_leave { reserved } else { 0 }
     }
 
     /// Returns the log space needed to admit an entry: its own size, that of all pending requests, and

@@ -19,6 +19,8 @@ pub enum Divergence {
     State(Index),
     /// This member's state differs from another member's, and no state has a majority. The member keeps serving.
     Undecided(Index),
+    /// A file of this member's state is damaged. The member stops serving, and asks for a refill.
+    Damage(Index),
 }
 
 /// Returns the digest of a log after this entry is appended. Replicas compare digests to detect
@@ -70,10 +72,17 @@ impl Replica {
     /// Stops applying entries and answering clients. From now on this member neither sends nor receives Raft
     /// messages, as if it were partitioned. So it can safely resume later from a leader's snapshot.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
-        let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
+        let (Divergence::Log(at)
+        | Divergence::State(at)
+        | Divergence::Undecided(at)
+        | Divergence::Damage(at)) = divergence;
         self.diverged_at = Some(at);
         self.expected = None;
-        self.verifier.differs_at = (divergence != Divergence::Log(at)).then_some(at);
+        self.verifier.differs_at = match divergence {
+            Divergence::Log(_) => None,
+            Divergence::State(_) | Divergence::Undecided(_) => Some(at),
+            Divergence::Damage(_) => self.verifier.differs_at,
+        };
         // Hides the state from the program's direct reads, too.
         self.machine.apply.make_current(&self.machine.users, true);
         // This member will not learn the outcome of these requests.
@@ -85,5 +94,11 @@ impl Replica {
             self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
         }
         self.ready.divergence = Some(divergence);
+    }
+
+    /// Ends [`Self::stop_serving`] for a state that is as it was. To the others, a partition has healed.
+    pub(super) fn resume_serving(&mut self) {
+        self.diverged_at = None;
+        self.machine.make_current();
     }
 }

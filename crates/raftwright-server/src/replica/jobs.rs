@@ -33,6 +33,8 @@ pub struct MachineJob {
     snapshot: Option<Snapshot>,
     /// The job must copy the state at `snapshot`, to be written or hashed. If `false`, it only commits the database.
     wants_file: bool,
+    /// That copy is only hashed.
+    is_for_hash: bool,
     /// Time at which the job was created.
     now: Time,
     /// Approximate bytes of answers to queries; the other queries are left for the next job.
@@ -154,7 +156,12 @@ impl MachineJob {
         let what = format!("{doing} at entry {}", position.at);
         let save = || {
             self.machine.commit(&position)?;
-            if self.wants_file { self.machine.freeze(position).map(Some) } else { Ok(None) }
+            if self.is_for_hash {
+                return self.machine.freeze_for_hash(position).map(Some);
+            }
+            let frozen = self.wants_file.then(|| self.machine.freeze(position)).transpose();
+            self.machine.file_needs.wants_checkpoint = false;
+            frozen
         };
         match catch_unwind(AssertUnwindSafe(save)) {
             Ok(Ok(frozen)) => Ok(frozen),
@@ -253,6 +260,7 @@ impl Replica {
             && (self.is_behind() && !waits
                 || self.queries.has_backlog(&self.machine)
                 || self.has_verification_work()
+                || self.has_file_work()
                 || !self.postponed.is_empty());
         !self.has_stopped_applying() && (has_work || self.can_fill_database())
     }
@@ -285,7 +293,8 @@ impl Replica {
         let applied = entries.last().map_or(self.machine.applied(), |entry| entry.index);
         let answer_bytes_max = self.limits.answer_bytes_max;
         let reads = self.queries.take_ready(applied, answer_bytes_max);
-        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !self.machine.is_untidy {
+        let is_untidy = std::mem::take(&mut self.file_care.needs_refresh) || self.machine.is_untidy;
+        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !is_untidy {
             return;
         }
         self.lend_machine(now, entries, reads, snapshot);
@@ -328,6 +337,7 @@ impl Replica {
             wants_file: self.database_commits.is_none()
                 || is_file_due
                 || self.verifier.capturing.is_some(),
+            is_for_hash: self.verifier.capturing.is_some(),
             now,
             answer_bytes_max: self.limits.answer_bytes_max,
         }));
@@ -361,8 +371,8 @@ impl Replica {
             // A leader's snapshot replaced the state machine during the job. The new one answers the reads.
             self.queries.put_back(reads);
             // The new state machine uses the same database, in which a failed job may have left a partial change.
-            if self.database_commits.is_some() {
-                self.halt_if(halt);
+            if let Some(why) = halt.filter(|_| self.database_commits.is_some()) {
+                self.halt(why);
             }
             return self.take_ready(now, ready);
         }
@@ -373,7 +383,9 @@ impl Replica {
         self.note_refusals(now, Asked::Write);
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
-        self.halt_if(halt);
+        if let Some(why) = halt {
+            self.heal_or_halt(now, why);
+        }
 
         self.clock.observe(self.machine.time);
         if self.machine.applied() > before {
@@ -404,11 +416,9 @@ impl Replica {
         }
     }
 
-    /// Stops applying entries for good if a job has failed, and reports the reason.
-    fn halt_if(&mut self, halt: Option<Halt>) {
-        if let Some(why) = halt {
-            self.jobs.halted = true;
-            self.ready.halt = Some(why);
-        }
+    /// Stops applying entries for good because a job has failed, and reports the reason.
+    pub(super) fn halt(&mut self, why: Halt) {
+        self.jobs.halted = true;
+        self.ready.halt = Some(why);
     }
 }

@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
-use raftwright_log::{Entry, SnapshotReader};
-use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
+use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
+use raftwright_protocol::format::{
+    FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, allows_first_release, commands_version,
+};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
 use raftwright_protocol::payload::{EntryTime, Payload};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
@@ -19,7 +21,7 @@ use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
-use crate::state_machine::{DynStateMachine, NotAdmitted, NotApplied, Output, Show};
+use crate::state_machine::{DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Show};
 use crate::users::Users;
 
 /// Revisions with which a new cluster continues.
@@ -77,6 +79,10 @@ pub struct Machine {
     pub(super) was_full: bool,
     /// [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left, so another job is due.
     pub(super) is_untidy: bool,
+    /// Place for the files of the state machine; `None` if it has to do without.
+    files: Option<StateFiles>,
+    /// What those files needed after the last job.
+    pub(super) file_needs: FileNeeds,
 }
 
 impl std::fmt::Debug for Machine {
@@ -114,7 +120,28 @@ impl Machine {
             next_wake: None,
             was_full: false,
             is_untidy: false,
+            files: None,
+            file_needs: FileNeeds::default(),
         }
+    }
+
+    /// Sets the place for the files of the state machine. It gets that place once the cluster's format allows files.
+    pub fn set_files(&mut self, files: StateFiles) {
+        self.files = Some(files);
+        self.offer_files();
+    }
+
+    fn offer_files(&mut self) {
+        let may_use_files = !allows_first_release(self.format) && !self.is_on_disk();
+        if let Some(files) = self.files.clone().filter(|_| may_use_files) {
+            self.apply.use_files(files, self.applied);
+        }
+    }
+
+    /// Describes the damage that was found in a file of the state machine, if there is any.
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        self.files.as_ref()?.damage()
     }
 
     /// Returns this state machine, restricted to format versions up to this one.
@@ -183,6 +210,7 @@ impl Machine {
         self.version = self.apply.version(self.applied);
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
+        self.file_needs = self.apply.file_needs();
     }
 
     pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
@@ -252,6 +280,7 @@ impl Machine {
             final_membership: self.final_membership.clone(),
             database: self.database,
             newest_format: self.newest_format,
+            files: self.files.clone(),
             ..Self::new(apply, self.shown, Membership::default())
         }
     }
@@ -271,11 +300,17 @@ impl Machine {
         self.member_data = Arc::clone(&other.member_data);
         self.was_full = other.was_full;
         self.awaits_bump = other.awaits_bump;
+        self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
     }
 
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
     /// entry and the configuration at it.
     pub(crate) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
+        Ok(self.freeze_with(is, self.apply.checkpoint()?))
+    }
+
+    /// Like [`Self::freeze`], for a state that is only hashed.
+    pub(super) fn freeze_for_hash(&self, is: Snapshot) -> io::Result<FrozenState> {
         Ok(self.freeze_with(is, self.apply.snapshot()?))
     }
 
@@ -341,14 +376,21 @@ impl Machine {
     }
 
     /// Restores the state machine and the client sessions from a snapshot. `own` was written by
-    /// [`FrozenState::own`]; `state` contains the state machine's data.
+    /// [`FrozenState::own`]; `state` contains the state machine's data, which may refer to `files`.
     ///
     /// # Errors
     /// Returns an error if `state` cannot be read or either part is invalid. The machine is
     /// unusable then.
-    pub fn restore(&mut self, at: LogId, own: &[u8], state: &mut dyn Read) -> io::Result<()> {
+    pub fn restore(
+        &mut self,
+        at: LogId,
+        own: &[u8],
+        state: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<()> {
         self.restore_without_state(at, own)?;
-        self.apply.restore(state)?;
+        self.apply.restore(state, files)?;
+        self.offer_files();
         self.refresh();
         Ok(())
     }
@@ -503,6 +545,7 @@ impl Machine {
             return Err(Halt::for_unknown_entry(at, &what));
         }
         self.format = self.format.max(version);
+        self.offer_files();
         Ok(Answer::UpgradeFinished { format: self.format })
     }
 

@@ -29,6 +29,7 @@ use postponed::PostponedRequests;
 use proposals::{EntryHeader, Proposals};
 use queries::Queries;
 use snapshots::ReplicaSnapshots;
+use state_files::FileCare;
 use verification::Verifier;
 
 mod checkpoint;
@@ -56,6 +57,7 @@ mod repair;
 mod report;
 mod snapshots;
 mod start;
+mod state_files;
 mod verification;
 
 pub use checkpoint::Checkpoint;
@@ -105,6 +107,8 @@ pub struct Replica {
     peers: Peers,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
+    /// Schedules the work on the files of the state machine.
+    file_care: FileCare,
     /// Compares the hashes of the members' states.
     verifier: Verifier,
     /// `None` if the state is in memory.
@@ -159,6 +163,7 @@ impl Replica {
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
 
         let members = MemberRequests::new(config.election_timeout);
+        let file_care = FileCare::new(now, config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
@@ -177,6 +182,7 @@ impl Replica {
             peers: Peers::default(),
             space: DiskSpace::new(),
             snapshots,
+            file_care,
             verifier: Verifier::new(now),
             limits,
             leads_from: Index(0),
@@ -224,6 +230,7 @@ impl Replica {
 
         self.transfer_for_space(now);
         self.expire_files(now);
+        self.care_for_files(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
     }

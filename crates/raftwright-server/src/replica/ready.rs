@@ -97,6 +97,11 @@ pub struct Ready {
     pub frozen: Option<Box<FrozenState>>,
     /// State to hash. Answered by [`super::Replica::handle_state_hashed`].
     pub to_hash: Option<Box<FrozenState>>,
+    /// Background work on the files of the state machine, and steps of their scrub. Answered by
+    /// [`super::Replica::handle_files_maintained`] and [`super::Replica::handle_files_scrubbed`].
+    pub file_jobs: Vec<crate::storage::snapshots::SnapshotJob>,
+    /// Damage that was found in one of those files.
+    pub damage: Option<String>,
     /// The log now durably continues from this snapshot. The driver removes all older snapshots but one.
     pub pruned: Option<LogId>,
     /// The state that a leader's snapshot replaced. Freeing a large state takes seconds, so another thread must drop

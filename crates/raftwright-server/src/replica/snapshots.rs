@@ -232,7 +232,8 @@ impl Replica {
         }
         let ReplicaSnapshots { writing, is_file_needed, requesters, not_before, .. } =
             &self.snapshots;
-        let is_needed = self.has_log_outgrown_snapshot() || *is_file_needed;
+        let is_needed =
+            self.has_log_outgrown_snapshot() || *is_file_needed || self.is_checkpoint_wanted(now);
         // A client's request does not wait for the pause after a failure.
         writing.is_none() && (!requesters.is_empty() || is_needed && now >= *not_before)
     }
@@ -275,7 +276,8 @@ impl Replica {
         }
         // With a database, `newest` is its last commit, for which there may be no snapshot file.
         let is_file = self.database_commits.is_none() || applied == Index(0);
-        if is_file && applied == self.snapshots.newest.index && !self.snapshots.is_file_needed {
+        let is_outdated = self.snapshots.is_file_needed || self.is_checkpoint_wanted(now);
+        if is_file && applied == self.snapshots.newest.index && !is_outdated {
             let requesters = std::mem::take(&mut self.snapshots.requesters);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
             self.ready.reply_all(requesters, &answer);
@@ -319,6 +321,7 @@ impl Replica {
             Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
+                self.file_care.note_checkpoint(now, file_bytes);
                 let until = self.keep_file_until(now);
                 if let Some(commits) = &mut self.database_commits {
                     commits.file = Some(at);
@@ -453,7 +456,8 @@ impl Replica {
     /// `machine` was restored from it. A database is filled later, when the log continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
+        let awaits_refill = self.verifier.differs_at.is_some() || self.file_care.is_healing();
+        if self.diverged_at.is_some() && !awaits_refill {
             // The logs have diverged. Installing the snapshot would discard a history that the operator may need.
             let answer = SnapshotAnswer::Useless("its log has another history".into());
             self.ready.snapshot_answer = Some(answer);
@@ -476,6 +480,7 @@ impl Replica {
         self.diverged_at = None;
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
+        self.file_care.note_replacement();
         // A database still has the old state. `fill_database` shows the new state to the program later.
         if self.machine.unloaded.is_none() {
             self.machine.make_current();

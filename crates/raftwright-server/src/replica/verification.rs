@@ -330,13 +330,18 @@ impl Replica {
                 Reason::Unreachable { address, error: "not connected".into() }
             }
             Some(_) if !self.accepts_entries() => takes_no_entries(),
+            Some(id) if self.verifier.refills.contains_key(&id) => {
+                self.verifier.refills.entry(id).and_modify(|refill| refill.clients.push(origin));
+                return;
+            }
             Some(id) => {
                 // The audit record is also the entry that the stopped member lacks.
                 self.audit(origin, format!("refill {address}"));
                 self.propose_queued_requests(now);
                 let after = self.raft.last_log_id().index;
-                let new = Refill { after, is_sent: false, clients: Vec::new() };
-                self.verifier.refills.entry(id).or_insert(new).clients.push(origin);
+                self.verifier
+                    .refills
+                    .insert(id, Refill { after, is_sent: false, clients: vec![origin] });
                 return;
             }
         };

@@ -1,11 +1,14 @@
 //! The optional parts of a state machine. Each is a trait, which [`StateMachine::EXTENSIONS`] turns on.
 
+use std::io::{self, Read};
+
 use bytes::Bytes;
 use raftwright_core::Index;
+use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
-use super::{Codec, StateMachine};
+use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine};
 
 /// Lets the leader refuse commands for lack of room, and weigh costly ones. Without this trait, all commands are
 /// admitted, and only their size counts.
@@ -146,7 +149,16 @@ pub struct Extensions<M: StateMachine> {
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
     pub(super) reclaim: fn(&mut M) -> bool,
+    pub(super) use_files: fn(&mut M, StateFiles, Index),
+    /// `None` if the state is captured like any other, without a lock for writing.
+    pub(super) checkpoint: Option<Checkpoint<M>>,
+    pub(super) restore: Restore<M>,
+    pub(super) file_needs: fn(&M) -> FileNeeds,
+    pub(super) adds_data: fn(&M::Command) -> bool,
 }
+
+type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
+type Restore<M> = fn(&mut M, &mut dyn Read, Vec<ListedFile>) -> io::Result<()>;
 
 impl<M: StateMachine> Extensions<M> {
     /// None of the traits.
@@ -164,6 +176,17 @@ impl<M: StateMachine> Extensions<M> {
         has_changes: |_, _, _| true,
         leader_proposal: |_, _| None,
         reclaim: |_| false,
+        use_files: |_, _, _| {},
+        checkpoint: None,
+        restore: |state, from, files| match files.is_empty() {
+            true => state.restore(from),
+            false => {
+                let what = "it lists files, which this version of the state machine does not use";
+                Err(io::Error::new(io::ErrorKind::Unsupported, what))
+            }
+        },
+        file_needs: |_| FileNeeds::default(),
+        adds_data: |_| true,
     };
 
     /// Calls [`Maintenance::reclaim`] if the state machine has it, as a test does between commands.
@@ -171,7 +194,7 @@ impl<M: StateMachine> Extensions<M> {
         (self.reclaim)(machine)
     }
 
-    /// All of the traits.
+    /// All of the traits but [`FileStorage`].
     pub const fn all() -> Self
     where
         M: Admission + Authorization + Queries + Maintenance,
@@ -228,5 +251,20 @@ impl<M: StateMachine> Extensions<M> {
         M: Maintenance,
     {
         Self { leader_proposal: M::leader_proposal, reclaim: M::reclaim, ..self }
+    }
+
+    /// Adds [`FileStorage`].
+    pub const fn with_file_storage(self) -> Self
+    where
+        M: FileStorage,
+    {
+        Self {
+            use_files: M::use_files,
+            checkpoint: Some(M::checkpoint),
+            restore: M::restore_checkpoint,
+            file_needs: M::file_needs,
+            adds_data: M::adds_data,
+            ..self
+        }
     }
 }

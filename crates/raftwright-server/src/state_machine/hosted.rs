@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raftwright_core::Index;
+use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
 use super::state_lock::StateLock;
-use super::{Codec, DiskStateMachine, Entry, NotAdmitted, Snapshot, StateMachine};
+use super::{Codec, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot, StateMachine};
 use crate::users::Users;
 
 /// Reason why a committed command was not applied. This member must not skip it.
@@ -62,11 +63,26 @@ pub trait DynStateMachine: Send {
     /// Any error of the state machine.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Replaces the state by that of a snapshot.
+    /// Captures the current state for a snapshot file.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
+
+    /// Lets the state machine create files in this place.
+    fn use_files(&mut self, files: StateFiles, at: Index);
+
+    /// Returns what the state machine's files need from the server.
+    fn file_needs(&self) -> FileNeeds;
+
+    /// Returns `true` if a command may add data.
+    fn adds_data(&self, command: &Bytes) -> bool;
+
+    /// Replaces the state by that of a snapshot, which lists these files.
     ///
     /// # Errors
     /// Any error of the state machine or of `from`.
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+    fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()>;
 
     /// Checks that the command is valid, and may be appended to the log now. The cluster has agreed on
     /// `version` of the commands.
@@ -311,8 +327,27 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.read().snapshot()
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.state.write().restore(from)
+    fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {
+        match M::EXTENSIONS.checkpoint {
+            Some(checkpoint) => self.state.change(checkpoint),
+            None => self.snapshot(),
+        }
+    }
+
+    fn use_files(&mut self, files: StateFiles, at: Index) {
+        (M::EXTENSIONS.use_files)(&mut self.state.write(), files, at);
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        (M::EXTENSIONS.file_needs)(&self.state.read())
+    }
+
+    fn adds_data(&self, command: &Bytes) -> bool {
+        M::Command::decode(command).is_none_or(|command| (M::EXTENSIONS.adds_data)(&command))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
+        (M::EXTENSIONS.restore)(&mut self.state.write(), from, files)
     }
 
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {

@@ -9,6 +9,7 @@
 
 mod codec;
 mod extensions;
+mod file_storage;
 mod hosted;
 mod state_lock;
 
@@ -18,11 +19,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
+use raftwright_log::{ListedFile, StateFiles};
 
 pub use codec::Codec;
 #[cfg(feature = "serde")]
 pub use codec::{from_json, to_json};
 pub use extensions::{Admission, Authorization, Extensions, Maintenance, NotAdmitted, Queries};
+pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 
 /// A replicated state machine: a state, and the effect of each command on it.
@@ -64,8 +67,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// must stay the same in all releases.
     const NAME: &'static str;
 
-    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`], [`Queries`] and
-    /// [`Maintenance`]. One that is implemented and not named here has no effect.
+    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`], [`Queries`],
+    /// [`Maintenance`] and [`FileStorage`]. One that is implemented and not named here has no effect.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;
 
     /// Command that a client sends.
@@ -230,6 +233,16 @@ pub trait Snapshot: Send {
     /// # Errors
     /// Any error of `to`.
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()>;
+
+    /// Returns the files that belong to a [checkpoint](FileStorage::checkpoint), and first creates in `place` those that
+    /// it still lacks. It is called before [`Self::write`]. By default there are none.
+    ///
+    /// # Errors
+    /// Any error of the files.
+    fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
+        let _ = place;
+        Ok(Vec::new())
+    }
 
     /// Writes the bytes whose hash the members compare: equal states must give equal bytes. By default these are all
     /// parts. A snapshot whose parts differ between members, such as the file of a database, writes its rows in order.

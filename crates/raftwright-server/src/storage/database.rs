@@ -101,6 +101,7 @@ pub fn load_state(
     snapshots: &Snapshots,
     machine: &mut Machine,
 ) -> Result<Vec<Notice>, LoadError> {
+    machine.set_files(snapshots.state_files());
     load(log, snapshots, machine, false)
 }
 

@@ -84,7 +84,7 @@ impl Damage {
 }
 
 /// Makes the empty log of a repaired member begin after the state that the member still has: in its database, or in
-/// memory if the damage was found while it ran. So a repair never rolls the state back. Does nothing to any other
+/// memory if the damage was found while it ran. So a repair never rolls back a state that it can keep. Does nothing to any other
 /// log.
 ///
 /// # Errors
@@ -136,7 +136,15 @@ fn make_state_durable(log: &Log, machine: &mut Machine) -> Result<Option<LogId>,
     if machine.is_on_disk() {
         machine.commit(&position)?;
     } else {
-        snapshots::write(&log.snapshots, &machine.freeze(position)?)?;
+        machine.set_files(log.snapshots.state_files());
+        match snapshots::write(&log.snapshots, &machine.freeze(position)?) {
+            // The state's own files are damaged too, or the disk has no room for their copies.
+            Err(SnapshotError::Damaged { .. } | SnapshotError::NoSpace { .. }) => {
+                *machine = machine.fresh();
+                return Ok(None);
+            }
+            written => written?,
+        };
     }
     Ok(Some(at))
 }

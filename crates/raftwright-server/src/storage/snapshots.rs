@@ -2,29 +2,39 @@
 //! run on a thread that may wait, one job at a time.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
-    OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader,
-    SnapshotReceiver, Snapshots, StateReader,
+    OtherStateMachine, RecoveredLog, Scrub, SnapshotError, SnapshotInfo, SnapshotPart,
+    SnapshotReader, SnapshotReceiver, Snapshots, StateReader, is_full,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, decode_state_machine_name};
-use crate::state_machine::Part;
+use crate::state_machine::{FileWork, Part};
 
 /// Maximum size of one chunk of a snapshot, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
 
-/// A file operation on snapshots, which runs on a thread of its own.
+/// Bytes that a step of the scrub reads. With a step in ten seconds, that is 140 GB a day.
+const SCRUB_BYTES: u64 = 16 * 1024 * 1024;
+
+/// A file operation on snapshots, which runs on a thread of its own. [`Self::Hash`] and [`Self::Maintain`] take long, and
+/// may run beside the others.
 #[derive(Debug)]
 pub enum SnapshotJob {
     /// Writes a state as a new snapshot.
     Write(Box<FrozenState>),
     /// Hashes a state, without a file.
     Hash(Box<FrozenState>),
+    /// Does a step of the background work on the files of the state machine.
+    Maintain(Arc<dyn FileWork>),
+    /// Reads the next piece of those files, to find damage.
+    Scrub,
     /// Opens the newest snapshot, to send it.
     Open {
         /// Receiver of the snapshot.
@@ -50,6 +60,8 @@ pub enum SnapshotJob {
         transfer: u64,
         /// The snapshot.
         info: SnapshotInfo,
+        /// This member's own files may take the place of those in the snapshot.
+        keeps_files: bool,
     },
     /// Stores a chunk of the snapshot that is being received.
     Add {
@@ -77,6 +89,16 @@ pub enum SnapshotDone {
     Written(Result<SnapshotInfo, String>),
     /// Result of `Hash`: the hash, or the error of the state machine.
     Hashed(Result<u64, String>),
+    /// Result of `Maintain`.
+    Maintained {
+        /// The disk is full, or a file is damaged.
+        has_failed: bool,
+    },
+    /// Result of `Scrub`.
+    Scrubbed {
+        /// Some files are still to be read.
+        has_more: bool,
+    },
     /// Result of `Open`.
     Opened {
         /// Receiver of the snapshot.
@@ -109,13 +131,23 @@ pub struct SnapshotWorker {
     chunk_bytes: usize,
     sent: BTreeMap<NodeId, SnapshotReader>,
     received: Option<(u64, SnapshotReceiver)>,
+    scrub: Scrub,
+    /// The last snapshot that was written or installed.
+    newest: Option<LogId>,
 }
 
 impl SnapshotWorker {
     /// Creates the worker for a member's snapshot files, without any transfer.
     #[must_use]
-    pub const fn new(snapshots: Snapshots) -> Self {
-        Self { snapshots, chunk_bytes: CHUNK_BYTES, sent: BTreeMap::new(), received: None }
+    pub fn new(snapshots: Snapshots) -> Self {
+        Self {
+            snapshots,
+            chunk_bytes: CHUNK_BYTES,
+            sent: BTreeMap::new(),
+            received: None,
+            scrub: Scrub::default(),
+            newest: None,
+        }
     }
 
     /// Reduces the maximum size of the chunks in which a snapshot is sent.
@@ -141,18 +173,14 @@ impl SnapshotWorker {
             SnapshotJob::Read { peer, offset } => {
                 SnapshotDone::Read { peer, offset, bytes: self.read_chunk(peer, offset) }
             }
-            SnapshotJob::Begin { transfer, info } => {
-                self.received = None;
-                let begun = answer_snapshot_error(self.snapshots.receive(info))?;
-                let wanted = match begun {
-                    Ok(receiver) => {
-                        let offset = receiver.next_wanted_offset();
-                        self.received = Some((transfer, receiver));
-                        Ok(offset)
-                    }
-                    Err(answer) => Err(answer),
-                };
-                SnapshotDone::Wanted(transfer, wanted)
+            SnapshotJob::Maintain(work) => {
+                SnapshotDone::Maintained { has_failed: self.maintain(&*work)? }
+            }
+            SnapshotJob::Scrub => {
+                SnapshotDone::Scrubbed { has_more: self.scrub.step(&self.snapshots, SCRUB_BYTES) }
+            }
+            SnapshotJob::Begin { transfer, info, keeps_files } => {
+                SnapshotDone::Wanted(transfer, self.begin_receiving(transfer, info, keeps_files)?)
             }
             SnapshotJob::Add { offset, bytes } => {
                 // Chunks may still arrive after the transfer failed or was abandoned.
@@ -164,7 +192,7 @@ impl SnapshotWorker {
                 SnapshotDone::Came(self.finish_received_snapshot(machine)?)
             }
             SnapshotJob::Shut(peer) => {
-                self.sent.remove(&peer);
+                self.close_sent_snapshot(peer)?;
                 return Ok(None);
             }
             SnapshotJob::Doubt => {
@@ -176,7 +204,7 @@ impl SnapshotWorker {
                 return Ok(None);
             }
             SnapshotJob::Prune(newest, _replaced) => {
-                self.snapshots.prune(newest)?;
+                self.prune(newest)?;
                 return Ok(None);
             }
             SnapshotJob::Discard(through) => {
@@ -188,12 +216,57 @@ impl SnapshotWorker {
 
     /// Writes a copy of the state as a snapshot, and removes old snapshots. The inner error means
     /// that the disk has no room.
-    fn write(&self, frozen: &FrozenState) -> Result<Result<SnapshotInfo, String>, SnapshotError> {
+    fn write(
+        &mut self,
+        frozen: &FrozenState,
+    ) -> Result<Result<SnapshotInfo, String>, SnapshotError> {
         match write(&self.snapshots, frozen) {
-            Ok(info) => self.snapshots.prune(info.id).map(|_| Ok(info)),
-            Err(error @ SnapshotError::NoSpace { .. }) => Ok(Err(error.to_string())),
+            Ok(info) => self.prune(info.id).map(|()| Ok(info)),
+            Err(error @ SnapshotError::NoSpace { .. }) => {
+                // A crash may have left files that no snapshot needs.
+                self.snapshots.prune(self.newest.unwrap_or_default())?;
+                Ok(Err(error.to_string()))
+            }
             Err(error) => Err(error),
         }
+    }
+
+    fn prune(&mut self, newest: LogId) -> Result<(), SnapshotError> {
+        self.newest = Some(newest);
+        self.snapshots.prune(newest)
+    }
+
+    /// Does a step of background work. Returns `true` if it has failed, and may succeed later.
+    fn maintain(&self, work: &dyn FileWork) -> Result<bool, SnapshotError> {
+        match work.step() {
+            Ok(()) => Ok(false),
+            Err(error) if is_full(&error) || self.snapshots.state_files().damage().is_some() => {
+                Ok(true)
+            }
+            Err(error) => Err(file_error(&self.snapshots, error)),
+        }
+    }
+
+    /// Begins to receive a snapshot. Returns the offset of the first byte that is wanted.
+    fn begin_receiving(
+        &mut self,
+        transfer: u64,
+        info: SnapshotInfo,
+        keeps_files: bool,
+    ) -> Result<Result<Option<u64>, SnapshotAnswer>, SnapshotError> {
+        self.received = None;
+        let begun = match keeps_files {
+            true => self.snapshots.catch_up(info),
+            false => self.snapshots.receive(info),
+        };
+        Ok(answer_snapshot_error(begun)?
+            .map(|receiver| self.received.insert((transfer, receiver)).1.next_wanted_offset()))
+    }
+
+    /// Closes the snapshot that was sent to a peer, and removes the state files that only this transfer has kept.
+    fn close_sent_snapshot(&mut self, peer: NodeId) -> Result<(), SnapshotError> {
+        let had_files = self.sent.remove(&peer).is_some_and(|reader| reader.lists_files());
+        self.newest.filter(|_| had_files).map_or(Ok(()), |newest| self.snapshots.prune(newest))
     }
 
     /// Opens the newest readable snapshot for a peer. An unreadable snapshot is not a fatal error: a new one is
@@ -251,13 +324,24 @@ fn answer_snapshot_error<T>(
     }
 }
 
+/// Converts an error with which a state machine has failed to create its files.
+fn file_error(snapshots: &Snapshots, source: io::Error) -> SnapshotError {
+    let path = snapshots.path();
+    match is_full(&source) {
+        true => SnapshotError::NoSpace { path },
+        false => SnapshotError::Io { doing: "write a file of the state", path, source },
+    }
+}
+
 /// Writes a copy of the replicated state to disk as a snapshot, durably.
 ///
 /// # Errors
 /// There is no room, or the disk failed.
 pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo, SnapshotError> {
-    let mut writer = snapshots.write(frozen.at(), &frozen.own())?;
     let state = frozen.state();
+    let files =
+        state.files(&snapshots.state_files()).map_err(|error| file_error(snapshots, error))?;
+    let mut writer = snapshots.write_with_files(frozen.at(), &frozen.own(), files)?;
     for (number, part) in state.parts().into_iter().enumerate() {
         let part = match part {
             Part::Changing => SnapshotPart::Changing,
@@ -314,7 +398,7 @@ pub fn restore_from_reader(
     machine: &mut Machine,
 ) -> Result<(), SnapshotError> {
     let (own, mut state) = open_for(reader, machine)?;
-    let restored = machine.restore(reader.info().id, &own, &mut state);
+    let restored = machine.restore(reader.info().id, &own, &mut state, reader.state_files()?);
     restored.map_err(|error| reader.unusable(error))
 }
 

@@ -24,11 +24,11 @@ fn a_snapshot_is_restored_into_a_new_state_machine() {
     let mut bytes = Vec::new();
     snapshot.write(0, &mut bytes).unwrap();
     let mut other = counter.fresh();
-    other.restore(&mut &bytes[..]).unwrap();
+    other.restore(&mut &bytes[..], Vec::new()).unwrap();
     assert!(matches!(view.try_read(|counter| counter.0), Ok(3)));
     other.make_current(&Arc::default(), false);
     assert!(matches!(view.try_read(|counter| counter.0), Ok(2)));
-    assert!(other.restore(&mut &bytes[1..]).is_err());
+    assert!(other.restore(&mut &bytes[1..], Vec::new()).is_err());
 }
 
 #[test]
@@ -68,6 +68,6 @@ impl Read for Spy {
 fn a_state_machine_at_work_is_not_read() {
     let mut counter = Hosted::new(Counter::default);
     let view = counter.view();
-    counter.restore(&mut Spy(view.clone(), &[0; 8])).unwrap();
+    counter.restore(&mut Spy(view.clone(), &[0; 8]), Vec::new()).unwrap();
     assert!(view.try_read(|counter| counter.0).is_ok());
 }

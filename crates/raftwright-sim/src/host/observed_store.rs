@@ -13,8 +13,8 @@ use raftwright_core::LogId;
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
-    Admission, Authorization, Entry, Extensions, Hosted, Index, Maintenance, NotAdmitted, Part,
-    Permissions, Queries, Snapshot, StateMachine, StateView,
+    Admission, Authorization, Entry, Extensions, Hosted, Index, ListedFile, Maintenance,
+    NotAdmitted, Part, Permissions, Queries, Snapshot, StateFiles, StateMachine, StateView,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
@@ -490,6 +490,10 @@ impl Snapshot for ObservedSnapshot {
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
         (0..=self.sealed() + 1).try_for_each(|part| self.write(part, hasher))?;
         self.store.hash(hasher)
+    }
+
+    fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
+        self.store.files(place)
     }
 
     fn parts(&self) -> Vec<Part> {

@@ -87,7 +87,9 @@ impl Process {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);
             }
-            SnapshotDone::Opened { .. }
+            SnapshotDone::Maintained { .. }
+            | SnapshotDone::Scrubbed { .. }
+            | SnapshotDone::Opened { .. }
             | SnapshotDone::Read { .. }
             | SnapshotDone::Wanted(..)
             | SnapshotDone::Came(Err(_)) => {}

@@ -2,7 +2,7 @@
 
 use raftwright_server::StateMachine;
 use raftwright_store::standby::Phase;
-use raftwright_store::{Keys, Record, Store};
+use raftwright_store::{Answer, Keys, Query, Range, Record, Store};
 
 #[derive(Default)]
 pub(super) struct Life {
@@ -31,15 +31,9 @@ pub(super) fn restored(mut bytes: &[u8]) -> Store {
 
 /// Returns the records of all keys at a revision.
 pub(super) fn keys_at(store: &Store, revision: u64) -> Option<Vec<Record>> {
-    Some(
-        store
-            .read_view(revision)
-            .scan(&Keys::prefix(""), revision)
-            .ok()?
-            .flatten()
-            .cloned()
-            .collect(),
-    )
+    let range = Range { revision, ..Range::of(Keys::prefix("")) };
+    let Answer::Range { found, .. } = store.ask(&Query::Range(range)) else { return None };
+    Some(found.records)
 }
 
 /// Returns the records of all keys at a revision, and then the changes after `oldest`, up to `newest`.
@@ -63,7 +57,8 @@ impl Life {
     /// Returns a life that is as hard to tell from this one as can be: only the value of its last key differs.
     pub(super) fn with_another_value(&self) -> Self {
         let mut bytes = saved(&self.store);
-        if let Some(record) = self.store.map_view().records().last().map(Record::as_bytes) {
+        if let Some(record) = self.store.map_view().records().flatten().last() {
+            let record = record.as_bytes();
             while let Some(at) = bytes.windows(record.len()).position(|found| found == record) {
                 bytes[at + record.len() - 1] ^= 0x40;
             }

@@ -63,6 +63,9 @@ pub enum Refusal {
     /// A step does not fit the state of the standby, or the store is none.
     #[error("the step does not fit the state of the standby")]
     StaleStep,
+    /// This member cannot answer a query, because a file is damaged or cannot be read. Another member can.
+    #[error("this member cannot read the data from its disk")]
+    Unreadable,
 }
 
 impl Refusal {
@@ -83,6 +86,7 @@ impl Refusal {
             Self::Standby => (12, 0),
             Self::Fenced => (13, 0),
             Self::StaleStep => (14, 0),
+            Self::Unreadable => (15, 0),
         };
         to.put_u8(code);
         to.put_u64_le(number);
@@ -109,6 +113,7 @@ impl Refusal {
             (12, 0) => Self::Standby,
             (13, 0) => Self::Fenced,
             (14, 0) => Self::StaleStep,
+            (15, 0) => Self::Unreadable,
             _ => return Err(Self::Malformed),
         };
         Ok(refusal)

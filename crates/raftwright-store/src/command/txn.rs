@@ -127,6 +127,16 @@ impl Keys {
         key
     }
 
+    /// Returns the selected keys from this one on, which must be among them.
+    #[must_use]
+    pub fn starting_at(&self, first: Bytes) -> Self {
+        match self {
+            Self::One(_) => Self::One(first),
+            Self::Between(_, end) => Self::Between(first, end.clone()),
+            Self::From(_) => Self::From(first),
+        }
+    }
+
     /// Returns `true` if all selected keys are less than this key.
     pub(crate) fn is_before(&self, key: &[u8]) -> bool {
         match self {

@@ -16,7 +16,7 @@ const DATE_END: u64 = 1 << 52;
 impl VersionedMap {
     /// Continues at a much higher revision, and compacts all earlier ones. The keys keep their revisions.
     pub(crate) fn bump_revision(&mut self, date_ms: u64) {
-        self.history.compact(self.revision);
+        self.history_bytes = 0;
         self.revision = bumped(self.revision, date_ms);
         // The new revision has no changes. Clients may watch from it, as from every revision in a header.
         self.oldest = self.revision - 1;

@@ -1,5 +1,7 @@
 //! The keys that a transaction scans. Its time grows with them, not with its bytes, and all members spend that time.
 //!
+//! This runs before a command is appended, so it reads no disk, and estimates what is not in memory.
+//!
 //! Deletes do not count: each key is deleted only once, so their total work is bounded by that of the puts.
 
 use std::ops::Add;
@@ -12,7 +14,10 @@ use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Only, Op, Range, Txn};
 use crate::command::{Command, LARGE_TXN_FORMAT, TXN_FORMAT, parse_single_put};
 
-use super::{Record, VersionedMap};
+use crate::files::ReadMode;
+
+use super::VersionedMap;
+use super::layers::NEWEST;
 
 /// Maximum number of keys that a transaction scans besides its largest range. They take about 20 ms.
 const SCANNED_KEYS_MAX: u64 = 500_000;
@@ -103,21 +108,35 @@ impl VersionedMap {
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Get(Range { keys: Keys::One(key), .. }) => {
-                    *bytes += self.current.get(key).map_or(0, Record::size);
+                    let version = self.layers.get(key, NEWEST, ReadMode::Fast);
+                    *bytes += version.map_or(UNIT_BYTES as u64, |it| it.map_or(0, |it| it.size()));
                 }
                 Op::Get(Range { keys, limit, only: Only::All | Only::Keys, .. }) => {
-                    let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
-                    let mut records = self.current_records(keys).take(limit);
-                    while *bytes < READ_BYTES_MAX
-                        && let Some(record) = records.next()
-                    {
-                        *bytes += record.size().max(RECORD_BYTES_MIN);
+                    let limit = if *limit == 0 { u64::MAX } else { *limit };
+                    if self.add_range_bytes(keys, limit, bytes).is_err() {
+                        let records = self.layers.estimate_count(keys).min(limit);
+                        *bytes += records.saturating_mul(UNIT_BYTES as u64).min(READ_BYTES_MAX);
                     }
                 }
                 Op::Txn(txn) => self.add_read_bytes(txn, bytes),
                 _ => {}
             }
         }
+    }
+
+    /// Adds the bytes of the first records of a range. Fails if their sizes are not in memory.
+    fn add_range_bytes(&self, keys: &Keys, limit: u64, bytes: &mut u64) -> std::io::Result<()> {
+        let mut records = 0;
+        let mut scan = self.layers.scan(keys, NEWEST, ReadMode::Fast)?;
+        while *bytes < READ_BYTES_MAX
+            && records < limit
+            && let Some(step) = scan.next()
+        {
+            let size = step?.map(|version| version.size());
+            records += u64::from(size.is_some());
+            *bytes += size.unwrap_or(0).max(RECORD_BYTES_MIN);
+        }
+        Ok(())
     }
 
     /// Checks that a transaction scans few enough keys, also after `ahead` bytes of other commands.
@@ -163,21 +182,23 @@ impl VersionedMap {
     fn compared_keys(&self, compare: &Compare) -> Option<u64> {
         let Test::Range { test, .. } = &compare.test else { return None };
         let bytes = if let Test::Value(_, value) = &**test { value.len() as u64 } else { 0 };
-        Some(self.current.count(&compare.keys()) as u64 * (1 + bytes / VALUE_BYTES_PER_KEY))
+        Some(self.layers.estimate_count(&compare.keys()) * (1 + bytes / VALUE_BYTES_PER_KEY))
     }
 
     /// Returns the keys that a read scans. At an older revision, each change since then counts as a key too.
     fn read_keys(&self, range: &Range) -> u64 {
-        let present = self.current.count(&range.keys) as u64;
+        let present = self.layers.estimate_count(&range.keys);
         match range {
             Range { revision: 0, only: Only::Count, .. } => 0,
             Range { revision: 0, limit: 0, .. } => present,
             Range { revision: 0, limit, .. } => present.min(*limit),
             Range { revision, .. } => {
                 let revision = (*revision).clamp(self.oldest, self.revision);
-                let keys = present + self.history.deleted.count(&range.keys) as u64;
+                let histories = || self.layers.memtables().map(|memtable| &memtable.history);
+                let keys = present
+                    + histories().map(|it| it.deleted.count(&range.keys) as u64).sum::<u64>();
                 let changes = keys.saturating_mul(self.revision - revision);
-                keys + changes.min(self.history.count_after(revision))
+                keys + changes.min(histories().map(|it| it.count_after(revision)).sum())
             }
         }
     }

@@ -13,7 +13,9 @@ use std::sync::Arc;
 
 use crate::command::txn::Keys;
 
-use super::record::Record;
+use crate::files::{Address, Change};
+
+use super::record::{NO_LEASE, Record};
 use super::tree::{LeafRecord, Tree};
 
 /// Number of changes, and bytes of records, at which a chunk is full.
@@ -28,8 +30,26 @@ const FREED_AT_ONCE: usize = 16;
 pub struct KeyChange {
     /// New record of the key; after a deletion, a record that marks it.
     pub record: Record,
-    /// Replaced record, if the key existed.
+    /// Replaced record, if the key existed, unless the change [lacks](Self::lacks_before) it.
     pub before: Option<Record>,
+}
+
+/// What a change needs to know of the record that it replaces, which may be in a file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Replaced {
+    pub(super) created: u64,
+    pub(super) version: u64,
+    pub(super) lease: u64,
+    pub(super) size: u64,
+}
+
+/// What a memtable knows of a key at some revision.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Lookup<'a> {
+    Found(&'a Record),
+    Deleted,
+    /// It has no change of the key up to then, so the layers below decide.
+    Below,
 }
 
 /// The fields of a change that searches need. Reading them from the record would usually miss the CPU cache.
@@ -39,8 +59,12 @@ struct ChangeSummary {
     /// Previous change of the key.
     previous: ChangeId,
     /// Hash of the key.
-    hash: u32,
-    is_deletion: bool,
+    hash: u16,
+    /// Bytes of the records that exist only for this change: the replaced one, and its own if it is a deletion.
+    bytes: u32,
+    /// Before this change, the key existed; and it had a lease.
+    existed: bool,
+    had_lease: bool,
 }
 
 /// Identifies a change in the history. Ids start at 1. The default, 0, stands for any change that is older than
@@ -68,8 +92,6 @@ pub(crate) struct ChangeHistory {
     /// ones and deletions.
     count: u64,
     bytes: u64,
-    /// The part of these bytes that is compacted.
-    compacted_bytes: u64,
     /// Number of chunks that were added since some were last freed.
     new_chunks: usize,
     /// Keys that do not exist any more, with their deletions.
@@ -77,9 +99,11 @@ pub(crate) struct ChangeHistory {
 }
 
 impl ChangeHistory {
-    /// Returns the bytes of records that are kept only for the history, without the compacted ones.
-    pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes - self.compacted_bytes
+    /// Returns the bytes of the records that only the changes after a revision keep. Those must not be freed.
+    pub(crate) fn bytes_after(&self, revision: u64) -> u64 {
+        let Some(chunk) = self.chunks.get(self.chunk_after(revision)) else { return 0 };
+        let earlier = chunk.running_bytes().take_while(|(at, _)| *at <= revision);
+        self.bytes - earlier.last().map_or(chunk.bytes_before, |(_, bytes)| bytes)
     }
 
     /// Returns a copy that has at least the changes after a revision.
@@ -98,11 +122,17 @@ impl ChangeHistory {
         ChangeId(self.count + 1)
     }
 
-    /// Adds a change, which must follow all others in order. `replaced` is what the tree had for the key.
-    pub(crate) fn push(&mut self, record: Record, replaced: Option<LeafRecord>) {
+    /// Adds a change, which must follow all others in order. `before` is what the tree had for the key; `replaced`
+    /// describes that record, or the one in a lower layer.
+    pub(super) fn push(
+        &mut self,
+        record: Record,
+        before: Option<LeafRecord>,
+        replaced: Option<Replaced>,
+    ) {
         let id = self.next_id();
-        let previous = match &replaced {
-            Some(replaced) => replaced.change,
+        let previous = match &before {
+            Some(before) => before.change,
             None => {
                 let deletion = self.deleted.remove(record.key());
                 deletion.map_or_else(ChangeId::default, |entry| entry.change)
@@ -111,7 +141,11 @@ impl ChangeHistory {
         if record.is_deleted() {
             self.deleted.put(record.key(), |_| LeafRecord::new(record.clone(), id));
         }
-        self.append(KeyChange { record, before: replaced.map(|entry| entry.record) }, previous);
+        self.append(
+            KeyChange { record, before: before.map(|entry| entry.record) },
+            previous,
+            replaced,
+        );
     }
 
     /// Creates a history from its changes, each with the previous one of its key, and from its deleted keys.
@@ -122,12 +156,13 @@ impl ChangeHistory {
         let mut history = Self { deleted, ..Self::default() };
         for change in changes {
             let (change, previous) = change?;
-            history.append(change, previous);
+            let replaced = change.before.as_ref().map(Replaced::of);
+            history.append(change, previous, replaced);
         }
         Ok(Self { new_chunks: 0, ..history })
     }
 
-    fn append(&mut self, change: KeyChange, previous: ChangeId) {
+    fn append(&mut self, change: KeyChange, previous: ChangeId, replaced: Option<Replaced>) {
         // All searches rely on this order. Snapshots and imports are checked for it before they get here.
         assert!(
             change.record.mod_revision() >= self.newest_revision(),
@@ -142,16 +177,7 @@ impl ChangeHistory {
             self.new_chunks += 1;
         }
         let chunk = self.chunks.back_mut().expect("there is a chunk with room");
-        self.bytes += Arc::make_mut(chunk).push(change, previous);
-    }
-
-    /// Stops counting the bytes of the changes up to a revision.
-    pub(crate) fn compact(&mut self, revision: u64) {
-        let chunk = self.chunks.get(self.chunk_after(revision));
-        self.compacted_bytes = chunk.map_or(self.bytes, |chunk| {
-            let compacted = chunk.running_bytes().take_while(|(at, _)| *at <= revision);
-            compacted.last().map_or(chunk.bytes_before, |(_, bytes)| bytes)
-        });
+        self.bytes += Arc::make_mut(chunk).push(change, previous, replaced);
     }
 
     /// Returns the lowest revision up to which a compaction leaves at most `bytes_max` bytes of history. The
@@ -172,8 +198,8 @@ impl ChangeHistory {
         for _ in 0..slice {
             let chunk = self.chunks.pop_front_if(|chunk| chunk.last_revision() <= revision);
             let Some(chunk) = chunk else { return };
-            for (id, (summary, change)) in (chunk.first..).zip(chunk.iter()) {
-                if summary.is_deletion {
+            for (id, change) in (chunk.first..).zip(&chunk.changes) {
+                if change.record.is_deleted() {
                     self.forget_deletion(change.record.key(), ChangeId(id));
                 }
             }
@@ -189,7 +215,29 @@ impl ChangeHistory {
 
     /// Returns the number of chunks that have no change after a revision, and so the position of the first that has.
     pub(crate) fn chunk_after(&self, revision: u64) -> usize {
+        // Most reads are of the newest revision.
+        if self.newest_revision() <= revision {
+            return self.chunks.len();
+        }
         self.chunks.partition_point(|chunk| chunk.last_revision() <= revision)
+    }
+
+    /// Returns the changes from an address on, with their addresses. The first change of all has an address from `start` on.
+    pub(super) fn flushed_changes(
+        &self,
+        start: Address,
+        from: Address,
+    ) -> impl Iterator<Item = Change<'_>> {
+        // A place is counted from the first change of its revision.
+        let chunks = self.chunks.range(self.chunk_after(from.revision.saturating_sub(1))..);
+        let changes =
+            chunks.flat_map(|chunk| chunk.iter()).scan(start, |free, (summary, change)| {
+                let address = free.claim(summary.revision);
+                *free = address.next();
+                let ChangeSummary { existed, had_lease, bytes: history_bytes, .. } = *summary;
+                Some(Change { address, record: &change.record, existed, had_lease, history_bytes })
+            });
+        changes.skip_while(move |change| change.address < from)
     }
 
     /// Returns the changes of some keys after a revision, which must be within the history, up to another one. Takes
@@ -230,19 +278,24 @@ impl ChangeHistory {
 
     /// Returns the record that a key had before `since`, the first change after some revision. `newest` is
     /// the last record of the key. Takes time for the changes of this key since then.
-    pub(crate) fn record_before<'a>(
+    pub(super) fn record_before<'a>(
         &'a self,
         since: ChangeId,
         newest: &'a LeafRecord,
-    ) -> Option<&'a Record> {
-        let mut record = (newest.version > 0).then_some(&newest.record);
+    ) -> Lookup<'a> {
+        let mut lookup =
+            if newest.version > 0 { Lookup::Found(&newest.record) } else { Lookup::Deleted };
         let mut id = newest.change;
         while id >= since {
-            let (summary, change) = self.get(id)?;
-            record = change.before.as_ref();
+            let (summary, change) = self.get(id).expect("a change that can be read is not freed");
             id = summary.previous;
+            lookup = match &change.before {
+                Some(before) => Lookup::Found(before),
+                None if id == ChangeId::default() => Lookup::Below,
+                None => Lookup::Deleted,
+            };
         }
-        record
+        lookup
     }
 
     fn get(&self, ChangeId(id): ChangeId) -> Option<(&ChangeSummary, &KeyChange)> {
@@ -264,13 +317,17 @@ impl HistoryChunk {
     }
 
     /// Adds a change. Returns the bytes of records that it keeps.
-    fn push(&mut self, change: KeyChange, previous: ChangeId) -> u64 {
+    fn push(&mut self, change: KeyChange, previous: ChangeId, replaced: Option<Replaced>) -> u64 {
         let record = &change.record;
-        let revision = record.mod_revision();
-        let hash = hash_key(record.key());
-        let summary = ChangeSummary { revision, previous, hash, is_deletion: record.is_deleted() };
-        let bytes = change.retained_bytes(summary);
-        self.summaries.push(summary);
+        let bytes = history_bytes(record, replaced);
+        self.summaries.push(ChangeSummary {
+            revision: record.mod_revision(),
+            previous,
+            hash: hash_key(record.key()),
+            bytes: bytes as u32,
+            existed: replaced.is_some(),
+            had_lease: replaced.is_some_and(|replaced| replaced.lease != NO_LEASE),
+        });
         self.changes.push(change);
         self.bytes += bytes;
         bytes
@@ -282,23 +339,49 @@ impl HistoryChunk {
 
     /// Returns the revision of each change, with the bytes that it and all earlier ones have kept.
     fn running_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.iter().scan(self.bytes_before, |bytes, (summary, change)| {
-            *bytes += change.retained_bytes(*summary);
+        self.summaries.iter().scan(self.bytes_before, |bytes, summary| {
+            *bytes += u64::from(summary.bytes);
             Some((summary.revision, *bytes))
         })
     }
 }
 
 impl KeyChange {
-    /// Returns the bytes of records that exist only for this change.
-    fn retained_bytes(&self, summary: ChangeSummary) -> u64 {
-        let deletion = if summary.is_deletion { self.record.size() } else { 0 };
-        deletion + self.before.as_ref().map_or(0, Record::size)
+    /// Returns `true` if the key existed, and `before` is `None` all the same, because that record would have to be read.
+    #[must_use]
+    pub fn lacks_before(&self) -> bool {
+        self.before.is_none() && self.record.version() != 1
     }
 }
 
+impl Replaced {
+    pub(super) fn of(record: &Record) -> Self {
+        Self {
+            created: record.create_revision(),
+            version: record.version(),
+            lease: record.lease(),
+            size: record.size(),
+        }
+    }
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) const fn record(self) -> Option<&'a Record> {
+        match self {
+            Self::Found(record) => Some(record),
+            Self::Deleted | Self::Below => None,
+        }
+    }
+}
+
+/// Returns the bytes of the records that exist only for a change.
+pub(super) fn history_bytes(record: &Record, replaced: Option<Replaced>) -> u64 {
+    let deletion = if record.is_deleted() { record.size() } else { 0 };
+    deletion + replaced.map_or(0, |replaced| replaced.size)
+}
+
 /// Returns a hash of the key, with which a search in the history skips changes of other keys.
-fn hash_key(key: &[u8]) -> u32 {
+fn hash_key(key: &[u8]) -> u16 {
     let mut hash = key.len() as u64;
     for piece in key.chunks(8) {
         let mut bytes = [0; 8];
@@ -309,5 +392,5 @@ fn hash_key(key: &[u8]) -> u32 {
         hash =
             (hash.rotate_left(23) ^ u64::from_le_bytes(bytes)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
-    (hash >> 32) as u32
+    (hash >> 48) as u16
 }

@@ -12,7 +12,12 @@ pub(crate) struct Leases {
     all: BTreeMap<u64, Lease>,
     /// End and id of each lease.
     ends: BTreeSet<(u64, u64)>,
+    /// Memory of the keys of all leases.
+    key_bytes: u64,
 }
+
+/// Memory that a lease needs for a key besides its bytes.
+const KEY_OVERHEAD: u64 = 64;
 
 /// A lease and its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +33,17 @@ pub struct Lease {
 impl Leases {
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
+    }
+
+    /// Returns the memory of the keys of all leases. They stay there when the map is on disk.
+    pub(crate) const fn key_bytes(&self) -> u64 {
+        self.key_bytes
+    }
+
+    /// Leaves all leases without keys.
+    pub(crate) fn forget_keys(&mut self) {
+        self.all.values_mut().for_each(|lease| lease.keys.clear());
+        self.key_bytes = 0;
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&Lease> {
@@ -79,6 +95,7 @@ impl Leases {
         let lease = self.all.remove(&id)?;
         let was_scheduled = self.ends.remove(&(lease.ends_at, id));
         assert!(was_scheduled, "lease {id} has no scheduled end");
+        self.key_bytes -= lease.keys.iter().map(|key| key.len() as u64 + KEY_OVERHEAD).sum::<u64>();
         Some(lease)
     }
 
@@ -87,11 +104,13 @@ impl Leases {
         if from == to {
             return;
         }
-        if let Some(lease) = self.all.get_mut(&from) {
-            lease.keys.remove(key);
+        let bytes = key.len() as u64 + KEY_OVERHEAD;
+        if self.all.get_mut(&from).is_some_and(|lease| lease.keys.remove(key)) {
+            self.key_bytes -= bytes;
         }
-        if let Some(lease) = self.all.get_mut(&to) {
-            lease.keys.insert(Bytes::copy_from_slice(key));
+        if self.all.get_mut(&to).is_some_and(|lease| lease.keys.insert(Bytes::copy_from_slice(key)))
+        {
+            self.key_bytes += bytes;
         }
     }
 }

@@ -1,19 +1,22 @@
 //! A map in which every change has a revision, modelled after etcd.
 //!
 //! The map begins at revision 1, and every transaction that changes something creates the next one.
-//! [`VersionedMap::current`] has the present keys, in a tree that shares its nodes with its copies.
-//! [`VersionedMap::history`] has the recent changes, each with the record that it replaced. A put
-//! takes one search in the tree and one push. A read at an older revision goes back through the changes of
-//! the keys that it reads.
+//! A memtable has the keys in a tree that shares its nodes with its copies, and the recent changes, each with the record
+//! that it replaced. A put takes one search in the tree and one push. A read at an older revision goes back through the
+//! changes of the keys that it reads. Older changes are in [files](crate::files), and `layers.rs` reads both as one.
 //!
 //! Only a command compacts the history, so it is the same on every member. Each member frees the memory later, in
 //! slices, and not before its watchers have had the changes.
 
 mod bump;
+mod checkpoint;
 pub(crate) mod cost;
+mod flusher;
 mod history;
+mod layers;
 mod leases;
 mod list;
+mod memtable;
 mod read;
 mod record;
 mod restore;
@@ -22,21 +25,28 @@ mod transaction;
 mod transfer;
 mod tree;
 mod view;
+mod whole;
 
+use std::io;
 use std::sync::atomic::AtomicU64;
 
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
+use crate::files::Address;
 
-use history::ChangeHistory;
+pub(crate) use flusher::CheckpointFiles;
+use flusher::Flusher;
 pub use history::KeyChange;
+use history::{Replaced, history_bytes};
+use layers::Layers;
 pub use leases::Lease;
 use leases::Leases;
+use record::NO_LEASE;
 pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use transfer::MapImport;
-use tree::Tree;
-pub use view::ReadView;
+pub use view::{BATCH_KEYS, Batch, ReadError, ReadView};
+pub use whole::{MapView, SizeOf};
 
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.
 #[derive(Debug)]
@@ -51,51 +61,17 @@ pub(crate) struct VersionedMap {
     released_through: u64,
     /// Revision after which the watchers of this member still need the changes.
     pub(crate) held_after: AtomicU64,
-    /// Records of the keys that exist at the newest revision.
-    current: Tree,
-    /// Bytes of the records in `current`.
+    layers: Layers,
+    /// Lowest address after all changes.
+    end: Address,
+    /// Bytes of the records of the keys that exist, and of those that only the history after `oldest` keeps.
     pub(crate) bytes: u64,
-    pub(crate) history: ChangeHistory,
+    pub(crate) history_bytes: u64,
     pub(crate) leases: Leases,
+    /// `None` until the map may use files.
+    flusher: Option<Flusher>,
     /// Buffer for building records.
     scratch: Vec<u8>,
-}
-
-/// State of the map at one point of the log. It shares the records with the map.
-#[derive(Debug)]
-pub struct MapView {
-    pub(crate) revision: u64,
-    pub(crate) oldest: u64,
-    pub(crate) marked_compacted: u64,
-    current: Tree,
-    history: ChangeHistory,
-    leases: Vec<LeaseTimes>,
-}
-
-/// A [`Lease`] without its keys, as a snapshot stores it.
-#[derive(Clone, Copy, Debug)]
-struct LeaseTimes {
-    id: u64,
-    ttl_ms: u64,
-    ends_at: u64,
-}
-
-impl MapView {
-    /// Returns the newest revision.
-    #[must_use]
-    pub const fn revision(&self) -> u64 {
-        self.revision
-    }
-
-    /// Returns the records of all keys, in order.
-    pub fn records(&self) -> impl Iterator<Item = &Record> {
-        self.current.from(b"").map(|entry| &entry.record)
-    }
-
-    /// Returns the id and the duration in milliseconds of each lease, in the order of the ids.
-    pub fn leases(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.leases.iter().map(|lease| (lease.id, lease.ttl_ms))
-    }
 }
 
 impl Default for VersionedMap {
@@ -106,10 +82,12 @@ impl Default for VersionedMap {
             marked_compacted: 0,
             released_through: 1,
             held_after: AtomicU64::new(u64::MAX),
-            current: Tree::default(),
+            layers: Layers::default(),
+            end: Address::default(),
             bytes: 0,
-            history: ChangeHistory::default(),
+            history_bytes: 0,
             leases: Leases::default(),
+            flusher: None,
             scratch: Vec::new(),
         }
     }
@@ -126,38 +104,39 @@ impl VersionedMap {
         self.compacted().clamp(1, self.revision)
     }
 
-    pub(crate) fn view(&self) -> MapView {
-        let leases = self.leases.iter().map(|(id, lease)| LeaseTimes {
-            id,
-            ttl_ms: lease.ttl_ms,
-            ends_at: lease.ends_at,
-        });
-        MapView {
-            revision: self.revision,
-            oldest: self.oldest,
-            marked_compacted: self.marked_compacted,
-            current: self.current.clone(),
-            history: self.history.copy_after(self.oldest),
-            leases: leases.collect(),
-        }
+    pub(crate) fn key_count(&self) -> u64 {
+        // This estimate is exact: the labels of the runs have their totals.
+        self.layers.estimate_count(&whole::ALL)
     }
 
-    /// Returns `true` if the command that is being applied has changed something.
-    fn has_changed(&self) -> bool {
-        self.history.newest_revision() > self.revision
-    }
-
-    /// Turns the changes of a command into a new revision of the map.
-    fn commit_changes(&mut self) {
-        if self.has_changed() {
+    /// Turns the changes of a command into a new revision of the map, if there are any.
+    fn commit_changes(&mut self) -> io::Result<()> {
+        if self.end > Address::after(self.revision) {
             self.revision += 1;
-            assert_eq!(self.history.newest_revision(), self.revision, "a change skips a revision");
+            assert_eq!(self.end.revision, self.revision, "a change skips a revision");
         }
+        self.limit_memory().map(drop)
     }
 
-    /// Stops counting the bytes of a record that has left `current`.
-    fn subtract_bytes(&mut self, bytes: u64) {
-        self.bytes = self.bytes.checked_sub(bytes).expect("the map has counted each record");
+    /// Accounts for a change that the active memtable has taken.
+    fn count_change(&mut self, record: &Record, replaced: Option<Replaced>, is_history: bool) {
+        if !self.leases.is_empty() {
+            self.leases.move_key(
+                record.key(),
+                replaced.map_or(NO_LEASE, |old| old.lease),
+                record.lease(),
+            );
+        }
+        let added = if record.is_deleted() { 0 } else { record.size() };
+        // The sizes in a saved checkpoint come from outside, so they may be too small.
+        self.bytes = (self.bytes + added).saturating_sub(replaced.map_or(0, |old| old.size));
+        if is_history {
+            self.end = self.end.claim(record.mod_revision()).next();
+            self.flusher.iter_mut().for_each(|flusher| flusher.count_change(record.size()));
+        }
+        if is_history && record.mod_revision() > self.oldest {
+            self.history_bytes += history_bytes(record, replaced);
+        }
     }
 
     /// Creates a lease at this cluster time.
@@ -174,49 +153,57 @@ impl VersionedMap {
     }
 
     /// Ends a lease, and deletes its keys at one revision.
-    pub(crate) fn revoke_lease(&mut self, id: u64) -> Answer {
+    pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<Answer> {
         let Some(lease) = self.leases.remove(id) else {
-            return Answer::Refused(Refusal::LeaseNotFound);
+            return Ok(Answer::Refused(Refusal::LeaseNotFound));
         };
         for key in lease.keys {
-            self.delete(&Keys::One(key));
+            self.delete(&Keys::One(key))?;
         }
-        self.commit_changes();
-        Answer::Changed { revision: self.revision }
+        self.commit_changes()?;
+        Ok(Answer::Changed { revision: self.revision })
     }
 
     /// Ends all leases whose time has passed.
-    pub(crate) fn end_leases(&mut self, now: u64) {
+    pub(crate) fn end_leases(&mut self, now: u64) -> io::Result<()> {
         while let Some(id) = self.leases.ended(now) {
-            self.revoke_lease(id);
+            self.revoke_lease(id)?;
         }
+        Ok(())
     }
 
     /// Removes the history up to a revision.
-    pub(crate) fn compact(&mut self, revision: u64) -> Answer {
+    pub(crate) fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         if revision > self.revision {
-            return Answer::Refused(Refusal::Future { revision: self.revision });
+            return Ok(Answer::Refused(Refusal::Future { revision: self.revision }));
         }
         if revision <= self.oldest {
-            return Answer::Refused(Refusal::Compacted { oldest: self.oldest });
+            return Ok(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
         }
+        self.history_bytes = self.layers.history_bytes_after(revision)?;
         self.oldest = revision;
-        self.history.compact(revision);
-        Answer::Changed { revision: self.revision }
+        Ok(Answer::Changed { revision: self.revision })
     }
 
-    /// Frees a slice of the compacted changes. Returns `true` if some are left.
+    /// Returns a revision up to which a compaction leaves at most `bytes_max` bytes of history, which is now larger.
+    pub(crate) fn compaction_to_fit(&self, bytes_max: u64) -> u64 {
+        self.layers.compaction_to_fit(bytes_max).map_or(self.revision, |it| it.min(self.revision))
+    }
+
+    /// Frees the memtables that are flushed, or a slice of the compacted changes. Returns `true` if some are left.
     pub(crate) fn free_slice(&mut self) -> bool {
         let unneeded = self.oldest.min(*self.held_after.get_mut());
         // A watcher may ask to hold changes that are freed already, so this revision never decreases.
         self.released_through = self.released_through.max(unneeded);
-        self.history.free_slice(self.released_through);
-        self.history.chunk_after(self.oldest) > 0
-    }
-
-    /// Returns the current records of some keys.
-    fn current_records<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = &'a Record> {
-        let records = self.current.from(keys.first()).map(|entry| &entry.record);
-        records.take_while(|record| !keys.is_before(record.key()))
+        self.adopt_files_quickly();
+        if !self.layers.is_in_memory() {
+            // Such a memtable is freed whole. The files lose their dead records once the watchers have let go.
+            return self.released_through < self.oldest;
+        }
+        let flushed = self.flusher.as_ref().map_or(u64::MAX, Flusher::queued_through);
+        let history = &mut self.layers.active.history;
+        history.free_slice(self.released_through.min(flushed));
+        history.chunk_after(self.oldest.min(flushed)) > 0
+            || self.flusher.is_some() && self.released_through < self.oldest
     }
 }

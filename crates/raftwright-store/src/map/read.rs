@@ -1,6 +1,7 @@
 //! Reads of the map: at the present revision, at an older one, and the changes since a revision.
 
-use std::iter;
+use std::io;
+use std::ops::RangeInclusive;
 
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::command::refusal::Refusal;
@@ -8,9 +9,10 @@ use crate::command::txn::{
     CHANGE_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX, Only, Range, Txn,
 };
 
-use super::history::ChangeHistory;
-use super::tree::Tree;
-use super::{KeyChange, Record, VersionedMap};
+use crate::files::{Address, ReadMode};
+
+use super::layers::{Layers, NEWEST, Version};
+use super::{KeyChange, RECORD_BYTES, ReadError, Record, VersionedMap};
 
 /// Maximum bytes of events in an answer, with the length of each. Only the puts of a large transaction may not fit.
 const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * NESTED_OPS_MAX) as u64;
@@ -20,6 +22,10 @@ const LARGE_ANSWER_BYTES_MAX: u64 = ANSWER_BYTES_MAX - 16 * LARGE_OPS_MAX as u64
 
 /// Maximum number of revisions that one search for changes visits.
 const SEARCHED_MAX: u64 = 4096;
+
+/// Maximum bytes of the changes of one revision that are read from files, with the records that they replace. Only the
+/// deletion of a large range has more. Its watchers must list the keys again, as after a compaction.
+const REVISION_BYTES_MAX: usize = 256 << 20;
 
 /// Number of bytes that may still be added to an answer.
 pub(crate) struct Budget {
@@ -41,8 +47,8 @@ impl Budget {
 
     /// Takes the bytes of a record and of its length from the budget if they fit. The first record always fits, so
     /// that every query makes progress.
-    fn try_spend(&mut self, record: &Record) -> bool {
-        let bytes = record.size() + 4;
+    fn try_spend(&mut self, record_bytes: u64) -> bool {
+        let bytes = record_bytes + 4;
         let fits = bytes <= self.bytes || self.is_unused;
         if fits {
             self.is_unused = false;
@@ -52,52 +58,20 @@ impl Budget {
     }
 }
 
-impl Found {
-    /// Adds a record within the limits of a query. Returns `false` if no more records are wanted or fit.
-    fn try_push(&mut self, record: &Record, range: &Range, budget: &mut Budget) -> bool {
-        if self.more || range.only == Only::Count {
-            return false;
-        }
-        let full = range.limit != 0 && self.records.len() as u64 >= range.limit;
-        let record = if range.only == Only::Keys { record.without_value() } else { record.clone() };
-        if full || !budget.try_spend(&record) {
-            self.more = true;
-            return false;
-        }
-        self.records.push(record);
-        true
-    }
-}
-
-/// Returns what each of some keys was at an older revision within the history, in order. `None` stands for a key that
-/// did not exist then.
-pub(super) fn scan_older<'a>(
-    current: &'a Tree,
-    history: &'a ChangeHistory,
-    keys: &Keys,
-    revision: u64,
-) -> impl Iterator<Item = Option<&'a Record>> + use<'a> {
-    let since = history.first_after(revision);
-    let mut present = current.select(keys).peekable();
-    let mut deleted = history.deleted.select(keys).peekable();
-    let merged = iter::from_fn(move || match (present.peek(), deleted.peek()) {
-        (Some(one), Some(other)) if one.record.key() < other.record.key() => present.next(),
-        (_, Some(_)) => deleted.next(),
-        (_, None) => present.next(),
-    });
-    merged.map(move |newest| history.record_before(since, newest))
-}
-
 impl VersionedMap {
     /// Reads a range at the revision that it names.
     pub(crate) fn range(&self, range: &Range) -> Answer {
-        match self.check_revision(range.revision) {
-            Ok(()) => {
-                let found = self.read_range(range, &mut Budget::new(ANSWER_BYTES_MAX));
-                Answer::Range { revision: self.revision, found }
-            }
-            Err(refusal) => Answer::Refused(refusal),
-        }
+        let read = || {
+            self.check_revision(range.revision)?;
+            let found = self.layers.read_range(
+                range,
+                &mut Budget::new(ANSWER_BYTES_MAX),
+                ReadMode::Blocking,
+            );
+            found.map_err(|_| Refusal::Unreadable)
+        };
+        read()
+            .map_or_else(Answer::Refused, |found| Answer::Range { revision: self.revision, found })
     }
 
     /// Checks that a revision can be read; 0 stands for the newest.
@@ -112,96 +86,148 @@ impl VersionedMap {
         }
     }
 
-    /// Reads a range at a revision that was checked. At an older one, this takes time for the keys in the range,
-    /// and for their changes since then.
-    pub(super) fn read_range(&self, range: &Range, budget: &mut Budget) -> Found {
-        let mut found = Found::default();
-        let revision = range.revision;
-        // Within a transaction, the tree may already have changes of the next revision.
-        let is_current = revision == 0 || revision == self.revision && !self.has_changed();
-        if !is_current {
-            for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten()
-            {
-                found.count += 1;
-                found.try_push(record, range, budget);
-            }
-        } else if let Keys::One(key) = &range.keys {
-            if let Some(record) = self.current.get(key) {
-                found.count = 1;
-                found.try_push(record, range, budget);
-            }
-        } else {
-            found.count = self.current.count(&range.keys) as u64;
-            for record in self.current_records(&range.keys) {
-                if !found.try_push(record, range, budget) {
-                    break;
-                }
-            }
-        }
-        found
-    }
-
     /// Returns `true` if some of the keys changed after both revisions, if the history no longer
     /// covers the changes after the first one, or if there are too many to search.
     pub(crate) fn has_events(&self, keys: &Keys, after: u64, oldest: u64) -> bool {
         let since = after.max(oldest);
+        let is_in_files =
+            self.layers.files.as_ref().is_some_and(|it| Address::after(since) < it.point.end);
         after < self.oldest
             || self.revision.saturating_sub(since) > SEARCHED_MAX
-            || self.history.changes_between(keys, since, u64::MAX).next().is_some()
-    }
-
-    /// Returns the changes of some keys after a revision: only whole revisions, as many as fit into
-    /// `bytes_max` and one search. Returns the revision up to which they are complete, too.
-    pub(crate) fn changes(
-        &self,
-        keys: &Keys,
-        after: u64,
-        bytes_max: u64,
-    ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        if after < self.released_through {
-            return Err(Refusal::Compacted { oldest: self.oldest });
-        }
-
-        let mut budget = Budget::new(bytes_max);
-        let until = self.revision.min(after.saturating_add(SEARCHED_MAX));
-        let mut changes: Vec<KeyChange> = Vec::new();
-        // Number of changes that belong to complete revisions.
-        let mut whole = 0;
-        let revision_of = |change: &KeyChange| change.record.mod_revision();
-        for change in self.history.changes_between(keys, after, until) {
-            if changes.last().is_some_and(|last| revision_of(last) < revision_of(change)) {
-                whole = changes.len();
-            }
-            if !budget.try_spend(&change.record) {
-                if whole > 0 {
-                    changes.truncate(whole);
-                    let through = changes.last().map_or(after, revision_of);
-                    return Ok((changes, through));
-                }
-                // The first revision is returned whole, however large it is.
-                budget = Budget { bytes: 0, is_unused: false };
-            }
-            changes.push(change.clone());
-        }
-        Ok((changes, until.max(after)))
+            || is_in_files
+            || self.layers.changes(keys, since, NEWEST, ReadMode::Fast).next().is_some()
     }
 
     /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
     pub(crate) fn events(&self, keys: &Keys, after: u64, skip: u64) -> Answer {
-        let (changes, through) = match self.changes(keys, after, ANSWER_BYTES_MAX) {
-            Ok(changes) if after >= self.oldest => changes,
-            _ => return Answer::Refused(Refusal::Compacted { oldest: self.oldest }),
+        if after < self.oldest {
+            return Answer::Refused(Refusal::Compacted { oldest: self.oldest });
+        }
+        let read = self.layers.first_changes(
+            keys,
+            after..=self.revision,
+            ANSWER_BYTES_MAX,
+            false,
+            ReadMode::Blocking,
+        );
+        let (changes, through) = match read {
+            Ok(changes) => changes,
+            Err(error) => return Answer::Refused(error.into()),
         };
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let mut events: Vec<Record> =
             changes.into_iter().skip(skip).map(|change| change.record).collect();
         let mut budget = Budget::new(EVENT_BYTES_MAX);
-        match events.iter().position(|event| !budget.try_spend(event)) {
+        match events.iter().position(|event| !budget.try_spend(event.size())) {
             None => Answer::Events { revision: self.revision, through, events },
             Some(fitting) => {
                 events.truncate(fitting);
                 Answer::SomeEvents(events)
             }
         }
+    }
+}
+
+impl Layers {
+    /// Reads a range at a revision that was checked. At an older one, this takes time for the keys in the range,
+    /// and for their changes since then.
+    pub(super) fn read_range(
+        &self,
+        range: &Range,
+        budget: &mut Budget,
+        mode: ReadMode,
+    ) -> io::Result<Found> {
+        let revision = if range.revision == 0 { NEWEST } else { range.revision };
+        let mut found = Found::default();
+        if let Keys::One(key) = &range.keys {
+            if let Some(version) = self.get(key, revision, mode)? {
+                found.count = 1;
+                self.try_push(&mut found, &version, range, budget, mode)?;
+            }
+            return Ok(found);
+        }
+        found.count = self.count(&range.keys, revision, mode)?;
+        for version in self.scan(&range.keys, revision, mode)?.existing() {
+            if !self.try_push(&mut found, &version?, range, budget, mode)? {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds a record within the limits of a query. Returns `false` if no more records are wanted or fit.
+    fn try_push(
+        &self,
+        found: &mut Found,
+        version: &Version<'_>,
+        range: &Range,
+        budget: &mut Budget,
+        mode: ReadMode,
+    ) -> io::Result<bool> {
+        let bytes = match range.only {
+            Only::Count => return Ok(false),
+            Only::Keys => (RECORD_BYTES + version.key().len()) as u64,
+            Only::All => version.size(),
+        };
+        let is_full = range.limit != 0 && found.records.len() as u64 >= range.limit;
+        found.more = is_full || !budget.try_spend(bytes);
+        if !found.more {
+            let whole = range.only == Only::All;
+            found.records.push(if whole {
+                self.record(version, mode)?
+            } else {
+                version.without_value()
+            });
+        }
+        Ok(!found.more)
+    }
+
+    /// Returns the changes of some keys after the first of these revisions: only whole revisions, as many as fit into
+    /// `bytes_max` and one search. Returns the revision up to which they are complete, too.
+    pub(super) fn first_changes(
+        &self,
+        keys: &Keys,
+        revisions: RangeInclusive<u64>,
+        bytes_max: u64,
+        wants_before: bool,
+        mode: ReadMode,
+    ) -> Result<(Vec<KeyChange>, u64), ReadError> {
+        let (after, newest) = revisions.into_inner();
+        let mut budget = Budget::new(bytes_max);
+        let until = newest.min(after.saturating_add(SEARCHED_MAX));
+        let mut changes: Vec<KeyChange> = Vec::new();
+        // Number of changes that belong to complete revisions, and the memory of all.
+        let mut whole = 0;
+        let mut memory = 0;
+        let revision_of = |change: &KeyChange| change.record.mod_revision();
+        for change in self.changes(keys, after, until, mode) {
+            let mut change = change?;
+            let read_bytes = match wants_before && change.lacks_before() {
+                true => {
+                    change = self.complete(change, mode)?;
+                    change.before.as_ref().map_or(0, Record::size)
+                }
+                false => 0,
+            };
+            if changes.last().is_some_and(|last| revision_of(last) < revision_of(&change)) {
+                whole = changes.len();
+            }
+            memory += change.bytes();
+            let is_too_large = self.files.is_some() && memory > REVISION_BYTES_MAX;
+            if !budget.try_spend(change.record.size() + read_bytes) || is_too_large {
+                if whole > 0 {
+                    changes.truncate(whole);
+                    let through = changes.last().map_or(after, revision_of);
+                    return Ok((changes, through));
+                }
+                if is_too_large {
+                    return Err(Refusal::Compacted { oldest: revision_of(&change) }.into());
+                }
+                // The first revision is returned whole, although it does not fit.
+                budget = Budget { bytes: 0, is_unused: false };
+            }
+            changes.push(change);
+        }
+        Ok((changes, until.max(after)))
     }
 }

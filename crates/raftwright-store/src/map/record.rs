@@ -77,12 +77,12 @@ impl Record {
 
     /// Creates the record of a deletion.
     pub(crate) fn deleted(key: &[u8], modified: u64) -> Self {
-        Self::new(
-            &mut Vec::with_capacity(RECORD_BYTES + key.len()),
-            key,
-            b"",
-            RecordMeta::deleted_at(modified),
-        )
+        Self::without_value(key, RecordMeta::deleted_at(modified))
+    }
+
+    /// Creates a record with an empty value.
+    pub(crate) fn without_value(key: &[u8], meta: RecordMeta) -> Self {
+        Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", meta)
     }
 
     /// Creates the record that stands for a key that did not exist: all numbers are zero.
@@ -113,9 +113,9 @@ impl Record {
     }
 
     /// Returns `true` if a put or a deletion can have replaced `before` by this record.
-    pub(crate) fn follows(&self, before: Option<&Self>) -> bool {
+    pub(crate) fn follows(&self, before: Option<RecordMeta>) -> bool {
         let first = (self.mod_revision(), 1);
-        let next = before.map_or(first, |old| (old.create_revision(), old.version() + 1));
+        let next = before.map_or(first, |old| (old.create_revision, old.version + 1));
         (self.create_revision(), self.version()) == next || self.is_deleted() && before.is_some()
     }
 
@@ -176,11 +176,6 @@ impl Record {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.version() == 0
-    }
-
-    /// Returns a copy without the value.
-    pub(crate) fn without_value(&self) -> Self {
-        Self::copy_of(&self.as_bytes()[..self.value_offset()])
     }
 
     /// Returns the size in bytes that counts towards limits.

@@ -1,4 +1,4 @@
-//! Encoding and decoding of the map as a part of a snapshot.
+//! Encoding and decoding of the whole map as a part of a snapshot that lists no files, as in release 0.3.0.
 //!
 //! `revision u64 | oldest u64 | number of records u64 | records | number of changes u64 | changes`.
 //! Records are in the order of their keys, and changes in the order of their revisions. A change is
@@ -12,36 +12,46 @@
 use std::io::{self, Read, Write};
 
 use crate::command::txn::KEY_BYTES_MAX;
+use crate::files::{Address, ReadMode};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 
 use super::bump::BUMP_MIN;
 use super::history::{ChangeHistory, ChangeId, KeyChange};
+use super::layers::NEWEST;
 use super::record::NO_LEASE;
 use super::tree::{LeafRecord, Tree};
+use super::whole::ALL;
 use super::{MapView, Record, VersionedMap};
 
 /// Upper limit of revisions, which no real map reaches.
-const REVISION_MAX: u64 = 1 << 62;
+pub(super) const REVISION_MAX: u64 = 1 << 62;
 
 impl MapView {
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self.revision.to_le_bytes())?;
         to.write_all(&self.oldest.to_le_bytes())?;
 
-        to.write_all(&(self.current.len() as u64).to_le_bytes())?;
+        to.write_all(&self.layers.count(&ALL, NEWEST, ReadMode::Streaming)?.to_le_bytes())?;
         for record in self.records() {
-            write_piece(to, record.as_bytes())?;
+            write_piece(to, record?.as_bytes())?;
         }
 
-        to.write_all(&self.history.count_after(self.oldest).to_le_bytes())?;
-        for KeyChange { record, before } in self.changes() {
+        let mut changes = 0_u64;
+        self.layers.visit_changes(self.oldest, |_, _| changes += 1)?;
+        to.write_all(&changes.to_le_bytes())?;
+        for change in self.layers.changes(&ALL, self.oldest, NEWEST, ReadMode::Streaming) {
+            let KeyChange { record, before } =
+                self.layers.complete(change?, ReadMode::Streaming)?;
             to.write_all(&record.mod_revision().to_le_bytes())?;
             match before {
                 Some(before) => write_piece(to, before.as_bytes())?,
                 None => write_piece(to, Record::missing_key(record.key()).as_bytes())?,
             }
         }
+        self.write_leases(to)
+    }
 
+    pub(super) fn write_leases(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
         for number in self.leases.iter().flat_map(|lease| [lease.id, lease.ttl_ms, lease.ends_at]) {
             to.write_all(&number.to_le_bytes())?;
@@ -59,6 +69,17 @@ struct ReadChange {
 
 impl VersionedMap {
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
+        let mut map = Self::read_revisions(from)?;
+        map.read_current(from)?;
+        map.read_history(from)?;
+        map.read_leases(from)?;
+        map.attach_keys_to_leases()?;
+        map.history_bytes = map.layers.history_bytes_after(map.oldest)?;
+        Ok(map)
+    }
+
+    /// Returns a map without keys, at the revisions with which a snapshot begins.
+    pub(super) fn read_revisions(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
         let mut map = Self::default();
         map.revision = from.u64()?;
         map.oldest = from.u64()?;
@@ -66,10 +87,7 @@ impl VersionedMap {
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             return Err(damage_error("the map's revisions cannot be"));
         }
-
-        map.read_current(from)?;
-        map.read_history(from)?;
-        map.read_leases(from)?;
+        map.end = Address::after(map.revision);
         Ok(map)
     }
 
@@ -82,15 +100,17 @@ impl VersionedMap {
                 return Err(damage_error("the map's keys are not in order"));
             }
             self.bytes += record.size();
-            self.current
+            self.layers
+                .active
+                .current
                 .put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
             last = Some(record);
         }
         Ok(())
     }
 
-    /// Reads the leases, and finds their keys.
-    fn read_leases(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
+    /// Reads the leases, without their keys.
+    pub(super) fn read_leases(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         for _ in 0..from.u64()? {
             let id = from.u64()?;
             let ttl_ms = from.u64()?;
@@ -98,7 +118,11 @@ impl VersionedMap {
             let added = self.leases.grant(id, ttl_ms, ends_at);
             added.map_err(|_| damage_error("a lease is there twice"))?;
         }
-        let records = self.current.from(b"").map(|entry| &entry.record);
+        Ok(())
+    }
+
+    fn attach_keys_to_leases(&mut self) -> io::Result<()> {
+        let records = self.layers.active.current.from(b"").map(|entry| &entry.record);
         for record in records.filter(|record| record.lease() != NO_LEASE) {
             if self.leases.get(record.lease()).is_none() {
                 return Err(damage_error("a lease is missing"));
@@ -146,11 +170,15 @@ impl VersionedMap {
 
         // Each change is checked and added in one pass, because a second pass would miss the CPU cache again.
         let checked = changes.into_iter().map(|change| self.check_change(change));
-        self.history = ChangeHistory::of_changes(checked, deleted)?;
+        self.layers.active.history = ChangeHistory::of_changes(checked, deleted)?;
 
         // A key without a change in the history must be older than the history.
-        let mut unchanged =
-            self.current.from(b"").filter(|entry| entry.change == ChangeId::default());
+        let mut unchanged = self
+            .layers
+            .active
+            .current
+            .from(b"")
+            .filter(|entry| entry.change == ChangeId::default());
         if unchanged.any(|entry| entry.record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
         }
@@ -167,7 +195,7 @@ impl VersionedMap {
     ) {
         let key = before.key();
         let id = ChangeId(changes.len() as u64 + 1);
-        let (record, previous) = match self.current.get_mut(key) {
+        let (record, previous) = match self.layers.active.current.get_mut(key) {
             Some(entry) => (entry.record.clone(), std::mem::replace(&mut entry.change, id)),
             None => {
                 let record = Record::deleted(key, revision);
@@ -195,7 +223,7 @@ impl VersionedMap {
         ReadChange { revision, change, previous }: ReadChange,
     ) -> io::Result<(KeyChange, ChangeId)> {
         let KeyChange { record, before } = &change;
-        if record.mod_revision() != revision || !record.follows(before.as_ref()) {
+        if record.mod_revision() != revision || !record.follows(before.as_ref().map(Record::meta)) {
             return Err(damage_error("a change of the map cannot be"));
         }
         // The first change of a key replaces a record from before the history.

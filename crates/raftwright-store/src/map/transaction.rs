@@ -1,5 +1,7 @@
 //! Transactions on the map: conditions, checks, and operations.
 
+use std::io;
+
 use bytes::Bytes;
 
 use crate::command::answer::{Answer, Done};
@@ -7,10 +9,18 @@ use crate::command::compare::{Compare, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
+use crate::files::ReadMode;
+
+use super::layers::{NEWEST, Version};
 use super::read::Budget;
 use super::record::NO_LEASE;
-use super::tree::LeafRecord;
 use super::{RECORD_BYTES, Record, RecordMeta, VersionedMap};
+
+/// Number of keys that a deletion visits before the memtable may be flushed.
+const DELETED_AT_ONCE: usize = 1024;
+
+/// A refusal, within the error of a file that cannot be read.
+type Checked<T> = io::Result<Result<T, Refusal>>;
 
 /// A transaction whose conditions were evaluated.
 struct TxnPlan<'a> {
@@ -21,58 +31,86 @@ struct TxnPlan<'a> {
 }
 
 impl VersionedMap {
-    /// Applies a transaction that was already checked.
-    pub(crate) fn apply(&mut self, txn: &Txn) -> Answer {
-        let plan = self.plan(txn);
+    /// Applies a transaction that was already checked. After an error of the files, a part of it may be applied.
+    pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<Answer> {
+        let plan = self.plan(txn)?;
         // Nothing undoes an operation, so all are checked before the first one runs.
-        if let Err(refusal) = self.check_plan(&plan, &mut 0) {
-            return Answer::Refused(refusal);
+        if let Err(refusal) = self.check_plan(&plan, &mut 0)? {
+            return Ok(Answer::Refused(refusal));
         }
-        let done = self.run(&plan, &mut Budget::of_txn(txn));
-        self.commit_changes();
-        Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done }
+        let done = self.run(&plan, &mut Budget::of_txn(txn))?;
+        self.commit_changes()?;
+        Ok(Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
     }
 
     /// Evaluates the conditions, also of inner transactions, before anything changes.
-    fn plan<'a>(&self, txn: &'a Txn) -> TxnPlan<'a> {
-        let succeeded = txn.compares.iter().all(|compare| self.condition_holds(compare));
+    fn plan<'a>(&self, txn: &'a Txn) -> io::Result<TxnPlan<'a>> {
+        let mut succeeded = true;
+        for compare in &txn.compares {
+            succeeded = succeeded && self.condition_holds(compare)?;
+        }
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let inner = |op: &'a Op| match op {
             Op::Txn(txn) => Some(self.plan(txn)),
             _ => None,
         };
-        TxnPlan { succeeded, ops, inner: ops.iter().filter_map(inner).collect() }
+        Ok(TxnPlan {
+            succeeded,
+            ops,
+            inner: ops.iter().filter_map(inner).collect::<io::Result<_>>()?,
+        })
     }
 
     /// Returns `true` if a transaction's condition holds in the current state.
-    fn condition_holds(&self, compare: &Compare) -> bool {
+    fn condition_holds(&self, compare: &Compare) -> io::Result<bool> {
         let Test::Range { test, .. } = &compare.test else {
-            return compare.test.holds(self.current.get(&compare.key));
+            let version = self.layers.get(&compare.key, NEWEST, ReadMode::Blocking)?;
+            return version
+                .map_or(Ok(compare.test.holds(None)), |it| self.holds_for(&compare.test, &it));
         };
         let keys = compare.keys();
-        let mut records = self.current_records(&keys).peekable();
-        match records.peek() {
-            None => test.holds(None),
-            Some(_) => records.all(|record| test.holds(Some(record))),
+        let mut holds = test.holds(None);
+        for version in self.layers.scan(&keys, NEWEST, ReadMode::Blocking)?.existing() {
+            holds = self.holds_for(test, &version?)?;
+            if !holds {
+                break;
+            }
         }
+        Ok(holds)
+    }
+
+    fn holds_for(&self, test: &Test, version: &Version<'_>) -> io::Result<bool> {
+        Ok(match version {
+            Version::InMemory(record) => test.holds(Some(record)),
+            _ if test.needs_value() => {
+                test.holds(Some(&self.layers.record(version, ReadMode::Blocking)?))
+            }
+            _ => test.holds(Some(&version.without_value())),
+        })
     }
 
     /// Checks that all operations are possible, and adds the bytes that they put, which are limited.
-    fn check_plan(&self, plan: &TxnPlan<'_>, bytes: &mut usize) -> Result<(), Refusal> {
+    fn check_plan(&self, plan: &TxnPlan<'_>, bytes: &mut usize) -> Checked<()> {
         for op in plan.ops {
-            match op {
-                Op::Put(key, value) => *bytes += RECORD_BYTES + key.len() + value.len(),
-                Op::Get(range) => self.check_revision(range.revision)?,
+            let added = match op {
+                Op::Put(key, value) => Ok(RECORD_BYTES + key.len() + value.len()),
+                Op::Get(range) => self.check_revision(range.revision).map(|()| 0),
                 Op::Update { key, value, lease } => {
-                    *bytes += self.check_update(key, value.as_ref(), *lease)?;
+                    self.check_update(key, value.as_ref(), *lease)?
                 }
-                Op::Delete(_) | Op::Txn(_) => {}
-            }
-            if *bytes > CHANGE_BYTES_MAX {
-                return Err(Refusal::TooLarge);
+                Op::Delete(_) | Op::Txn(_) => Ok(0),
+            };
+            match added {
+                Ok(added) if *bytes + added <= CHANGE_BYTES_MAX => *bytes += added,
+                refused => return Ok(refused.and(Err(Refusal::TooLarge))),
             }
         }
-        plan.inner.iter().try_for_each(|plan| self.check_plan(plan, bytes))
+        for inner in &plan.inner {
+            if let Err(refusal) = self.check_plan(inner, bytes)? {
+                return Ok(Err(refusal));
+            }
+        }
+        Ok(Ok(()))
     }
 
     /// Checks that an [`Op::Update`] is possible. Returns the size of its record.
@@ -81,94 +119,118 @@ impl VersionedMap {
         key: &[u8],
         value: Option<&Bytes>,
         lease: Option<u64>,
-    ) -> Result<usize, Refusal> {
-        let keeps_a_part = value.is_none() || lease.is_none();
-        let old_length = if keeps_a_part {
-            self.current.get(key).ok_or(Refusal::KeyNotFound)?.value().len()
-        } else {
-            0
-        };
-        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
-            return Err(Refusal::LeaseNotFound);
+    ) -> Checked<usize> {
+        let mut old_size = 0;
+        if value.is_none() || lease.is_none() {
+            let Some(old) = self.layers.get(key, NEWEST, ReadMode::Blocking)? else {
+                return Ok(Err(Refusal::KeyNotFound));
+            };
+            old_size = old.size() as usize;
         }
-        Ok(RECORD_BYTES + key.len() + value.map_or(old_length, Bytes::len))
+        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
+            return Ok(Err(Refusal::LeaseNotFound));
+        }
+        Ok(Ok(value.map_or(old_size, |value| RECORD_BYTES + key.len() + value.len())))
     }
 
-    fn run(&mut self, plan: &TxnPlan<'_>, budget: &mut Budget) -> Vec<Done> {
+    fn run(&mut self, plan: &TxnPlan<'_>, budget: &mut Budget) -> io::Result<Vec<Done>> {
         let mut inner = plan.inner.iter();
         let mut done = Vec::with_capacity(plan.ops.len());
         for op in plan.ops {
             done.push(match op {
                 Op::Put(key, value) => {
-                    self.put(key, Some(value), Some(NO_LEASE));
+                    self.put(key, value, NO_LEASE)?;
                     Done::Put
                 }
                 Op::Update { key, value, lease } => {
-                    self.put(key, value.as_deref(), *lease);
+                    self.update(key, value.as_deref(), *lease)?;
                     Done::Put
                 }
-                Op::Delete(keys) => Done::Deleted(self.delete(keys)),
-                Op::Get(range) => Done::Got(self.read_range(range, budget)),
+                Op::Delete(keys) => Done::Deleted(self.delete(keys)?),
+                Op::Get(range) => {
+                    Done::Got(self.layers.read_range(range, budget, ReadMode::Blocking)?)
+                }
                 Op::Txn(_) => {
                     let plan = inner.next().expect("each inner transaction has a plan");
-                    Done::Txn { succeeded: plan.succeeded, done: self.run(plan, budget) }
+                    Done::Txn { succeeded: plan.succeeded, done: self.run(plan, budget)? }
                 }
             });
         }
-        done
+        Ok(done)
     }
 
     /// Applies a transaction that is a single put within the limits. Returns the new revision.
-    pub(crate) fn apply_put(&mut self, key: &[u8], value: &[u8]) -> u64 {
-        self.put(key, Some(value), Some(NO_LEASE));
-        self.commit_changes();
-        self.revision
+    pub(crate) fn apply_put(&mut self, key: &[u8], value: &[u8]) -> io::Result<u64> {
+        self.put(key, value, NO_LEASE)?;
+        self.commit_changes()?;
+        Ok(self.revision)
     }
 
     /// Sets the value and the lease of a key. `None` keeps the present one.
-    fn put(&mut self, key: &[u8], value: Option<&[u8]>, lease: Option<u64>) {
-        let revision = self.revision + 1;
-        let change = self.history.next_id();
-        let mut new_record = None;
-        let before = self.current.put(key, |old| {
-            let (created, version) =
-                old.map_or((revision, 1), |old| (old.created, old.version + 1));
-            // The old record is probably not in the processor's cache, so it is read only if necessary.
-            let old = old.map(|old| &old.record);
-            let lease = lease.unwrap_or_else(|| old.map_or(NO_LEASE, Record::lease));
-            let value = value.unwrap_or_else(|| old.map(Record::value).unwrap_or_default());
-            let meta =
-                RecordMeta { create_revision: created, mod_revision: revision, version, lease };
-            let record = Record::new(&mut self.scratch, key, value, meta);
-            new_record = Some(record.clone());
-            LeafRecord { record, created, version, change }
-        });
-        let record = new_record.expect("the tree stores each put");
-
-        let replaced = before.as_ref().map(|old| &old.record);
-        if !self.leases.is_empty() {
-            self.leases.move_key(key, replaced.map_or(NO_LEASE, Record::lease), record.lease());
-        }
-        self.bytes += record.size();
-        self.subtract_bytes(replaced.map_or(0, Record::size));
-        self.history.push(record, before);
+    fn update(&mut self, key: &[u8], value: Option<&[u8]>, lease: Option<u64>) -> io::Result<()> {
+        let old = match (value, lease) {
+            (Some(_), Some(_)) => None,
+            (Some(_), None) => {
+                self.layers.get(key, NEWEST, ReadMode::Blocking)?.map(|old| old.without_value())
+            }
+            (None, _) => self.layers.get_record(key, NEWEST, ReadMode::Blocking)?,
+        };
+        let value = value.or(old.as_ref().map(Record::value)).unwrap_or_default();
+        self.put(key, value, lease.or(old.as_ref().map(Record::lease)).unwrap_or(NO_LEASE))
     }
 
-    /// Deletes keys. Returns their number.
-    pub(super) fn delete(&mut self, keys: &Keys) -> u64 {
-        let deleted: Vec<Record> = self.current_records(keys).cloned().collect();
-        for old in &deleted {
-            let record = Record::deleted(old.key(), self.revision + 1);
-            let before = self.current.remove(old.key());
-            self.leases.move_key(old.key(), old.lease(), NO_LEASE);
-            self.subtract_bytes(old.size());
-            self.history.push(record, before);
+    fn put(&mut self, key: &[u8], value: &[u8], lease: u64) -> io::Result<()> {
+        let revision = self.revision + 1;
+        let below = self.layers.replaced_below_active(key)?;
+        let (record, replaced) = self.layers.active.put(key, below, true, |old| {
+            let (created, version) =
+                old.map_or((revision, 1), |(created, version)| (created, version + 1));
+            let meta =
+                RecordMeta { create_revision: created, mod_revision: revision, version, lease };
+            Record::new(&mut self.scratch, key, value, meta)
+        });
+        self.count_change(&record, replaced, true);
+        Ok(())
+    }
+
+    /// Deletes keys. Returns their number. However many they are, they take bounded memory.
+    pub(super) fn delete(&mut self, keys: &Keys) -> io::Result<u64> {
+        let revision = self.revision + 1;
+        let deletion = |version: Version<'_>| {
+            (Record::deleted(version.key(), revision), version.as_replaced())
+        };
+        let mut count = 0;
+        let mut rest = Some(keys.clone());
+        while let Some(keys) = rest.take() {
+            let mut deletions = Vec::new();
+            if let Keys::One(key) = &keys {
+                deletions.extend(self.layers.get(key, NEWEST, ReadMode::Blocking)?.map(deletion));
+            } else {
+                let mut scan = self.layers.scan(&keys, NEWEST, ReadMode::Blocking)?;
+                for step in scan.by_ref().take(DELETED_AT_ONCE) {
+                    deletions.extend(step?.map(deletion));
+                }
+                rest = scan.next_key().map(|next| keys.starting_at(Bytes::copy_from_slice(next)));
+            }
+
+            count += deletions.len() as u64;
+            for (record, old) in deletions {
+                let replaced = self.layers.active.delete(record.clone(), Some(old), true);
+                self.count_change(&record, replaced, true);
+            }
+            self.limit_memory()?;
         }
-        deleted.len() as u64
+        Ok(count)
     }
 }
 
 impl Test {
+    /// Returns `true` if the test reads the value of a record.
+    #[must_use]
+    pub const fn needs_value(&self) -> bool {
+        matches!(self, Self::Value(..))
+    }
+
     /// Returns `true` if the test holds for a key with this record.
     #[must_use]
     pub fn holds(&self, record: Option<&Record>) -> bool {

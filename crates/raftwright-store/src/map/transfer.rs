@@ -2,48 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
-use bytes::Bytes;
+use raftwright_server::StateFiles;
 
 use crate::Store;
-use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys};
+use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX};
+use crate::files::{FileSet, ReadMode, Storage};
 
-use super::history::ChangeId;
+use super::flusher::Flusher;
+use super::layers::NEWEST;
 use super::record::NO_LEASE;
-use super::tree::LeafRecord;
-use super::{KeyChange, MapView, Record, RecordMeta, VersionedMap};
+use super::whole::ALL;
+use super::{Record, RecordMeta, VersionedMap};
 
 /// Highest revision from which a map continues. It leaves room for changes and restores.
 const REVISION_MAX: u64 = 1 << 60;
 
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;
-
-static ALL: Keys = Keys::From(Bytes::new());
-
-impl MapView {
-    /// Returns all changes in the history.
-    pub(super) fn changes(&self) -> impl Iterator<Item = &KeyChange> {
-        self.history.changes_between(&ALL, self.oldest, u64::MAX)
-    }
-
-    /// Returns the records that only the history keeps: replaced ones, and deletions.
-    pub fn history_records(&self) -> impl Iterator<Item = &Record> {
-        self.changes().flat_map(|KeyChange { record, before }| {
-            before.iter().chain(Some(record).filter(|record| record.is_deleted()))
-        })
-    }
-
-    /// Returns the records of the oldest revision and of all later changes, in the order of their revisions.
-    #[must_use]
-    pub fn all_records(&self) -> Vec<&Record> {
-        let records = self.records().chain(self.changes().filter_map(|it| it.before.as_ref()));
-        let mut records: Vec<_> = records.filter(|old| old.mod_revision() <= self.oldest).collect();
-        records.sort_by_cached_key(|record| record.mod_revision());
-        records.extend(self.changes().map(|change| &change.record));
-        records
-    }
-}
 
 /// Builds a store from leases, and then changes in the order of their revisions. It checks them, so that the store
 /// is one that commands could have made. The cluster time is 0.
@@ -81,6 +58,18 @@ impl MapImport {
         Ok(Self { store, compacted, oldest, quota })
     }
 
+    /// Lets the map grow beyond memory, into files in this place. Call it before the first change. All changes must then
+    /// be in the order of their revisions, also the compacted ones.
+    #[must_use]
+    pub fn with_files(mut self, place: StateFiles, storage: &Arc<Storage>) -> Self {
+        // All members that import this data give its changes the same addresses, and no other map has sequence 0.
+        let flusher = Flusher::new(storage, FileSet::default(), 0);
+        flusher.files.set_place(place);
+        self.store.map.flusher = Some(flusher);
+        self.store.storage = Arc::clone(storage);
+        self
+    }
+
     /// Adds a lease, which has `left_ms` until its end.
     ///
     /// # Errors
@@ -110,15 +99,29 @@ impl MapImport {
     fn add_record(&mut self, record: Record) -> io::Result<()> {
         let map = &mut self.store.map;
         let revision = record.mod_revision();
-        let before = map.current.get(record.key());
-        check_change(&record, before, map.revision, self.compacted)?;
+        let last = map.layers.last_change(record.key())?;
+        check_change(&record, last.filter(|last| last.version > 0), map.revision, self.compacted)?;
+        let has_files = map.flusher.is_some();
+        if has_files && revision < map.end.revision {
+            return Err(key_error(
+                ErrorKind::InvalidData,
+                &record,
+                "is not in the order of the revisions",
+            ));
+        }
 
-        let deletion = map.history.deleted.get(record.key());
-        if before.or(deletion).is_some_and(|last| last.mod_revision() == revision) {
+        if last.is_some_and(|last| last.mod_revision == revision) {
             // Nested transactions of etcd can change a key twice. The history cannot represent that.
             self.oldest = self.oldest.max(revision);
         }
-        map.copy_change(record, revision > self.oldest);
+        // Files get their records from the history, so it also takes the compacted changes then.
+        map.copy_change(record, has_files || revision > self.oldest)?;
+        if has_files && self.oldest == u64::MAX {
+            map.history_bytes = 0;
+        }
+        if map.limit_memory()? {
+            map.work_until_idle()?;
+        }
 
         if self.store.map_bytes() > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
@@ -133,14 +136,19 @@ impl MapImport {
     /// The lease of a key is missing.
     pub fn finish(mut self) -> io::Result<Store> {
         let map = &mut self.store.map;
-        let mut records = map.current.from(b"").map(|entry| &entry.record);
-        if let Some(record) =
-            records.find(|one| one.lease() != NO_LEASE && map.leases.get(one.lease()).is_none())
-        {
-            return Err(key_error(ErrorKind::InvalidData, record, "has a lease that is missing"));
+        for version in map.layers.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing() {
+            let version = version?;
+            let lease = version.meta().lease;
+            if lease != NO_LEASE && map.leases.get(lease).is_none() {
+                return Err(key_error(
+                    ErrorKind::InvalidData,
+                    &version.without_value(),
+                    "has a lease that is missing",
+                ));
+            }
         }
         // This is refused if there is nothing to compact.
-        map.compact(self.oldest.min(map.revision));
+        map.compact(self.oldest.min(map.revision))?;
         map.released_through = map.oldest;
         Ok(self.store)
     }
@@ -150,7 +158,7 @@ impl MapImport {
 /// `compacted` may be missing.
 fn check_change(
     record: &Record,
-    before: Option<&Record>,
+    before: Option<RecordMeta>,
     newest: u64,
     compacted: u64,
 ) -> io::Result<()> {
@@ -170,53 +178,50 @@ fn check_change(
 }
 
 impl VersionedMap {
-    /// Adds all changes of the next revision, or none if one of them does not fit.
-    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
+    /// Adds all changes of the next revision, or none if one of them does not fit. The inner error says why it does not.
+    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<io::Result<()>> {
         let mut changed = BTreeMap::new();
         for record in records {
-            let earlier = changed.insert(record.key(), record);
-            let before = earlier.or_else(|| self.current.get(record.key()));
-            check_change(record, before.filter(|old| !old.is_deleted()), self.revision + 1, 0)?;
+            let before = match changed.insert(record.key(), record.meta()) {
+                None => self.layers.last_change(record.key())?,
+                earlier => earlier,
+            };
+            let before = before.filter(|old| old.version > 0);
+            if let Err(error) = check_change(record, before, self.revision + 1, 0) {
+                return Ok(Err(error));
+            }
             if record.mod_revision() != self.revision + 1 {
-                let what = "is not of the next revision";
-                return Err(key_error(ErrorKind::InvalidData, record, what));
+                return Ok(Err(key_error(
+                    ErrorKind::InvalidData,
+                    record,
+                    "is not of the next revision",
+                )));
             }
         }
 
         for record in records {
             self.ensure_lease(record.lease());
-            self.copy_change(record.clone(), true);
+            self.copy_change(record.clone(), true)?;
         }
         if changed.len() < records.len() {
             // As in an import, the history cannot represent a key that changes twice.
-            self.compact(self.revision);
+            self.compact(self.revision)?;
         }
-        Ok(())
+        self.limit_memory().map(|_| Ok(()))
     }
 
     /// Adds a change that was checked.
-    pub(super) fn copy_change(&mut self, record: Record, is_history: bool) {
-        let change = if is_history { self.history.next_id() } else { ChangeId::default() };
-        let before = if record.is_deleted() {
-            self.current.remove(record.key())
-        } else {
-            self.bytes += record.size();
-            self.current.put(record.key(), |_| LeafRecord::new(record.clone(), change))
+    pub(super) fn copy_change(&mut self, record: Record, is_history: bool) -> io::Result<()> {
+        let below = self.layers.replaced_below_active(record.key())?;
+        let active = &mut self.layers.active;
+        let replaced = match record.is_deleted() {
+            true => active.delete(record.clone(), below, is_history),
+            false => active.put(record.key(), below, is_history, |_| record.clone()).1,
         };
-
-        let replaced = before.as_ref().map(|old| &old.record);
-        self.leases.move_key(
-            record.key(),
-            replaced.map_or(NO_LEASE, Record::lease),
-            record.lease(),
-        );
-        self.subtract_bytes(replaced.map_or(0, Record::size));
-
+        self.count_change(&record, replaced, is_history);
         // An import and a rewind also add records that are older than the map.
         self.revision = self.revision.max(record.mod_revision());
-        if is_history {
-            self.history.push(record, before);
-        }
+        Ok(())
     }
 
     /// Creates a lease of unknown time, unless it exists.

@@ -123,6 +123,7 @@ impl Tree {
     /// Returns the number of records with these keys.
     pub(crate) fn count(&self, keys: &Keys) -> usize {
         match keys {
+            _ if self.len == 0 => 0,
             Keys::One(key) => usize::from(self.get_leaf_record(key).is_some()),
             Keys::From(from) => self.len - self.rank(from),
             Keys::Between(from, end) => self.rank(end).saturating_sub(self.rank(from)),
@@ -287,7 +288,7 @@ fn merge_with_neighbour(branches: &mut SortedList<Branch>, small: usize) {
 }
 
 /// Iterator over records in order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Iter<'a> {
     above: Vec<std::slice::Iter<'a, Branch>>,
     leaf: std::slice::Iter<'a, LeafRecord>,

@@ -8,7 +8,7 @@ use super::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use crate::command::codec::put_piece;
 use crate::command::split_byte_string;
 use crate::retention::RevisionTimes;
-use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
+use crate::{Answer, LeaseTtl, MapImport, ReadMode, Record, Refusal, Store};
 
 /// Bytes of records that are not published yet.
 #[derive(Clone, Debug, Default)]
@@ -86,28 +86,33 @@ impl Store {
     }
 
     /// Applies a step at this cluster time and date.
-    pub(crate) fn apply_step(&mut self, step: Step, time_ms: u64, date_ms: u64) -> Answer {
+    pub(crate) fn apply_step(
+        &mut self,
+        step: Step,
+        time_ms: u64,
+        date_ms: u64,
+    ) -> io::Result<Answer> {
         let has_unknown_lease = || self.map.leases.iter().any(|(_, lease)| lease.ttl_ms == 0);
         let mut standby = match &self.standby {
             None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
             Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
-            _ => return Answer::Refused(Refusal::StaleStep),
+            _ => return Ok(Answer::Refused(Refusal::StaleStep)),
         };
         standby.time_ms = time_ms;
 
         let was_replacing = standby.reimport == Reimport::Running;
-        self.run_step(&mut standby, step, date_ms);
+        self.run_step(&mut standby, step, date_ms)?;
         if was_replacing && standby.reimport != Reimport::Running {
             // The reimport has ended, so drop the records that were staged for it.
             self.take_staged(&mut standby, 0, Bytes::new());
         }
 
         self.standby = Some(standby.clone());
-        Answer::Standby(Some(Box::new(standby)))
+        Ok(Answer::Standby(Some(Box::new(standby))))
     }
 
     /// Carries out a step that the state allows.
-    fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) {
+    fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) -> io::Result<()> {
         match step {
             Step::Begin => {}
             Step::Seen { revision, date_ms } => standby.record_source_revision(revision, date_ms),
@@ -119,13 +124,13 @@ impl Store {
             }
             Step::Publish { after, bytes } => {
                 let staged = self.take_staged(standby, after, bytes);
-                self.publish(standby, staged);
+                self.publish(standby, staged)?;
             }
             Step::Import { after, source, compacted, bytes } => {
                 let staged = self.take_staged(standby, after, bytes);
-                self.import(standby, staged, source, compacted);
+                self.import(standby, staged, source, compacted)?;
             }
-            Step::Compact(revision) => _ = self.compact(revision),
+            Step::Compact(revision) => _ = self.compact(revision)?,
             Step::Leases { ttls_ms, .. } => {
                 for LeaseTtl { id, ttl_ms } in ttls_ms {
                     self.map.copy_lease(id, ttl_ms);
@@ -153,6 +158,7 @@ impl Store {
                 standby.reimport = Reimport::Requested { date_ms };
             }
         }
+        Ok(())
     }
 
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
@@ -172,33 +178,46 @@ impl Store {
     }
 
     /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
-    fn publish(&mut self, standby: &mut Standby, staged: Staged) {
-        let copied = self.copy_new_revisions(staged);
+    fn publish(&mut self, standby: &mut Standby, staged: Staged) -> io::Result<()> {
+        let copied = self.copy_new_revisions(staged)?;
         standby.record_copied_revision(self.revision());
         if let Err(error) = copied {
             standby.diverge(error.to_string());
         }
+        Ok(())
     }
 
-    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
-    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<()> {
+    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already. The inner error is the
+    /// same on all members; the outer one is of this member's files.
+    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<io::Result<()>> {
         let known = self.revision();
         let mut records = Vec::new();
-        staged.visit(|record| {
+        let decoded = staged.visit(|record| {
             if record.mod_revision() > known {
                 records.push(record);
             }
             Ok(())
-        })?;
-        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
-            self.map.copy_revision(revision)?;
+        });
+        if decoded.is_err() {
+            return Ok(decoded);
         }
-        Ok(())
+        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
+            if let Err(error) = self.map.copy_revision(revision)? {
+                return Ok(Err(error));
+            }
+        }
+        Ok(Ok(()))
     }
 
     /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
     /// keep their effect: the snapshot counts if it can be a later state of the map.
-    fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
+    fn import(
+        &mut self,
+        standby: &mut Standby,
+        staged: Staged,
+        source: u64,
+        compacted: u64,
+    ) -> io::Result<()> {
         let replaces = standby.reimport == Reimport::Running;
         // The permission is for one attempt, even if that fails.
         standby.reimport = Reimport::No;
@@ -207,7 +226,7 @@ impl Store {
             Ok(new) => new,
             Err(error) => {
                 standby.problem = format!("in its snapshot, {error}");
-                return;
+                return Ok(());
             }
         };
         standby.problem.clear();
@@ -221,16 +240,20 @@ impl Store {
             self.revision_times = RevisionTimes::default();
         } else if new.revision() < self.revision() {
             // The snapshot is stale: another leader has copied newer revisions meanwhile.
-            return;
-        } else if !self.is_continued_by(&new) {
+            return Ok(());
+        } else if !self.is_continued_by(&new)? {
             standby.diverge("the source has an older state of some key; it was restored".into());
-            return;
+            return Ok(());
         } else if new.revision() == self.revision() {
             // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
-            return;
+            return Ok(());
         }
-        self.map = new.map;
+        let old = mem::replace(&mut self.map, new.map);
+        if let Some(place) = old.place() {
+            self.map.use_files(place, &self.storage, self.index.0 + 1);
+        }
         standby.record_copied_revision(self.revision());
+        Ok(())
     }
 
     /// Builds the map of a snapshot.
@@ -246,11 +269,16 @@ impl Store {
     }
 
     /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
-    fn is_continued_by(&self, newer: &Self) -> bool {
+    fn is_continued_by(&self, newer: &Self) -> io::Result<bool> {
         let own = self.newest_view();
-        let newer = newer.map_view();
-        let mut unchanged =
-            newer.records().filter(|record| record.mod_revision() <= own.revision());
-        unchanged.all(|record| own.get(record.key()) == Some(record))
+        for record in newer.map_view().records() {
+            let record = record?;
+            let own_record =
+                || own.get(record.key(), ReadMode::Streaming).map_err(io::Error::other);
+            if record.mod_revision() <= own.revision() && own_record()?.as_ref() != Some(&record) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }

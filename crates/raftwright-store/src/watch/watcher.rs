@@ -169,7 +169,8 @@ impl RecentChanges {
         self.bytes = 0;
     }
 
-    /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.
+    /// Returns the first batch of events after a revision, or `None` if only the store has them: the recent changes begin
+    /// later, or lack a replaced record that the watcher wants.
     #[must_use]
     pub fn read(
         &self,
@@ -181,7 +182,10 @@ impl RecentChanges {
             return None;
         }
         let first = self.changes.partition_point(|change| change.revision() <= after);
-        Some(selection.events(self.changes.range(first..), self.through, batch_bytes))
+        let batch = selection.events(self.changes.range(first..), self.through, batch_bytes);
+        let lacks_before =
+            |event: &KeyChange| event.lacks_before() && event.revision() > selection.compacted;
+        (!selection.has_previous || !batch.0.iter().any(lacks_before)).then_some(batch)
     }
 }
 

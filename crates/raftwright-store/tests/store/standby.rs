@@ -246,7 +246,8 @@ fn a_key_that_changes_twice_in_a_revision_ends_the_history() {
         again.restore(&mut &*saved(&store)).expect("a valid snapshot");
         for store in [store, again] {
             assert_eq!((store.oldest_revision(), store.revision()), (3, 4));
-            assert_eq!(store.read_view(0).get(b"a").map(Record::version), version);
+            let record = store.read_view(0).get(b"a", raftwright_store::ReadMode::Fast).unwrap();
+            assert_eq!(record.as_ref().map(Record::version), version);
         }
     }
 }

@@ -3,6 +3,7 @@
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 pub mod chance;
+pub mod member;
 pub mod reference_model;
 
 use std::io;

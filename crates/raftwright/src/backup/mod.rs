@@ -19,10 +19,13 @@ mod recover;
 mod restore;
 mod save;
 
+use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, has_old_layout, member_dir};
+use raftwright_log::{RealDisk, StateFiles};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Halt, Machine, Revisions};
@@ -97,8 +100,23 @@ impl Builder {
         state: impl DynStateMachine + 'static,
         initial: Membership,
     ) -> Machine {
-        Machine::new(Box::new(state), Index(u64::MAX), initial)
-            .with_newest_format(newest_format(self.commands_version))
+        let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial)
+            .with_newest_format(newest_format(self.commands_version));
+        if let Ok(scratch) = self.scratch_files() {
+            machine.set_files(scratch);
+        }
+        machine
+    }
+
+    /// Returns a place for the [files](crate::state_machine::FileStorage) of a state that is built for
+    /// [`Self::import`]. It is on the volume of the data directory, and nothing stays there.
+    ///
+    /// # Errors
+    /// No directory on the way to the data directory can be opened.
+    pub fn scratch_files(&self) -> io::Result<StateFiles> {
+        let dir = std::path::absolute(&self.dir)?;
+        let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);
+        Ok(StateFiles::scratch(Arc::new(RealDisk::open(existing)?)))
     }
 }
 

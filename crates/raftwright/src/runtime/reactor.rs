@@ -22,7 +22,6 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
-use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
@@ -42,6 +41,7 @@ use crate::runtime::sockets::Sockets;
 use crate::security::policy::DeniedMember;
 use crate::workers::helper::HelperJob;
 use crate::workers::output::OutputThread;
+use crate::workers::snapshots::SnapshotThreads;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
 use crate::{Failure, Leadership, Membership};
@@ -54,7 +54,7 @@ const TURNS_MAX: u32 = 32;
 pub(crate) struct Workers {
     pub(crate) wal: Wal,
     pub(crate) helper: Worker<HelperJob>,
-    pub(crate) snapshots: Worker<SnapshotJob>,
+    pub(crate) snapshots: SnapshotThreads,
     pub(crate) spares: SpareMaker,
 }
 

@@ -22,9 +22,10 @@ use crate::notice;
 use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::reactor::{Reactor, Workers};
+use crate::workers::helper;
 use crate::workers::output::{Lines, OutputThread};
+use crate::workers::snapshots::SnapshotThreads;
 use crate::workers::wal::Wal;
-use crate::workers::{helper, snapshots};
 use crate::{Failure, FailureClass};
 
 /// Pause between two attempts to open the log on a full disk.
@@ -311,7 +312,7 @@ fn create_member(
     let disk = Arc::clone(dir.disk());
     let helper = helper::start(log.reader, log.spares, disk, context.sender.clone())
         .map_err(Failure::cannot("start a thread"))?;
-    let snapshots = snapshots::start(log.snapshots, context.sender.clone())
+    let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;
     Ok((member, Workers { wal, helper, snapshots, spares }))
 }

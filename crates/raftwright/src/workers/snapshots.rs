@@ -1,6 +1,6 @@
-//! The snapshot thread, which works on snapshot files. They may be large, so segments and old
-//! entries are left to the helper thread and never wait behind them. Where processors are scarce,
-//! this thread gives way to those that serve.
+//! The threads that work on snapshots and on the files of the state machine. Those may be large, so segments and old
+//! entries are left to the helper thread and never wait behind them. Where processors are scarce, these threads give way
+//! to those that serve.
 
 use std::io;
 
@@ -11,17 +11,47 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::event::ReactorEvent;
 use crate::workers::worker::Worker;
 
-/// Niceness of the thread. It gets a quarter of the processor time that another busy thread gets.
+/// Niceness of the threads. Each gets a quarter of the processor time that another busy thread gets.
 const NICE: i32 = 6;
 
-/// Starts the thread that works on snapshot files.
-pub(crate) fn start(
+/// The threads for snapshot jobs. A checkpoint frees memory and log, so it waits neither for a hash nor for a merge.
+#[derive(Debug)]
+pub(crate) struct SnapshotThreads {
+    snapshots: Worker<SnapshotJob>,
+    hashes: Worker<SnapshotJob>,
+    merges: Worker<SnapshotJob>,
+}
+
+impl SnapshotThreads {
+    pub(crate) fn start(
+        snapshots: &Snapshots,
+        answers: &UnboundedSender<ReactorEvent>,
+    ) -> io::Result<Self> {
+        let start = |name| start_thread(name, snapshots.clone(), answers.clone());
+        Ok(Self {
+            snapshots: start("raft-snapshot")?,
+            hashes: start("raft-hash")?,
+            merges: start("raft-merge")?,
+        })
+    }
+
+    pub(crate) fn submit(&self, job: SnapshotJob) {
+        match job {
+            SnapshotJob::Hash(_) => self.hashes.submit(job),
+            SnapshotJob::Maintain(_) => self.merges.submit(job),
+            _ => self.snapshots.submit(job),
+        }
+    }
+}
+
+fn start_thread(
+    name: &str,
     snapshots: Snapshots,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<SnapshotJob>> {
     let mut worker = SnapshotWorker::new(snapshots);
     let mut is_first = true;
-    Worker::start("raft-snapshot", answers, move |job, _| {
+    Worker::start(name, answers, move |job, _| {
         if std::mem::take(&mut is_first) {
             // Applies to this thread only. Where it is not allowed, the thread keeps its normal
             // priority.

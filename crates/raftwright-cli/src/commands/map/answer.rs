@@ -36,6 +36,7 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
         Refusal::Fenced => {
             (Exit::Refused, "nothing was changed; see raft fence -h, and raft take-over -h")
         }
+        Refusal::Unreadable => (Exit::Damaged, "ask another member, and see the log of this one"),
         _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
     };
     Problem::new(exit, refusal.to_string()).hint(hint)

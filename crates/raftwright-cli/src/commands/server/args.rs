@@ -156,9 +156,15 @@ pub(crate) struct ServerOptions {
     #[arg(long, env = "RAFT_TEXT_LOG_MAX", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
     /// Maximum size of keys and values with their history; near it the oldest history goes, and then puts are
-    /// refused [default: a third of the memory, at most 4GiB]
+    /// refused [default: a third of the smallest voter's volume]
     #[arg(long, env = "RAFT_QUOTA", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
+    /// Memory for keys and values that are read from the disk [default: a fifth of the memory]
+    #[arg(long, env = "RAFT_CACHE", value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) cache: Option<u64>,
+    /// Compress the values in new files with lz4. It saves disk space, and costs processor time
+    #[arg(long, env = "RAFT_COMPRESS", value_parser = parse_boolean_variable)]
+    pub(crate) compress: bool,
     /// History of keys to keep: a duration such as 30m, a number of revisions, or manual for all until a client
     /// compacts it [default: an hour, and the last 100000 revisions]
     #[arg(long, env = "RAFT_HISTORY", value_name = "POLICY", value_parser = retention)]

@@ -103,7 +103,7 @@ fn restorable_fact(revisions: Option<&RangeInclusive<u64>>) -> (&'static str, St
 
 fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<(), Problem> {
     let Imported { store, users, file, .. } = imported;
-    let keys = store.map_view().records().count();
+    let keys = store.key_count();
     let leases = store.lease_count();
     let revision = store.revision();
     let oldest = store.oldest_revision();

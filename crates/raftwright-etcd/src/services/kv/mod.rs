@@ -99,7 +99,7 @@ impl KvService<'_> {
                     request again";
         let (_, all) =
             self.find(&before).await.map_err(|_| Status::refusal(Code::Internal, text))?;
-        message.shared_at = Some(revision);
+        message.shared_at = all.shared_at.map(|_| revision);
         Ok(message.with_records(PREV_KVS, all.records))
     }
 

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use raftwright_protocol::Consistency;
-use raftwright_store::{Found, Keys, Only, Range, Record};
+use raftwright_store::{Found, Only, Range, Record};
 use tokio::task::spawn_blocking;
 
 use crate::message::{Kind, Message, Records};
@@ -30,6 +30,8 @@ pub(crate) struct Selected {
     /// Number of keys in the range, whatever the limit and the filters.
     pub(super) count: u64,
     pub(super) more: bool,
+    /// See [`Message::shared_at`].
+    pub(super) shared_at: Option<u64>,
 }
 
 pub(super) fn has_filters(request: &RangeRequest) -> bool {
@@ -121,14 +123,16 @@ impl Selected {
             }
             records.shrink_to_fit();
         }
-        Self { records: Records::new(records, !request.keys_only), count, more }
+        Self { records: Records::new(records, !request.keys_only), count, more, shared_at: None }
     }
 
     pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> Message {
         let count = self.count.cast_signed();
         let more = self.more;
         let fields = RangeResponse { header, kvs: Vec::new(), more, count };
-        Message::of(&fields).with_records(KVS, self.records)
+        let mut message = Message::of(&fields).with_records(KVS, self.records);
+        message.shared_at = self.shared_at;
+        message
     }
 }
 
@@ -136,7 +140,6 @@ impl KvService<'_> {
     pub(super) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
         let (revision, selected) = self.find(&request).await?;
         let mut message = selected.into_message(self.etcd.header(revision).await?);
-        message.shared_at = Some(revision);
         message.kind = Kind::Read;
         Ok(message)
     }
@@ -157,34 +160,24 @@ impl KvService<'_> {
         request: &RangeRequest,
         range: &Range,
     ) -> Result<Selected, Status> {
-        let limit = match range.only {
-            Only::Count => 0,
-            _ if range.limit == 0 => usize::MAX,
-            _ => usize::try_from(range.limit).unwrap_or(usize::MAX),
-        };
-        // Only the tree of the newest revision counts its keys.
-        let is_counted =
-            [0, view.revision()].contains(&range.revision) && !matches!(range.keys, Keys::One(_));
-
         let mut records = Records::new(Vec::new(), !request.keys_only);
-        let mut seen = 0;
-        let visit = |record: &Record| {
-            seen += 1;
-            if seen > limit {
-                // Past the limit, the scan goes on only to count.
-                return (!is_counted).then_some(0);
-            }
+        let keep = |record| {
             records.push(record);
             Some(FOUND_BYTES)
         };
-        view.scan(&range.keys, range.revision, visit).await?;
+        let has_all = range.only != Only::Count && view.scan(range, keep).await?;
+        let found = records.list().len() as u64;
+        let count = if has_all { found } else { view.count(&range.keys, range.revision).await? };
+        let more = count > found && range.only != Only::Count;
 
-        let more = seen > limit && range.only != Only::Count;
-        let count = if is_counted { view.count(&range.keys)? } else { seen } as u64;
+        let shared_at = view.shared_at();
         if !needs_selection(request) {
-            return Ok(Selected { records, count, more });
+            return Ok(Selected { records, count, more, shared_at });
         }
-        Box::pin(self.sort(request, Found { records: records.into_list(), count, more })).await
+        let sorted =
+            Box::pin(self.sort(request, Found { records: records.into_list(), count, more }))
+                .await?;
+        Ok(Selected { shared_at, ..sorted })
     }
 
     async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {

@@ -54,13 +54,12 @@ impl KvService<'_> {
     /// Returns all messages of the stream, with their gRPC frames.
     pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
-        let (revision, Selected { records, count, more }) = self.find(&request).await?;
+        let (revision, Selected { records, count, more, shared_at }) = self.find(&request).await?;
         let _moved = self.etcd.charge(records.list().len() * FOUND_BYTES)?;
 
         let mut rest = records.into_list().into_iter();
         let mut all = Message::default();
         let mut batch_size = FIRST_RECORDS;
-        all.shared_at = Some(revision);
         all.kind = Kind::Read;
         loop {
             let mut records = Records::new(Vec::new(), !request.keys_only);
@@ -68,10 +67,10 @@ impl KvService<'_> {
                 && records.bytes() < MESSAGE_BYTES_MAX
                 && let Some(record) = rest.next()
             {
-                records.push(&record);
+                records.push(record);
             }
             if rest.as_slice().is_empty() {
-                let last = Selected { records, count, more }
+                let last = Selected { records, count, more, shared_at }
                     .into_message(self.etcd.header(revision).await?);
                 all.append(last.into_field(RANGE_RESPONSE).into_frame());
                 return Ok(all);
@@ -79,7 +78,7 @@ impl KvService<'_> {
 
             self.etcd.throttle(batch_size * RECORD_WORK).await;
             batch_size = next_count(batch_size, records.bytes());
-            let message = Selected { records, count: 0, more: false }.into_message(None);
+            let message = Selected { records, count: 0, more: false, shared_at }.into_message(None);
             all.append(message.into_field(RANGE_RESPONSE).into_frame());
         }
     }

@@ -1,7 +1,7 @@
 //! Transactions that cannot change anything. They are answered from a view, without a log entry.
 
 use raftwright_protocol::Consistency;
-use raftwright_store::{Compare, Record, Test, Txn, permits_txn};
+use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
 
 use crate::message::{Kind, Message};
 use crate::messages::request_op::Request;
@@ -42,11 +42,12 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
         test => test,
     };
     let mut holds = test.holds(None);
-    let visit = |record: &Record| {
-        holds = test.holds(Some(record));
+    let visit = |record: Record| {
+        holds = test.holds(Some(&record));
         holds.then_some(0)
     };
-    view.scan(&compare.keys(), 0, visit).await.map(|()| holds)
+    let only = if test.needs_value() { Only::All } else { Only::Keys };
+    view.scan(&Range { only, ..Range::of(compare.keys()) }, visit).await.map(|_| holds)
 }
 
 impl KvService<'_> {
@@ -69,7 +70,7 @@ impl KvService<'_> {
 
         let header = self.etcd.header(view.revision()).await?;
         let mut message = self.run_in_view(&mut view, request, header).await?;
-        message.shared_at = Some(view.revision());
+        message.shared_at = view.shared_at();
         message.kind = Kind::Read;
         Ok(message)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Op, Range, Record, Refusal, Store, Test, Txn,
+    Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -196,17 +196,20 @@ impl Queues<'_> {
         changes: &mut watch::Receiver<u64>,
         kvs: &[KeyValue],
     ) -> Result<(), Status> {
-        let is_same = |store: &Store| {
-            kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
-        };
-        while self.etcd.read_own(is_same).await? {
+        loop {
+            let view = Arc::new(self.etcd.read_own(Store::newest_view).await?);
+            for kv in kvs {
+                let key = kv.key.clone();
+                let record =
+                    self.etcd.read_view(&view, move |map, mode| map.get(&key, mode)).await?;
+                if record
+                    .is_none_or(|record| record.mod_revision() != kv.mod_revision.cast_unsigned())
+                {
+                    return Ok(());
+                }
+            }
+            drop(view);
             changes.changed().await.map_err(|_| Status::timed_out())?;
         }
-        Ok(())
     }
-}
-
-/// Returns the revision that last changed a key; 0 if it does not exist.
-fn modified_at(store: &Store, key: &Bytes) -> u64 {
-    store.newest_view().get(key).map_or(0, Record::mod_revision)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::Consistency;
-use raftwright_store::{Command, Keys, Record, Store, StoreStatus};
+use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::timeout;
 
 use crate::message::Message;
@@ -48,7 +48,7 @@ impl MaintenanceService<'_> {
         Ok(match method {
             Method::Alarm => encode(&self.alarm(decode(request)?).await?),
             Method::Status => encode(&self.status(decode(request)?).await?),
-            // Memory is never fragmented in a way that needs this. In etcd, too, the response is empty.
+            // Space comes back by itself. In etcd, too, the response is empty.
             Method::Defragment => {
                 let DefragmentRequest {} = decode(request)?;
                 encode(&DefragmentResponse { header: None })
@@ -189,11 +189,11 @@ impl MaintenanceService<'_> {
 
         // JSON would leave out a hash of 0, which etcd does not have for an empty store.
         let mut hash = 1;
-        let add = |record: &Record| {
+        let add = |record: Record| {
             hash = crc32c::crc32c_append(hash, record.as_bytes());
             Some(0)
         };
-        view.scan(&Keys::prefix(""), revision, add).await?;
+        view.scan(&Range { revision, ..Range::of(Keys::prefix("")) }, add).await?;
 
         let newest = view.revision();
         let compacted = view.compacted();

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
-use raftwright_store::Store;
 use raftwright_store::watcher::compacted_revision;
+use raftwright_store::{Refusal, Store};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -74,7 +74,12 @@ impl MaintenanceService<'_> {
         }
         // The client may have gone; then the rest is not sent.
         let send = move || send(&Export::new(&map, compacted, &users), header, responses);
-        spawn_blocking(send).await.ok().and_then(Result::ok).ok_or_else(|| {
+        let sent =
+            spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
+        sent.map_err(|error| {
+            if error.kind() != io::ErrorKind::BrokenPipe {
+                return Refusal::Unreadable.into();
+            }
             let text =
                 "the snapshot is incomplete, because it was not read for a minute; take another";
             Status::refusal(Code::Unavailable, text)

@@ -19,7 +19,7 @@ use raftwright_protocol::Consistency;
 use raftwright_store::watcher::{
     Cursor, EventBatch, Selection, allows_progress, compacted_revision,
 };
-use raftwright_store::{KeyChange, Keys, Record, Refusal, Store};
+use raftwright_store::{KeyChange, Keys, ReadError, ReadView, Record, Refusal, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::log_refusal;
@@ -481,17 +481,23 @@ enum HistoryRead {
 
 /// Reads the events after a revision from the store, for a watcher that is too far behind for the feed.
 async fn read_store(etcd: &Etcd, selection: &Selection, after: u64) -> Result<HistoryRead, Status> {
-    let read = |store: &Store| {
-        (store.changes(&selection.keys, after, EVENT_BYTES as u64), compacted_revision(store))
-    };
+    let read = |store: &Store| (store.changes_view(after), compacted_revision(store));
     // The caller checks the permission, as for events from the feed.
-    let (changes, compacted) = etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
-    match changes {
+    let (view, compacted) = etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
+    let Ok(view) = view.map(Arc::new) else { return Ok(HistoryRead::Compacted(compacted)) };
+
+    let Selection { keys, has_previous, .. } = selection.clone();
+    let read = move |map: &ReadView, mode| {
+        map.changes(&keys, after, EVENT_BYTES as u64, has_previous, mode)
+    };
+    match etcd.read_view(&view, read).await {
         Ok((changes, through)) => {
             Ok(HistoryRead::Events(selection.events(&changes, through, EVENT_BYTES)))
         }
-        Err(Refusal::Compacted { .. }) => Ok(HistoryRead::Compacted(compacted)),
-        Err(refusal) => Err(refusal.into()),
+        Err(ReadError::Refused(Refusal::Compacted { oldest })) => {
+            Ok(HistoryRead::Compacted(compacted.max(oldest + 1)))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

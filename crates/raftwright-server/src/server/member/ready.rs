@@ -32,6 +32,8 @@ impl Member {
             log_reads,
             frozen,
             to_hash,
+            file_jobs,
+            damage,
             pruned,
             replaced,
             discarded,
@@ -73,7 +75,11 @@ impl Member {
             discarded.take().map(SnapshotJob::Discard),
             to_hash.take().map(SnapshotJob::Hash),
         ];
-        self.actions.extend(jobs.into_iter().flatten().map(Action::Snapshot));
+        self.actions
+            .extend(jobs.into_iter().flatten().chain(file_jobs.drain(..)).map(Action::Snapshot));
+        if let Some(what) = damage.take() {
+            self.report_damaged_file(&what);
+        }
         if let Some(answer) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
@@ -244,6 +250,15 @@ impl Member {
     }
 
     /// Reports that this member's log or state differs from that of other members.
+    fn report_damaged_file(&mut self, what: &str) {
+        let text = format!(
+            "{what}; reads of that data fail here. If the other members are a majority, this one fetches it from \
+             them; if not, restore a backup"
+        );
+        self.actions.push(Action::RecordEvent("damage", text.clone()));
+        self.actions.push(Action::Log(Notice::Warning(text)));
+    }
+
     fn report_divergence(&mut self, divergence: Divergence) {
         let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
         let remedy = Remedy::replace(&self.me.id.to_string(), &self.me.address, &leader);
@@ -256,6 +271,9 @@ impl Member {
             Divergence::Undecided(at) => Notice::Warning(format!(
                 "the members have different states at index {at}, and no state has a majority"
             )),
+            Divergence::Damage(_) => Notice::Warning(
+                "this member stops serving until the leader has sent it a snapshot in place of the damaged file".into(),
+            ),
         };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
         self.actions.push(Action::Log(notice));

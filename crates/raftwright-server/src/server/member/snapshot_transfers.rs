@@ -232,6 +232,9 @@ impl Member {
         {
             self.drop_transfer(now, *peer);
         }
+        if self.transfers.from.is_some() {
+            self.replica.note_incoming_snapshot(now);
+        }
         self.report_snapshot_work(now);
         self.send_snapshots(now);
     }
@@ -348,7 +351,14 @@ impl Member {
                 if let Err(what) = &result {
                     self.actions.push(Action::Log(Notice::NoSpace { what: what.clone() }));
                 }
+                self.space.request_check(&mut self.actions);
                 self.replica.handle_snapshot_written(now, result);
+            }
+            SnapshotDone::Maintained { has_failed } => {
+                self.replica.handle_files_maintained(now, has_failed);
+            }
+            SnapshotDone::Scrubbed { has_more } => {
+                self.replica.handle_files_scrubbed(now, has_more)
             }
             SnapshotDone::Hashed(hash) => self.replica.handle_state_hashed(now, hash),
             SnapshotDone::Opened { peer, transfer, info } => {
@@ -467,7 +477,8 @@ impl Member {
         if let Some(before) = before.filter(|before| *before != connection) {
             self.drop_connection(now, before);
         }
-        self.actions.push(Action::Snapshot(SnapshotJob::Begin { transfer, info }));
+        let keeps_files = self.replica.trusts_own_files();
+        self.actions.push(Action::Snapshot(SnapshotJob::Begin { transfer, info, keeps_files }));
     }
 
     /// Handles a piece of the leader's snapshot, and passes it on to be written.

@@ -325,7 +325,7 @@ fn receiver() -> (Data, Fixture) {
     let data = Data::of_cluster(9);
     let (mut fixture, mut worker) = (data.fixture(), SnapshotWorker::new(data.snapshots.clone()));
     let mut run = |job| worker.run(job).expect("a sound disk");
-    run(SnapshotJob::Begin { transfer: 1, info });
+    run(SnapshotJob::Begin { transfer: 1, info, keeps_files: true });
     run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
     let came = run(SnapshotJob::Finish(Box::new(fixture.replica.machine().fresh())));
     let Some(SnapshotDone::Came(Ok(machine))) = came else { panic!("{came:?}") };

@@ -125,7 +125,7 @@ fn machine() -> Machine {
         .expect("a snapshot that was requested");
     assert_eq!(at, NINTH);
     let mut machine = fixture.replica.machine().fresh();
-    machine.restore(at, &own, &mut &state[..]).expect("a valid snapshot");
+    machine.restore(at, &own, &mut &state[..], Vec::new()).expect("a valid snapshot");
     machine
 }
 

@@ -1,0 +1,46 @@
+//! The quota of a server without `--quota`, once its keys are on disk.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raftwright::{Membership, Node, block_on};
+use raftwright_store::{Storage, Store};
+
+use crate::errors::Problem;
+use crate::host::machine::spawn_thread;
+
+/// Name under which a member publishes the size of its volume, in bytes.
+pub(super) const MEMBER_DISK_BYTES: &str = "disk_bytes";
+
+/// Divisor of a volume that the keys and their history may take. Their files take up to twice as much, and the log and the
+/// cleaning need room beside them.
+const DISK_SHARE: u64 = 3;
+
+/// Returns the size of the volume that has this directory, or will have it.
+pub(crate) fn volume_bytes(dir: &Path) -> Option<u64> {
+    let dir = std::path::absolute(dir).ok()?;
+    let stat = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|bytes| *bytes > 0)
+}
+
+/// Returns the quota for a volume of this size.
+pub(crate) const fn quota_for_volume(bytes: u64) -> u64 {
+    bytes / DISK_SHARE
+}
+
+/// Keeps the quota at that of the smallest voter's volume, because each voter must be able to store all keys.
+pub(super) fn follow_smallest_disk(
+    node: &Node<Store>,
+    storage: Arc<Storage>,
+    own_bytes: u64,
+) -> Result<(), Problem> {
+    let mut changes = node.membership();
+    spawn_thread("quota", move || {
+        while let Some(Membership { members, .. }) = block_on(changes.next()) {
+            let voters = members.iter().filter(|member| member.voter);
+            let sizes =
+                voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
+            storage.set_quota(quota_for_volume(sizes.min().unwrap_or(own_bytes)));
+        }
+    })
+}

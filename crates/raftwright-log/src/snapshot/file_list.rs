@@ -1,0 +1,161 @@
+//! The list of the state files in a snapshot, and the choice of those that a receiver need not fetch.
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::state_file::{StateFile, StateFileId};
+
+/// A state file as a snapshot lists it.
+#[derive(Clone, Debug)]
+pub struct ListedFile {
+    /// The file.
+    pub file: Arc<StateFile>,
+    /// Positions for which the file is used, if it has the records of a sequence.
+    pub span: Option<Span>,
+    /// Bytes of the state machine that describe the file, such as the offset and checksum of its root.
+    pub label: Bytes,
+}
+
+/// Positions in a sequence of records that is the same on all members, and only grows.
+///
+/// A member may leave out the records that its state no longer needs, and must not need them again later. So the files
+/// of an older state can serve a newer one. A member that receives a snapshot therefore fetches no file whose span its own
+/// files cover. It lists its own instead, with their spans cut to fit, so a file may have records beyond its span.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// Number of the sequence. The state machine must use a new one when positions get another meaning.
+    pub sequence: u64,
+    /// First position.
+    pub start: u128,
+    /// Position after the last one.
+    pub end: u128,
+}
+
+/// A row of the list: `name u64 | bytes u64 | checksum u32 | has a span u32 | sequence u64 | start u128 | end u128 |
+/// length of the label u32 | label`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct FileRow {
+    pub(super) id: StateFileId,
+    pub(super) span: Option<Span>,
+    pub(super) label: Bytes,
+}
+
+impl FileRow {
+    pub(super) fn of(listed: &ListedFile) -> Self {
+        Self { id: listed.file.id, span: listed.span, label: listed.label.clone() }
+    }
+
+    pub(super) fn encode(&self, to: &mut Vec<u8>) {
+        let span = self.span.unwrap_or(Span { sequence: 0, start: 0, end: 0 });
+        to.put_u64_le(self.id.name);
+        to.put_u64_le(self.id.bytes);
+        to.put_u32_le(self.id.checksum);
+        to.put_u32_le(self.span.is_some().into());
+        to.put_u64_le(span.sequence);
+        to.put_u128_le(span.start);
+        to.put_u128_le(span.end);
+        to.put_u32_le(self.label.len() as u32);
+        to.put_slice(&self.label);
+    }
+
+    /// Decodes all rows of a list. Returns `None` if it is malformed.
+    pub(super) fn decode_all(mut list: Bytes) -> Option<Vec<Self>> {
+        let mut rows = Vec::new();
+        while list.has_remaining() {
+            rows.push(Self::decode(&mut list)?);
+        }
+        Some(rows)
+    }
+
+    fn decode(from: &mut Bytes) -> Option<Self> {
+        let id = StateFileId {
+            name: from.try_get_u64_le().ok()?,
+            bytes: from.try_get_u64_le().ok()?,
+            checksum: from.try_get_u32_le().ok()?,
+        };
+        let has_span = from.try_get_u32_le().ok()? != 0;
+        let span = Span {
+            sequence: from.try_get_u64_le().ok()?,
+            start: from.try_get_u128_le().ok()?,
+            end: from.try_get_u128_le().ok()?,
+        };
+        let length = from.try_get_u32_le().ok()? as usize;
+        let label = (length <= from.len()).then(|| from.split_to(length))?;
+        let is_valid = id.bytes > 0 && (!has_span || span.start < span.end);
+        is_valid.then_some(Self { id, span: has_span.then_some(span), label })
+    }
+}
+
+/// Returns the list of an offered snapshot, with the receiver's own files in place of those that they cover. The spans of
+/// each list are in order, and do not overlap.
+pub(super) fn substitute_own_files(offered: &[FileRow], own: &[FileRow]) -> Vec<FileRow> {
+    let own: Vec<(Span, &FileRow)> = own.iter().filter_map(|row| Some((row.span?, row))).collect();
+    let mut rows: Vec<FileRow> = Vec::new();
+    for row in offered {
+        let Some(pieces) = row.span.and_then(|span| cover(span, &own)) else {
+            rows.push(row.clone());
+            continue;
+        };
+        for piece in pieces {
+            match rows.last_mut().filter(|last| last.id == piece.id).and_then(|it| it.span.as_mut())
+            {
+                // One own file covers several offered ones.
+                Some(last) => last.end = piece.span.map_or(last.end, |span| span.end),
+                None => rows.push(piece),
+            }
+        }
+    }
+    rows
+}
+
+/// Returns the own files that cover a span, cut to it; `None` if they leave a gap.
+fn cover(wanted: Span, own: &[(Span, &FileRow)]) -> Option<Vec<FileRow>> {
+    let first = own.partition_point(|(span, _)| span.end <= wanted.start);
+    let mut pieces = Vec::new();
+    let mut start = wanted.start;
+    for (span, row) in &own[first..] {
+        if span.sequence != wanted.sequence || !(span.start..span.end).contains(&start) {
+            return None;
+        }
+        let end = span.end.min(wanted.end);
+        pieces.push(FileRow { span: Some(Span { start, end, ..wanted }), ..FileRow::clone(row) });
+        if end == wanted.end {
+            return Some(pieces);
+        }
+        start = end;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns rows from their names and spans.
+    fn rows(sequence: u64, files: &[(u64, u128, u128)]) -> Vec<FileRow> {
+        let row = |&(name, start, end): &(u64, u128, u128)| FileRow {
+            id: StateFileId { name, bytes: 1, checksum: 0 },
+            span: (start < end).then_some(Span { sequence, start, end }),
+            label: Bytes::new(),
+        };
+        files.iter().map(row).collect()
+    }
+
+    #[test]
+    fn own_files_replace_those_that_they_cover() {
+        let offered = rows(0, &[(1, 0, 10), (2, 10, 20), (3, 20, 30), (4, 0, 0)]);
+        let own = rows(0, &[(7, 0, 15), (8, 15, 25), (9, 0, 0)]);
+        let expected = rows(0, &[(7, 0, 15), (8, 15, 20), (3, 20, 30), (4, 0, 0)]);
+        assert_eq!(substitute_own_files(&offered, &own), expected);
+    }
+
+    #[test]
+    fn a_gap_and_another_sequence_cover_nothing() {
+        let offered = rows(0, &[(1, 0, 10), (2, 10, 20), (3, 20, 30)]);
+        let own = rows(0, &[(7, 0, 12), (8, 14, 40)]);
+        let expected = rows(0, &[(7, 0, 10), (2, 10, 20), (8, 20, 30)]);
+        assert_eq!(substitute_own_files(&offered, &own), expected);
+        assert_eq!(substitute_own_files(&offered, &rows(1, &[(7, 0, 40)])), offered);
+    }
+}

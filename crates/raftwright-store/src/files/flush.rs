@@ -1,0 +1,162 @@
+//! A flush writes changes into new files: their records into segments, and their keys into a run of each index.
+
+use std::io;
+use std::sync::Arc;
+
+use raftwright_server::{StateFiles, Writing};
+
+use super::run::{IndexEntry, Run, checksum_of};
+use super::segment::{Segment, key_of};
+use super::table::{Entry, Kind, TableWriter};
+use super::{Address, FileSet, Files, Index, ReadMode, Storage};
+use crate::{Record, RecordMeta};
+
+/// A change that is to be flushed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Change<'a> {
+    pub(crate) address: Address,
+    pub(crate) record: &'a Record,
+    /// Before this change, the key existed; and it had a lease.
+    pub(crate) existed: bool,
+    pub(crate) had_lease: bool,
+    /// Bytes that the change adds to the history.
+    pub(crate) history_bytes: u32,
+}
+
+/// The state of the map at a flush, as far as the files need it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FlushPoint {
+    /// All changes before this address are in the files, and no others.
+    pub(crate) end: Address,
+    /// No read needs a revision before this one, not even after a start from a checkpoint at this point.
+    pub(crate) horizon: u64,
+    /// Bytes of the records of the keys and of the history.
+    pub(crate) needed_bytes: u64,
+}
+
+/// Writes a run of each index from the versions of keys, which come in the order of a run.
+struct RunWriters([TableWriter; 2]);
+
+impl Files {
+    /// Adds the next changes, which are in the order of their addresses. Returns the files that end at `point`. After an
+    /// error, nothing was added.
+    pub(crate) fn flush(
+        &self,
+        place: &StateFiles,
+        changes: &[Change<'_>],
+        point: FlushPoint,
+    ) -> io::Result<Arc<FileSet>> {
+        let segments = write_segments(place, &self.storage, changes)?;
+
+        let entry_of = |change: &Change<'_>| IndexEntry {
+            address: change.address,
+            meta: change.record.meta(),
+            size: change.record.size() as u32,
+            checksum: checksum_of(change.record),
+        };
+        let mut sorted: Vec<_> =
+            changes.iter().rev().map(|change| (change.record.key(), change)).collect();
+        // The sort is stable, so the versions of a key stay in their order: the newest first.
+        sorted.sort_by_key(|(key, _)| *key);
+        let mut runs = RunWriters::new(place, &self.storage);
+        for (key, change) in sorted {
+            runs.push(key, entry_of(change), change.existed, change.had_lease)?;
+        }
+        let runs = runs.finish()?;
+
+        Ok(self.publish(0, |set| {
+            set.segments.extend(segments);
+            runs.into_iter().for_each(|(index, run)| set.runs_mut(index).push(run));
+            set.point = point;
+        }))
+    }
+
+    /// Replaces the index by one with the keys of an older revision, if `keeps` accepts them. The segments stay. All
+    /// changes must be flushed, and no background work may run.
+    pub(crate) fn rewind(
+        &self,
+        place: &StateFiles,
+        revision: u64,
+        mut keeps: impl FnMut(&IndexEntry) -> bool,
+    ) -> io::Result<Arc<FileSet>> {
+        let mut versions =
+            self.newest().versions(Index::Keys, b"", revision, ReadMode::Streaming)?;
+        let mut runs = RunWriters::new(place, &self.storage);
+        while versions.key().is_some() {
+            if let Some(entry) =
+                versions.pass_key(revision)?.filter(|it| !it.is_deletion() && keeps(it))
+            {
+                runs.push(versions.passed_key(), entry, false, false)?;
+            }
+        }
+        let runs = runs.finish()?;
+        Ok(self.publish(0, |set| {
+            Index::ALL.into_iter().for_each(|index| set.runs_mut(index).clear());
+            runs.into_iter().for_each(|(index, run)| set.runs_mut(index).push(run));
+        }))
+    }
+}
+
+fn write_segments(
+    place: &StateFiles,
+    storage: &Arc<Storage>,
+    changes: &[Change<'_>],
+) -> io::Result<Vec<Segment>> {
+    let mut segments = Vec::new();
+    let mut changes = changes.iter().peekable();
+    while changes.peek().is_some() {
+        // Recent records are the most likely to be read.
+        let mut writer = TableWriter::new(Kind::Segment, place, Writing::Cached, storage);
+        while let Some(change) =
+            changes.next_if(|_| writer.value_bytes() < storage.options.segment_bytes())
+        {
+            let weight = change.history_bytes.into();
+            writer.push(Entry {
+                key: key_of(change.address),
+                weight,
+                value: change.record.as_bytes(),
+            })?;
+        }
+        segments.extend(
+            writer.finish()?.map(|table| Segment { end: table.label.highest.next(), table }),
+        );
+    }
+    Ok(segments)
+}
+
+impl RunWriters {
+    fn new(place: &StateFiles, storage: &Arc<Storage>) -> Self {
+        Self(
+            Index::ALL.map(|index| TableWriter::new(index.kind(), place, Writing::Cached, storage)),
+        )
+    }
+
+    fn push(
+        &mut self,
+        key: &[u8],
+        entry: IndexEntry,
+        existed: bool,
+        had_lease: bool,
+    ) -> io::Result<()> {
+        let [keys, leased] = &mut self.0;
+        let weight = i64::from(!entry.is_deletion()) - i64::from(existed);
+        entry.encode(key, weight, |entry| keys.push(entry))?;
+
+        let has_lease = entry.meta.lease != 0;
+        if has_lease || had_lease {
+            let meta =
+                if has_lease { entry.meta } else { RecordMeta::deleted_at(entry.address.revision) };
+            let weight = i64::from(has_lease) - i64::from(had_lease);
+            IndexEntry { meta, ..entry }.encode(key, weight, |entry| leased.push(entry))?;
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> io::Result<Vec<(Index, Run)>> {
+        let mut runs = Vec::new();
+        for (index, writer) in Index::ALL.into_iter().zip(self.0) {
+            runs.extend(writer.finish()?.map(|table| (index, Run(table))));
+        }
+        Ok(runs)
+    }
+}

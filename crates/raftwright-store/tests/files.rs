@@ -1,0 +1,334 @@
+//! Tests of the map on disk. A store that has everything in memory is the oracle: whatever the sizes and the times of
+//! flushes, merges, cleanings, restarts and transfers are, a store with files must give the same answers.
+#![allow(missing_docs)]
+
+mod support;
+
+use bytes::Bytes;
+use raftwright_server::{Admission, FileStorage, Maintenance, StateMachine};
+use raftwright_store::{
+    Answer, Command, Keys, Limits, MapImport, Only, Op, Query, Range, ReadError, ReadMode,
+    ReadView, Record, Refusal, Storage, StorageOptions, Store, Txn,
+};
+
+use support::chance::Chance;
+use support::member::{Member, TINY, apply_at, empty_store};
+use support::saved;
+
+fn options(chance: &mut Chance) -> StorageOptions {
+    let mut one_of = |choices: &[u64]| choices[chance.below(choices.len() as u64) as usize];
+    StorageOptions {
+        cache_bytes: one_of(&[0, 2000, 1 << 20]),
+        in_memory_bytes: one_of(&[0, 0, 10_000, 40_000]),
+        memtable_bytes: one_of(&[300, 2000, 8000]),
+        page_bytes: one_of(&[1, 200, 1000]) as usize,
+        compresses: one_of(&[0, 1]) == 1,
+    }
+}
+
+fn command(chance: &mut Chance, store: &Store) -> Bytes {
+    let (oldest, newest) = store.restorable_revisions().into_inner();
+    let lease = 1 + chance.below(3);
+    let only = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
+    let command = match chance.below(40) {
+        0 | 1 => Command::Compact(oldest + chance.below(newest - oldest + 1)),
+        2 | 3 => Command::GrantLease { id: lease, ttl_ms: 1 + chance.below(100) },
+        4..10 => {
+            let value = (chance.below(3) > 0).then(|| chance.value());
+            only(Op::Update {
+                key: chance.key(),
+                value,
+                lease: (chance.below(4) > 0).then_some(lease),
+            })
+        }
+        10 if chance.below(4) == 0 => only(Op::Delete(chance.some_keys())),
+        10..20 => Command::Txn(chance.full_txn(oldest, newest)),
+        _ => Txn::put(chance.key(), chance.value()).into(),
+    };
+    command.encode()
+}
+
+fn hash(store: &Store) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    store.snapshot().unwrap().hash(&mut bytes).unwrap();
+    bytes
+}
+
+/// Reads a range as a server does: in batches, each of which is first tried without the disk.
+fn read_in_batches(view: &ReadView, range: &Range) -> Result<Vec<Record>, ReadError> {
+    let mut rest = Range { only: Only::All, ..range.clone() };
+    let mut records = Vec::new();
+    loop {
+        let batch = match view.read(&rest, ReadMode::Fast) {
+            Err(ReadError::WouldBlock) => view.read(&rest, ReadMode::Blocking),
+            batch => batch,
+        }?;
+        records.extend(batch.records);
+        let Some(next) = batch.next else { return Ok(records) };
+        rest.keys = rest.keys.starting_at(next);
+    }
+}
+
+fn compare_some_reads(store: &Store, oracle: &Store, chance: &mut Chance) {
+    let revision =
+        oracle.oldest_revision() + chance.below(oracle.revision() - oracle.oldest_revision() + 2);
+    for revision in [0, revision] {
+        let range = chance.range(revision);
+        let query = Query::Range(range.clone());
+        assert_eq!(store.ask(&query), oracle.ask(&query), "{query:?}");
+        let read = |store: &Store| read_in_batches(&store.read_view(revision), &range);
+        assert_eq!(read(store), read(oracle), "{range:?}");
+    }
+    let keys = chance.some_keys();
+    let changes = |store: &Store| format!("{:?}", store.changes(&keys, revision, u64::MAX));
+    assert_eq!(changes(store), changes(oracle), "{keys:?} after {revision}");
+}
+
+fn compare_all(store: &Store, oracle: &Store) {
+    assert!(saved(store) == saved(oracle), "the keys or their history differ");
+    assert_eq!(hash(store), hash(oracle));
+    assert_eq!((store.usage(), store.key_count()), (oracle.usage(), oracle.key_count()));
+    for id in oracle.lease_ids() {
+        assert_eq!(store.lease(id), oracle.lease(id));
+    }
+
+    let all = |store: &Store| {
+        let view = store.map_view();
+        let mut records: Vec<Record> = view.all_records().map(Result::unwrap).collect();
+        assert!(records.is_sorted_by_key(Record::mod_revision));
+        records.sort_by_key(|record| (record.mod_revision(), record.key().to_vec()));
+        let mut sizes = Vec::new();
+        view.visit_sizes(|key, of, bytes| sizes.push(format!("{key:?} {of:?} {bytes}"))).unwrap();
+        sizes.sort();
+        (records, sizes)
+    };
+    assert_eq!(all(store), all(oracle));
+}
+
+/// Lets a member do something that a server does between two commands, or nothing.
+fn disturb(member: &mut Member, chance: &mut Chance) {
+    match chance.below(40) {
+        0..3 => member.capture(),
+        3..8 => member.write_captured(),
+        8..20 => (0..chance.below(30)).for_each(|_| _ = member.work()),
+        20..30 => _ = member.store.reclaim(),
+        30 => member.store.hold_changes(member.store.revision()),
+        31 | 32 => member.store.release_changes(u64::MAX),
+        33 if chance.below(3) == 0 => member.restart().unwrap(),
+        _ => {}
+    }
+}
+
+fn run_with_two_members(seed: u64) {
+    let mut chance = Chance::new(seed, [8, 60, 300][seed as usize % 3]);
+    let mut members = [0, 1].map(|number| Member::new(2 * seed + number, options(&mut chance)));
+    let mut oracle = empty_store();
+    let mut log: Vec<(Bytes, Bytes)> = Vec::new();
+    let upgrade = [0, 150][chance.below(2) as usize];
+    let mut absent = None;
+    for position in 0..700 {
+        if position == upgrade {
+            members.iter_mut().for_each(Member::use_files);
+        }
+        let command = command(&mut chance, &oracle);
+        let answer = apply_at(&mut oracle, position, &command).unwrap();
+        log.push((command, answer));
+
+        for (_, member) in members.iter_mut().enumerate().filter(|(at, _)| Some(*at) != absent) {
+            while let Some((command, answer)) = log.get(member.applied) {
+                assert_eq!(&member.apply(command), answer, "{:?}", Command::decode(command));
+            }
+            compare_some_reads(&member.store, &oracle, &mut chance);
+            if position % 100 == 99 {
+                compare_all(&member.store, &oracle);
+            }
+            if position >= upgrade {
+                disturb(member, &mut chance);
+            }
+        }
+
+        let [first, second] = &mut members;
+        match absent {
+            _ if position < upgrade || chance.below(40) > 0 => {}
+            None => absent = Some(chance.below(2) as usize),
+            Some(at) => {
+                let (member, leader) = if at == 0 { (first, second) } else { (second, first) };
+                if leader.applied > member.applied.max(log.len() - 1) {
+                    member.catch_up(leader);
+                    compare_all(&member.store, &oracle);
+                    absent = None;
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn stores_with_any_files_answer_like_one_in_memory() {
+    let count = std::env::var("RAFT_STORE_SEEDS").map_or(24, |count| count.parse().unwrap());
+    for seed in 0..count {
+        let run = std::panic::catch_unwind(|| run_with_two_members(seed));
+        assert!(run.is_ok(), "seed {seed}");
+    }
+}
+
+/// Returns a member that has applied this many random commands, and the oracle for it.
+fn after_random_commands(seed: u64, count: usize) -> (Member, Store, Chance) {
+    let mut chance = Chance::new(seed, 200);
+    let mut member = Member::new(seed, TINY);
+    let mut oracle = empty_store();
+    member.use_files();
+    for position in 0..count {
+        let command = command(&mut chance, &oracle);
+        assert_eq!(member.apply(&command), apply_at(&mut oracle, position, &command).unwrap());
+        member.settle();
+    }
+    member.checkpoint();
+    (member, oracle, chance)
+}
+
+#[test]
+fn damage_is_an_error_and_never_another_answer() {
+    let (mut member, oracle, mut chance) = after_random_commands(1, 300);
+    let everything = Query::Range(Range::of(Keys::prefix("")));
+    let events = Query::Events { keys: Keys::prefix(""), after: oracle.oldest_revision(), skip: 0 };
+    let mut noticed = 0;
+    for name in member.file_names() {
+        let intact = member.disk.read(&name);
+        for _ in 0..20 {
+            let at = chance.below(intact.len() as u64) as usize;
+            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+            if member.restart().is_ok() {
+                for query in [&everything, &events, &Query::Range(chance.range(0))] {
+                    match member.store.ask(query) {
+                        Answer::Refused(Refusal::Unreadable) => noticed += 1,
+                        answer => assert_eq!(answer, oracle.ask(query), "byte {at} of {name}"),
+                    }
+                }
+            }
+            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+        }
+    }
+    assert!(noticed > 20, "only {noticed} reads have met the damage");
+    assert!(member.snapshots.state_files().damage().is_some());
+}
+
+fn overwrite(members: &mut [&mut Member], chance: &mut Chance, keys: u64, puts: u64) {
+    for number in 0..puts {
+        let key = format!("key{:04}", if puts == keys { number } else { chance.below(keys) });
+        let put = Command::from(Txn::put(key, vec![7; 1000])).encode();
+        for member in members.iter_mut() {
+            member.apply(&put);
+            member.apply(&Command::Compact(member.store.revision()).encode());
+            member.settle();
+        }
+    }
+}
+
+const SMALL: StorageOptions = StorageOptions { memtable_bytes: 16_000, page_bytes: 2048, ..TINY };
+
+#[test]
+fn space_comes_back_after_updates_and_after_a_deletion() {
+    let mut member = Member::new(1, SMALL);
+    let chance = &mut Chance::new(1, 0);
+    member.use_files();
+    overwrite(&mut [&mut member], chance, 500, 500);
+    for _ in 0..20 {
+        overwrite(&mut [&mut member], chance, 500, 100);
+        assert!(member.file_bytes() < 500 * 1040 * 18 / 10, "{} bytes", member.file_bytes());
+    }
+
+    let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
+    member.apply(&Command::Txn(delete).encode());
+    member.apply(&Command::Compact(member.store.revision()).encode());
+    member.settle();
+    assert!(
+        member.file_bytes() < 2 * SMALL.memtable_bytes as usize,
+        "{} bytes",
+        member.file_bytes()
+    );
+}
+
+#[test]
+fn a_member_fetches_what_it_has_missed_and_what_is_damaged() {
+    let mut leader = Member::new(1, SMALL);
+    let mut member = Member::new(2, StorageOptions { memtable_bytes: 11_000, ..SMALL });
+    let chance = &mut Chance::new(1, 0);
+    leader.use_files();
+    member.use_files();
+    overwrite(&mut [&mut leader, &mut member], chance, 800, 800);
+    overwrite(&mut [&mut leader], chance, 800, 100);
+    let (sent, all) = member.catch_up(&mut leader);
+    assert!(sent < all / 4, "{sent} of {all} bytes");
+
+    let everything = Query::Range(Range::of(Keys::prefix("")));
+    let is_segment = |name: &String| member.disk.read(name).windows(500).any(|it| it == [7; 500]);
+    let segment = member.file_names().into_iter().find(is_segment).unwrap();
+    member.disk.damage(&segment, |bytes| bytes.fill(0));
+    assert_eq!(member.store.ask(&everything), Answer::Refused(Refusal::Unreadable));
+    overwrite(&mut [&mut leader], chance, 800, 1);
+    let (sent, all) = member.catch_up(&mut leader);
+    assert!(sent < all / 4, "{sent} of {all} bytes");
+    assert_eq!(member.store.ask(&everything), leader.store.ask(&everything));
+    assert_eq!(member.snapshots.state_files().damage(), None);
+}
+
+#[test]
+fn a_rewind_of_files_gives_the_keys_of_one_in_memory() {
+    for seed in 0..5 {
+        let (mut member, mut oracle, _) = after_random_commands(seed, 250);
+        let (oldest, newest) = oracle.restorable_revisions().into_inner();
+        let revision = oldest.midpoint(newest);
+        assert_eq!(member.store.rewind(revision), oracle.rewind(revision));
+        compare_all(&member.store, &oracle);
+        member.checkpoint();
+        member.settle();
+        member.restart().unwrap();
+        compare_all(&member.store, &oracle);
+    }
+}
+
+#[test]
+fn an_import_into_files_gives_the_store_of_one_in_memory() {
+    for (seed, keeps_history) in [(0, true), (1, true), (2, false)] {
+        let (mut member, source, _) = after_random_commands(seed, 400);
+        let import = |mut map: MapImport| {
+            (1..=3).for_each(|id| map.add_lease(id, 5, 5).unwrap());
+            for record in source.map_view().all_records().map(Result::unwrap) {
+                map.add_change(record.key(), record.value(), record.meta()).unwrap();
+            }
+            let mut store = map.finish().unwrap();
+            store.set_limits(Limits::default());
+            store
+        };
+        let new = || MapImport::new(source.oldest_revision(), keeps_history, u64::MAX).unwrap();
+        let oracle = import(new());
+        member.store =
+            import(new().with_files(member.snapshots.state_files(), &Storage::new(TINY)));
+        assert!(!member.store.newest_view().is_in_memory());
+        compare_all(&member.store, &oracle);
+        member.checkpoint();
+        member.restart().unwrap();
+        member.store.set_limits(Limits::default());
+        compare_all(&member.store, &oracle);
+    }
+}
+
+#[test]
+fn what_the_leader_does_before_it_appends_reads_no_file() {
+    let (mut member, oracle, mut chance) = after_random_commands(3, 300);
+    member.restart().unwrap();
+    member.store.set_limits(Limits { map_bytes_max: 1, ..Limits::default() });
+    member.file_names().iter().for_each(|name| member.disk.damage(name, |bytes| bytes.fill(0)));
+    let store = &member.store;
+    for _ in 0..200 {
+        let command = command(&mut chance, &oracle);
+        drop((store.admits(&command, 0), store.cost(&command), store.leader_proposal(u64::MAX)));
+        let watch =
+            Query::Events { keys: chance.some_keys(), after: store.oldest_revision(), skip: 0 };
+        raftwright_server::Queries::has_changes(store, &watch.encode(), 0);
+        drop(store.newest_view().read(&chance.range(0), ReadMode::Fast));
+    }
+    drop((store.usage(), store.key_count(), store.file_needs()));
+    assert_eq!(member.snapshots.state_files().damage(), None);
+}

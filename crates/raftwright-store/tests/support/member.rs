@@ -1,0 +1,152 @@
+//! A store with files on a disk in memory, and with the part of a server that writes and sends its checkpoints.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_log::{DataDir, SnapshotPart, Snapshots};
+use raftwright_server::{Entry, FileStorage, Index, Maintenance, Output, Snapshot, StateMachine};
+use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
+use raftwright_testkit::log::{MemDisk, open};
+
+/// Sizes at which a few commands fill pages, memtables and segments.
+pub const TINY: StorageOptions = StorageOptions {
+    cache_bytes: 0,
+    in_memory_bytes: 0,
+    memtable_bytes: 2048,
+    page_bytes: 128,
+    compresses: false,
+};
+
+pub struct Member {
+    pub store: Store,
+    pub disk: MemDisk,
+    pub snapshots: Snapshots,
+    /// Number of commands that the store has applied.
+    pub applied: usize,
+    /// A checkpoint that is captured and not written yet, with the number of its commands.
+    pub captured: Option<(usize, Box<dyn Snapshot>)>,
+    storage: Arc<Storage>,
+    _dir: DataDir,
+}
+
+pub fn empty_store() -> Store {
+    Store::new(Limits { history: Retention::MANUAL, ..Limits::default() })
+}
+
+/// Applies the command at this position of the log. Each takes a millisecond.
+pub fn apply_at(store: &mut Store, position: usize, command: &Bytes) -> std::io::Result<Bytes> {
+    let (id, output) = (id_after(position + 1), &mut Output::default());
+    let mut wake = Entry::new(id, (), output);
+    wake.time_ms = position as u64;
+    store.wake(wake)?;
+    let mut entry = Entry::new(id, command.clone(), output);
+    entry.time_ms = position as u64;
+    store.apply(entry)
+}
+
+fn id_after(commands: usize) -> LogId {
+    LogId::new(commands as u64 + 1, 1)
+}
+
+impl Member {
+    /// Creates a member whose store uses no files yet.
+    pub fn new(seed: u64, options: StorageOptions) -> Self {
+        let disk = MemDisk::default();
+        let (dir, log) = open(&disk, seed).expect("a new directory");
+        let storage = Storage::new(options);
+        let store = empty_store().with_storage(&storage);
+        let snapshots = log.snapshots;
+        Self { store, disk, snapshots, applied: 0, captured: None, storage, _dir: dir }
+    }
+
+    pub fn use_files(&mut self) {
+        self.store.use_files(self.snapshots.state_files(), Index(0));
+    }
+
+    pub fn apply(&mut self, command: &Bytes) -> Bytes {
+        self.applied += 1;
+        apply_at(&mut self.store, self.applied - 1, command).expect("no error")
+    }
+
+    pub fn capture(&mut self) {
+        if self.captured.is_none() {
+            self.captured = Some((self.applied, self.store.checkpoint().expect("no error")));
+        }
+    }
+
+    pub fn write_captured(&mut self) {
+        let Some((applied, state)) = self.captured.take() else { return };
+        let files = state.files(&self.snapshots.state_files()).expect("no error");
+        let id = id_after(applied);
+        let mut writer = self.snapshots.write_with_files(id, &[], files).expect("no error");
+        writer.part(SnapshotPart::Changing, |to| state.write(0, to)).expect("no error");
+        writer.finish().expect("no error");
+        self.snapshots.prune(id).expect("no error");
+    }
+
+    pub fn checkpoint(&mut self) {
+        self.write_captured();
+        self.capture();
+        self.write_captured();
+        self.store.reclaim();
+    }
+
+    /// Does a step of the background work. Returns `false` if none is due.
+    pub fn work(&mut self) -> bool {
+        let work = self.store.file_needs().work;
+        work.inspect(|work| work.step().expect("no error")).is_some()
+    }
+
+    /// Does all that the store asks for.
+    pub fn settle(&mut self) {
+        loop {
+            self.store.reclaim();
+            if self.store.file_needs().wants_checkpoint {
+                self.checkpoint();
+            } else if !self.work() {
+                return;
+            }
+        }
+    }
+
+    /// Replaces the store by that of the newest checkpoint, if there is one.
+    pub fn restart(&mut self) -> std::io::Result<()> {
+        self.captured = None;
+        let Some(&id) = self.snapshots.list().expect("a list").first() else { return Ok(()) };
+        let reader = self.snapshots.open(id).map_err(std::io::Error::other)?;
+        let files = reader.state_files().map_err(std::io::Error::other)?;
+        let mut store = empty_store().with_storage(&self.storage);
+        store.restore_checkpoint(&mut reader.contents().map_err(std::io::Error::other)?, files)?;
+        self.store = store;
+        self.applied = id.index.0 as usize - 1;
+        self.use_files();
+        Ok(())
+    }
+
+    /// Installs a new checkpoint of a member that is ahead. Returns the bytes that were sent, and those of the checkpoint.
+    pub fn catch_up(&mut self, leader: &mut Self) -> (u64, u64) {
+        self.write_captured();
+        leader.checkpoint();
+        let reader = leader.snapshots.open(id_after(leader.applied)).expect("its checkpoint");
+        let mut receiver = self.snapshots.catch_up(reader.info()).expect("no error");
+        let mut sent = 0;
+        while let Some(offset) = receiver.next_wanted_offset() {
+            let chunk = reader.read_at(offset, 1000).expect("no error");
+            sent += chunk.len() as u64;
+            receiver.add(offset, &chunk).expect("no error");
+        }
+        let id = receiver.finish().expect("no error").id;
+        self.restart().expect("no error");
+        self.snapshots.prune(id).expect("no error");
+        (sent, reader.info().bytes)
+    }
+
+    pub fn file_names(&self) -> Vec<String> {
+        self.disk.names().into_iter().filter(|name| name.ends_with(".data")).collect()
+    }
+
+    pub fn file_bytes(&self) -> usize {
+        self.file_names().iter().map(|name| self.disk.read(name).len()).sum()
+    }
+}
