@@ -26,16 +26,19 @@ PARENT_DEATH_SIGNAL = 1
 _kernel = ctypes.CDLL(None)
 _running = []
 _directories = []
+_cgroups = []
 
 
 class Failed(Exception):
     """Something does not work, and why."""
 
 
-def start(command, log, **options):
+def start(command, log, cgroup=None, **options):
     """A process that ends with this one, whatever ends this one."""
     def tie():
         _kernel.prctl(PARENT_DEATH_SIGNAL, signal.SIGKILL)
+        if cgroup:
+            (cgroup / "cgroup.procs").write_text(str(os.getpid()))
 
     with open(log, "ab") as out:
         process = subprocess.Popen(
@@ -91,6 +94,35 @@ def remove(path):
         _directories.remove(path)
 
 
+def cgroup(limit):
+    """A new cgroup with so many bytes of memory, which its page cache shares. This needs root."""
+    first_version = re.search(r"^\d+:memory:(.*)", Path("/proc/self/cgroup").read_text(), re.M)
+    parent, file = "/sys/fs/cgroup", "memory.max"
+    if first_version:
+        parent, file = f"/sys/fs/cgroup/memory{first_version[1]}", "memory.limit_in_bytes"
+    try:
+        _cgroups.append(Path(tempfile.mkdtemp(prefix="raft-bench-", dir=parent)))
+        (_cgroups[-1] / file).write_text(str(int(limit)))
+    except OSError as error:
+        raise Failed(f"cannot limit the memory: {error}; run this as root, or without a limit") from error
+    return _cgroups[-1]
+
+
+def disk_bytes(folder):
+    """What the files of a folder take on the disk, while they come and go."""
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                total += os.stat(os.path.join(parent, name)).st_blocks * 512
+    return total
+
+
+def loopback_bytes():
+    """What all processes have sent to each other."""
+    return int(re.search(r"lo:\s*(\d+)", Path("/proc/net/dev").read_text())[1])
+
+
 def filesystem(path):
     """The type of the file system that a path is on."""
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
@@ -113,20 +145,31 @@ def free_ports(count):
     return found
 
 
+def _seconds(task):
+    fields = (task / "stat").read_text().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / TICKS
+
+
 def worked(processes):
     """Seconds of processor time that these have used, in user and kernel."""
-    def ticks(process):
-        fields = Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return int(fields[11]) + int(fields[12])
-    return sum(ticks(process) for process in processes) / TICKS
+    return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
+
+
+def thread_worked(process, name):
+    """The same for the threads with this name."""
+    total = 0
+    for task in Path(f"/proc/{process.pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            total += _seconds(task) if (task / "comm").read_text().strip() == name else 0
+    return total
 
 
 def memory(process):
-    """Resident MiB: all, and without pages of files."""
+    """Resident MiB: all, without pages of files, and the most so far."""
     status = Path(f"/proc/{process.pid}/status").read_text()
     def mib(name):
         return int(re.search(rf"^{name}:\s+(\d+) kB", status, re.M).group(1)) / 1024
-    return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon")}
+    return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon"), "peak_mib": mib("VmHWM")}
 
 
 class Processor(threading.Thread):
@@ -184,6 +227,8 @@ def clean_up():
     stop(list(_running))
     for path in list(_directories):
         remove(path)
+    for path in _cgroups:
+        path.rmdir()
 
 
 def prepare():

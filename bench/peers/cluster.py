@@ -17,10 +17,13 @@ class Cluster:
         self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[:self.size]]
         self.servers = []
 
+    def start(self, at, command):
+        return machine.start(command, self.home / f"{at}.log")
+
     def __enter__(self):
         try:
             for at in range(self.size):
-                self.servers.append(machine.start(self.command(at), self.home / f"{at}.log"))
+                self.servers.append(self.start(at, self.command(at)))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
         except BaseException:
             self.__exit__()

@@ -27,6 +27,7 @@ Work:
   get     get a key, linearizable
   list    get the 500 keys of a prefix, linearizable
   watch   put, while watchers receive each change with the previous value; figures are per event
+  fill    put each key once, in transactions
   leader  no load: print whether the server is the leader
 
 Options:
@@ -36,6 +37,7 @@ Options:
   --watchers N        for watch, on up to 16 connections of their own [default: 3]
   --value-size BYTES  [default: 1024]
   --keys N            a multiple of 500; they are put first if they are missing [default: 10000]
+  --order ORDER       fixed, or random: a new one in each run, of keys that fill has put [default: fixed]
   --warm-up SECONDS   [default: 0.2]
   --seconds SECONDS   [default: 2]
   --processes ID,...  report the processor time of these processes as server_us
@@ -55,6 +57,7 @@ struct Options {
     watchers: usize,
     value_size: usize,
     keys: usize,
+    is_random: bool,
     warm_up: Duration,
     seconds: Duration,
     processes: Vec<i32>,
@@ -100,6 +103,10 @@ impl Options {
             "--watchers" => self.watchers = value.parse()?,
             "--value-size" => self.value_size = value.parse()?,
             "--keys" => self.keys = value.parse()?,
+            "--order" if value == "fixed" || value == "random" => {
+                self.is_random = value == "random"
+            }
+            "--order" => return Err("it is fixed or random".into()),
             "--warm-up" => self.warm_up = Duration::try_from_secs_f64(value.parse()?)?,
             "--seconds" => self.seconds = Duration::try_from_secs_f64(value.parse()?)?,
             "--processes" => {
@@ -141,6 +148,10 @@ fn run(options: &Options) -> Result<String> {
         "get" => (Work::Get, 0),
         "list" => (Work::List, 0),
         "watch" => (Work::Put, options.watchers),
+        "fill" => {
+            Keys::new(options).fill(options)?;
+            return Ok(format!("{{\"operations\": {}}}", options.keys));
+        }
         "leader" => return Ok(work::is_leader(&mut Connection::open(options, 1)?)?.to_string()),
         other => return Err(format!("there is no such work: {other}\n\n{USAGE}").into()),
     };
@@ -184,7 +195,10 @@ struct Load<'a> {
 
 impl<'a> Load<'a> {
     fn new(options: &'a Options, work: Work) -> Result<Self> {
-        let keys = Keys::prepare(options, &mut Connection::open(options, 1)?)?;
+        let mut keys = Keys::new(options);
+        if !options.is_random {
+            keys.put_missing(options)?;
+        }
         let open = |_| Connection::open(options, options.calls);
         let connections = (0..options.connections).map(open).collect::<Result<_>>()?;
         let callers = (0..options.callers()).map(|key| Caller { key, begun: Instant::now() });

@@ -3,12 +3,17 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use crate::grpc::Connection;
+use crate::grpc::{self, Connection};
 use crate::protobuf::{each, find, put_bytes, put_message, put_number};
 use crate::{Options, Result};
 
 /// Keys in a namespace, and so in a list. Kubernetes lists in pages of this size.
 pub const LIST_KEYS: usize = 500;
+
+/// Transactions that a fill has under way.
+const FILL_CALLS: usize = 8;
+/// Each value is another piece of so many random bytes, so that no server can compress them.
+const NOISE_BYTES: usize = 4 << 20;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -22,38 +27,56 @@ pub enum Work {
     List,
 }
 
+/// Keys have numbers. Those that follow each other are in different namespaces.
 pub struct Keys {
     prefix: String,
-    namespaces: Vec<String>,
-    names: Vec<String>,
+    count: usize,
+    /// Callers count up. Their `n` is the key `first + n * stride`, modulo the count.
+    first: usize,
+    stride: usize,
     /// The revision of each key's last change, as far as a compare-and-swap needs it.
     revisions: Vec<u64>,
-    value: Vec<u8>,
+    value_size: usize,
+    noise: Vec<u8>,
 }
 
 impl Keys {
-    /// Puts the keys, unless an earlier run has done so.
-    pub fn prepare(options: &Options, connection: &mut Connection) -> Result<Self> {
-        // Runs with other sizes have other keys, so that one cluster can serve them all.
-        let prefix = format!("/registry/pods/load-{}x{}-", options.keys, options.value_size);
-        let namespaces: Vec<_> =
-            (0..options.keys / LIST_KEYS).map(|at| format!("{prefix}{at}/")).collect();
-        let name = |(key, namespace)| format!("{namespace}web-7c5ddbdf54-{key:06}");
-        let names = (0..options.keys).zip(namespaces.iter().cycle()).map(name).collect();
-        let random = RandomState::new();
-        let value = (0..options.value_size).map(|at| random.hash_one(at) as u8).collect();
-        let mut keys = Self { prefix, namespaces, names, revisions: vec![0; options.keys], value };
-        keys.read_revisions(connection)?;
-        if keys.revisions.contains(&0) {
-            keys.fill(connection)?;
+    pub fn new(options: &Options) -> Self {
+        let (count, random) = (options.keys, RandomState::new());
+        let mut numbers = (0..).map(|at| random.hash_one(at) as usize % count);
+        let (mut first, mut stride) = (0, 1);
+        if options.is_random {
+            first = numbers.next().unwrap_or(first);
+            stride = numbers.find(|&stride| gcd(stride, count) == 1).unwrap_or(stride);
         }
-        Ok(keys)
+        let words = (NOISE_BYTES + options.value_size).div_ceil(8);
+        Self {
+            // Runs with other sizes have other keys, so that one cluster can serve them all.
+            prefix: format!("/registry/pods/load-{count}x{}-", options.value_size),
+            count,
+            first,
+            stride,
+            revisions: vec![0; count],
+            value_size: options.value_size,
+            noise: (0..words).flat_map(|at| random.hash_one(at).to_le_bytes()).collect(),
+        }
+    }
+
+    /// Puts the keys, unless an earlier run has done so.
+    pub fn put_missing(&mut self, options: &Options) -> Result<()> {
+        let mut connection = Connection::open(options, 1)?;
+        self.read_revisions(&mut connection)?;
+        if self.revisions.contains(&0) {
+            self.fill(options)?;
+            self.read_revisions(&mut connection)?;
+        }
+        Ok(())
     }
 
     fn read_revisions(&mut self, connection: &mut Connection) -> Result<()> {
-        for namespace in &self.namespaces {
+        for key in 0..self.count / LIST_KEYS {
             let answer = connection.call(RANGE, |out| {
-                put_prefix(namespace, out);
+                put_prefix(&self.namespace(key), out);
                 put_number(8, 1, out); // keys_only
             })?;
             each(2, &answer, |pair| {
@@ -67,30 +90,56 @@ impl Keys {
         Ok(())
     }
 
-    fn fill(&mut self, connection: &mut Connection) -> Result<()> {
+    pub fn fill(&self, options: &Options) -> Result<()> {
         // etcd accepts 128 operations and 1.5 MiB in a transaction.
-        let step = ((1 << 20) / self.value.len()).clamp(1, 100);
-        for first in (0..self.names.len()).step_by(step) {
-            let keys = first..self.names.len().min(first + step);
-            let answer = connection.call(TXN, |out| {
-                keys.clone().for_each(|key| self.put_on_success(key, out));
-            })?;
-            self.revisions[keys].fill(revision(&answer)?);
+        let step = ((1 << 20) / self.value_size).clamp(1, 100);
+        let mut firsts = (0..self.count).step_by(step);
+        let mut connections = [Connection::open(options, FILL_CALLS)?];
+        let mut idle: Vec<_> = (0..FILL_CALLS).collect();
+        loop {
+            while let Some(&slot) = idle.last()
+                && let Some(first) = firsts.next()
+            {
+                idle.pop();
+                let keys = (first..self.count.min(first + step)).map(|n| self.key(n));
+                connections[0].start(slot, TXN, |out| {
+                    keys.for_each(|key| self.put_on_success(key, out));
+                });
+            }
+            if idle.len() == FILL_CALLS {
+                return Ok(());
+            }
+            grpc::exchange(&mut connections)?;
+            while let Some((slot, _)) = connections[0].answer()? {
+                idle.push(slot);
+            }
         }
-        Ok(())
     }
 
-    pub fn start(&self, work: Work, key: usize, connection: &mut Connection, slot: usize) {
-        let name = self.names[key].as_bytes();
+    fn key(&self, n: usize) -> usize {
+        (self.first + n * self.stride) % self.count
+    }
+
+    fn namespace(&self, key: usize) -> String {
+        format!("{}{}/", self.prefix, key % (self.count / LIST_KEYS))
+    }
+
+    fn name(&self, key: usize) -> Vec<u8> {
+        format!("{}web-7c5ddbdf54-{key:06}", self.namespace(key)).into_bytes()
+    }
+
+    pub fn start(&self, work: Work, n: usize, connection: &mut Connection, slot: usize) {
+        let key = self.key(n);
         match work {
             Work::Put => connection.start(slot, PUT, |out| self.put(key, out)),
-            Work::Get => connection.start(slot, RANGE, |out| put_bytes(1, name, out)),
+            Work::Get => connection.start(slot, RANGE, |out| put_bytes(1, &self.name(key), out)),
             Work::List => connection.start(slot, RANGE, |out| {
-                put_prefix(&self.namespaces[key % self.namespaces.len()], out);
+                put_prefix(&self.namespace(key), out);
                 put_number(3, LIST_KEYS as u64, out); // limit
             }),
             // If the key's last change has the known revision then put it, else get it.
             Work::Cas => connection.start(slot, TXN, |out| {
+                let name = &self.name(key);
                 put_message(1, out, |compare| {
                     put_number(2, 2, compare); // target: MOD
                     put_bytes(3, name, compare);
@@ -104,7 +153,8 @@ impl Keys {
         }
     }
 
-    pub fn check(&mut self, work: Work, key: usize, answer: &[u8]) -> Result<()> {
+    pub fn check(&mut self, work: Work, n: usize, answer: &[u8]) -> Result<()> {
+        let key = self.key(n);
         self.revisions[key] = revision(answer)?;
         let (is_right, otherwise) = match work {
             Work::Put => (self.revisions[key] > 0, "the answer to a put has no revision"),
@@ -112,7 +162,7 @@ impl Keys {
             Work::Get => (self.has_value(&[2, 5], answer)?, "a get did not return the value"),
             Work::List => (
                 each(2, answer, |_| Ok(()))? == LIST_KEYS
-                    && answer.len() > LIST_KEYS * self.value.len(),
+                    && answer.len() > LIST_KEYS * self.value_size,
                 "a list did not return all keys with their values",
             ),
         };
@@ -144,12 +194,12 @@ impl Keys {
     }
 
     fn has_value(&self, tags: &[u64], message: &[u8]) -> Result<bool> {
-        Ok(find(tags, message)?.bytes.len() == self.value.len())
+        Ok(find(tags, message)?.bytes.len() == self.value_size)
     }
 
     fn put(&self, key: usize, out: &mut Vec<u8>) {
-        put_bytes(1, self.names[key].as_bytes(), out);
-        put_bytes(2, &self.value, out);
+        put_bytes(1, &self.name(key), out);
+        put_bytes(2, &self.noise[key * self.value_size % NOISE_BYTES..][..self.value_size], out);
     }
 
     fn put_on_success(&self, key: usize, out: &mut Vec<u8>) {
@@ -179,4 +229,8 @@ fn put_prefix(prefix: &str, out: &mut Vec<u8>) {
     if let Some(last) = out.last_mut() {
         *last += 1;
     }
+}
+
+fn gcd(one: usize, other: usize) -> usize {
+    if other == 0 { one } else { gcd(other, one % other) }
 }
