@@ -284,7 +284,9 @@ pub(crate) fn replay_segment(
         return Ok(None);
     }
     let tail = replay.replay_newest_segment(disk, file, header, watch)?;
-    let exists = |number| found.segments.iter().any(|segment| segment.file.number == number);
+    // Beside an inspection, a running server may have created the file since the directory was listed.
+    let is_listed = |number| found.segments.iter().any(|segment| segment.file.number == number);
+    let exists = |number| is_listed(number) || disk.open(&segment_name(number)).is_ok();
     if let Some(number) = tail.successor.filter(|number| !exists(*number)) {
         let what =
             format!("missing, although {} names it as its successor", segment_name(file.number));
