@@ -117,7 +117,7 @@ fn a_member_that_is_down_keeps_its_name_and_can_get_another_address() {
 }
 
 fn has_name_in_log(test_dir: &TestDir, dir: &str, name: &str) -> bool {
-    let mut dump = raft(["log", "dump", dir]);
+    let mut dump = raft(["log", "dump", dir, "-o", "jsonl"]);
     dump.current_dir(test_dir.path());
     run(test_dir, dump).out.contains(&format!(r#""name":"{name}""#))
 }

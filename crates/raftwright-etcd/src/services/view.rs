@@ -164,10 +164,10 @@ impl View<'_> {
         mut visit: impl FnMut(Record) -> Option<usize>,
     ) -> Result<bool, Status> {
         self.check_keys(&range.keys)?;
-        if range.revision != 0 {
-            self.etcd
-                .throttle(self.revision().saturating_sub(range.revision) as usize * REVISION_WORK)
-                .await;
+        // A compacted revision is refused at once, and files find any revision as fast as the newest.
+        if self.map.is_in_memory() && range.revision >= self.compacted().max(1) {
+            let distance = self.revision().saturating_sub(range.revision);
+            self.etcd.throttle(distance as usize * REVISION_WORK).await;
         }
 
         let mut rest = range.clone();

@@ -249,7 +249,6 @@ impl Member {
         }
     }
 
-    /// Reports that this member's log or state differs from that of other members.
     fn report_damaged_file(&mut self, what: &str) {
         let text = format!(
             "{what}; reads of that data fail here. If the other members are a majority, this one fetches it from \
@@ -259,6 +258,7 @@ impl Member {
         self.actions.push(Action::Log(Notice::Warning(text)));
     }
 
+    /// Reports that this member's log or state differs from that of other members.
     fn report_divergence(&mut self, divergence: Divergence) {
         let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
         let remedy = Remedy::replace(&self.me.id.to_string(), &self.me.address, &leader);
