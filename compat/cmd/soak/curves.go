@@ -32,11 +32,11 @@ var resources = [...]resource{
 		bytes, err := m.Memory()
 		return bytes / mebibyte, err
 	}},
-	// Segments have 64 MiB, and are reused but never removed. Each start begins one, so a few restarts
+	// Segments have 64 MiB, and are reused. Each start begins one, so a few restarts
 	// between two snapshots set a new record. A log that is not reused grows by a segment in six minutes.
 	{"log", "MiB", 3 * 64, 0, func(m *cluster.Member) (float64, error) { return diskUse(m, true) }},
-	// A snapshot has between five and ten minutes of history.
-	{"snapshots", "MiB", 8, 0.5, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
+	// The store has between five and ten minutes of history.
+	{"store", "MiB", 8, 0.5, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
 	// Each segment takes two.
 	{"descriptors", "open", 10, 0, (*cluster.Member).Descriptors},
 }

@@ -29,6 +29,7 @@ var faults = []cluster.Fault{cluster.Kill, cluster.Pause, cluster.Terminate, clu
 // soak is a cluster under load, and what was measured so far.
 type soak struct {
 	duration, interval time.Duration
+	data               int64  // bytes of ballast
 	results            string // folder for the samples and the picture
 
 	cluster *cluster.Cluster
@@ -49,6 +50,7 @@ func run() error {
 	flags := flag.NewFlagSet("soak", flag.ExitOnError)
 	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; the curves of less than 1h are not judged")
 	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; a compaction follows every fifth")
+	dataMiB := flags.Int64("data", 0, "MiB of further keys, which are read and overwritten at random; a member may use a quarter of that as memory")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -64,6 +66,10 @@ func run() error {
 		// and the warm-up would need most of the run.
 		options.Variables = []string{"RAFT_SNAPSHOT_BYTES=32MiB"}
 	}
+	if s.data = *dataMiB * mebibyte; s.data > 0 {
+		// A server chooses this cache if it has that memory.
+		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/5), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
+	}
 	s.results = options.Dir
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
 	return cluster.With(options, s.check)
@@ -75,6 +81,10 @@ func (s *soak) check(c *cluster.Cluster) (err error) {
 		return err
 	}
 	defer s.load.close()
+	if err = s.load.addBallast(s.data); err != nil {
+		return errors.Join(err, s.load.stop())
+	}
+	s.start = time.Now()
 	for number := 0; err == nil && s.load.running.Err() == nil && time.Since(s.start) < s.duration; number++ {
 		err = s.round(number)
 	}
@@ -86,6 +96,9 @@ func (s *soak) check(c *cluster.Cluster) (err error) {
 	}
 	if err != nil {
 		return err
+	}
+	if s.data > 0 {
+		return judgeBounds(os.Stdout, s.samples, s.data)
 	}
 	if s.duration < judgedMin {
 		fmt.Printf("ok, but the curves are NOT judged: that needs --duration %v or more\n", judgedMin)

@@ -63,7 +63,7 @@ func TestOnlyLastingGrowthIsALeak(t *testing.T) {
 		{"120 bytes for each write", memory, eachMinute(120 * 3000.0 / mebibyte), "memory of n1"},
 		{"a step that stays", memory, during(80, 120, 30), "memory of n1"},
 		{"a segment for each fourth fault", log, eachMinute(16), "log of n1"},
-		{"each second snapshot", snapshots, eachMinute(3), "snapshots of n1"},
+		{"each second snapshot", snapshots, eachMinute(3), "store of n1"},
 		{"a descriptor for each fourth fault", descriptors, eachMinute(0.25), "descriptors of n1"},
 	} {
 		err := judge(io.Discard, healthy(c.kind, c.added), 2*time.Hour)

@@ -1,0 +1,108 @@
+package main
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// The ballast makes the store larger than its memory.
+const (
+	dataPerMemory   = 4
+	ballastBytes    = 10 << 10 // of each value
+	ballastBatch    = 16       // keys in a transaction
+	ballastInterval = 100 * time.Millisecond
+)
+
+// addBallast puts so many bytes, and then overwrites and reads them at random until the load ends.
+func (l *load) addBallast(bytes int64) error {
+	batches := int(bytes / ballastBytes / ballastBatch)
+	if batches == 0 {
+		return nil
+	}
+	// The keys of a batch lie far apart.
+	key := func(batch, n int) string { return fmt.Sprintf("/ballast/%d/%d", n, batch) }
+	versions := make([]uint64, batches)
+	put := func(batch int) error {
+		versions[batch] = rand.Uint64()
+		var puts []clientv3.Op
+		for n := range ballastBatch {
+			puts = append(puts, clientv3.OpPut(key(batch, n), noise(versions[batch], n)))
+		}
+		// An attempt without an answer may be applied after a later one. The compare refuses it then.
+		return persist("a put of ballast", func(ctx context.Context) error {
+			read, err := l.client.Get(ctx, key(batch, 0), clientv3.WithKeysOnly())
+			if err != nil {
+				return err
+			}
+			var revision int64
+			for _, kv := range read.Kvs {
+				revision = kv.ModRevision
+			}
+			unchanged := clientv3.Compare(clientv3.ModRevision(key(batch, 0)), "=", revision)
+			response, err := l.client.Txn(ctx).If(unchanged).Then(puts...).Commit()
+			if err == nil && !response.Succeeded {
+				return errors.New("an earlier attempt came between")
+			}
+			return err
+		})
+	}
+	check := func(batch, n int) error {
+		var read *clientv3.GetResponse
+		err := persist("a get of ballast", func(ctx context.Context) (err error) {
+			read, err = l.client.Get(ctx, key(batch, n))
+			return err
+		})
+		if err == nil && (len(read.Kvs) != 1 || string(read.Kvs[0].Value) != noise(versions[batch], n)) {
+			return fmt.Errorf("%s does not have its acknowledged value", key(batch, n))
+		}
+		return err
+	}
+	for batch := range batches {
+		if err := put(batch); err != nil {
+			return err
+		}
+	}
+	l.every(ballastInterval, func() error {
+		return errors.Join(put(rand.IntN(batches)), check(rand.IntN(batches), rand.IntN(ballastBatch)))
+	})
+	return nil
+}
+
+// noise returns a value that cannot be compressed, and follows from these numbers.
+func noise(version uint64, n int) string {
+	random, value := rand.NewPCG(version, uint64(n)), make([]byte, 0, ballastBytes)
+	for len(value) < ballastBytes {
+		value = binary.LittleEndian.AppendUint64(value, random.Uint64())
+	}
+	return string(value)
+}
+
+// judgeBounds prints a table, and returns an error for each resource that was ever above its bound.
+// The history has up to ten minutes of overwritten ballast, and the files may take twice their data.
+func judgeBounds(out io.Writer, samples []sample, data int64) (err error) {
+	history := float64(10*time.Minute/ballastInterval) * ballastBatch * ballastBytes
+	bounds := [len(resources)]float64{float64(data) / dataPerMemory / mebibyte, 512, 2 * (float64(data) + history) / mebibyte, 256}
+	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
+	for kind, r := range resources {
+		most := 0.0
+		for _, s := range samples {
+			most = max(most, slices.Max(s.values[kind][:]))
+		}
+		fmt.Fprintf(out, "%-22s %8.0f %8.0f %s\n", r.name, most, bounds[kind], r.unit)
+		if most > bounds[kind] {
+			err = errors.Join(err, fmt.Errorf("not bounded: %s reached %.0f %s", r.name, most, r.unit))
+		}
+	}
+	if err == nil {
+		fmt.Fprintln(out, "ok: memory, disk and descriptors stayed within their bounds")
+	}
+	return err
+}
