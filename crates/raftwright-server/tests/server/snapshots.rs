@@ -91,6 +91,8 @@ fn an_unreadable_snapshot_that_should_be_sent_is_only_reported() {
             other => panic!("{other:?}"),
         };
     assert_eq!(open(&mut worker), Some(NEWEST));
+    // A transfer keeps the file open.
+    fs::write(temp.path().join("snap/2-1"), b"").expect("emptied");
     lose(temp.path(), NEWEST);
     let read = worker.run(SnapshotJob::Read { peer, offset: 0 });
     let Ok(Some(SnapshotDone::Read { bytes, .. })) = read else { panic!("{read:?}") };
