@@ -57,7 +57,7 @@ impl FileSet {
             let table = Table::open(file, label, storage)?;
             match (label.kind, span.map(|span| Address::from_number(span.end))) {
                 (Kind::Segment, Some(end))
-                    if set.segments.last().is_none_or(|last| last.end < end) =>
+                    if set.segments.last().map_or(Address::default(), |last| last.end) < end =>
                 {
                     set.segments.push(Segment { table, end });
                 }

@@ -69,7 +69,10 @@ impl IndexEntry {
         };
         let decoded =
             Self { address, meta, size: value.get_u32_le(), checksum: value.get_u32_le() };
-        (address.revision > 0).then_some(decoded)
+        // Each put takes a revision, and the next one must be able to count on.
+        let is_plausible =
+            (1..1 << 63).contains(&address.revision) && meta.version <= address.revision;
+        is_plausible.then_some(decoded)
     }
 
     /// Passes this version of a key to `push`, as an entry of a run.

@@ -3,6 +3,7 @@
 //! encoded and decoded again.
 #![allow(missing_docs)]
 
+mod checkpoint;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -65,21 +65,12 @@ impl Cursor {
 
     /// Searches for a key from the position in the last page of the path, and in the pages below it.
     fn descend_to(&mut self, key: Key<'_>) -> io::Result<()> {
-        let is_root = self.path.len() == 1;
-        let mut is_first = true;
         while let Some((page, at)) = self.path.last_mut() {
             *at = page.find(key, *at);
+            // Only the root can end before the key: any other page was entered because its last key is not below it.
             if *at == page.len() {
                 self.path.clear();
-                // Any other page was entered because its last key is not below this one.
-                let is_end = is_root && is_first;
-                return if is_end {
-                    Ok(())
-                } else {
-                    Err(self.table.damage("a table is not in order"))
-                };
             }
-            is_first = false;
             if !self.enter_child()? {
                 break;
             }
@@ -92,7 +83,15 @@ impl Cursor {
         let height = usize::from(self.table.label.height).checked_sub(self.path.len());
         let (Some(height), Some((page, at))) = (height, self.path.last()) else { return Ok(false) };
         let (pointer, _) = self.table.child(page.entry(*at))?;
-        self.path.push((self.table.page(pointer, height as u8, self.mode)?, 0));
+        let child = self.table.page(pointer, height as u8, self.mode)?;
+        // Otherwise pointers could share a page, and a small file would have endless entries.
+        let passed = self.path.iter().rfind(|(_, at)| *at > 0).map(|(it, at)| it.entry(at - 1).key);
+        let is_between = passed < Some(child.entry(0).key)
+            && child.entry(child.len() - 1).key == page.entry(*at).key;
+        if !is_between {
+            return Err(self.table.damage("a table is not in order"));
+        }
+        self.path.push((child, 0));
         Ok(true)
     }
 }

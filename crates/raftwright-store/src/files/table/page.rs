@@ -53,7 +53,8 @@ impl Page {
             let header = entry.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>);
             header.is_some_and(|(header, rest)| (&header[..]).get_u32_le() as usize <= rest.len())
         };
-        (len > 0 && (0..len).all(is_entry)).then_some(page)
+        let is_sorted = || (0..len).map(|at| page.entry(at).key).is_sorted_by(|a, b| a < b);
+        (len > 0 && (0..len).all(is_entry) && is_sorted()).then_some(page)
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -115,7 +116,7 @@ impl PageBuilder {
 
     pub(super) fn push(&mut self, Entry { key, weight, value }: Entry<'_>) {
         self.offsets.push(self.bytes.len() as u32);
-        self.weight += weight;
+        self.weight = self.weight.wrapping_add(weight);
         self.bytes.put_u32_le(key.bytes.len() as u32);
         self.bytes.put_u64_le(key.address.revision);
         self.bytes.put_u32_le(key.address.place);

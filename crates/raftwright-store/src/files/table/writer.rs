@@ -68,7 +68,7 @@ impl TableWriter {
         let label = &mut self.label;
         label.entries += 1;
         label.value_bytes += entry.value.len() as u64;
-        label.weight += entry.weight;
+        label.weight = label.weight.wrapping_add(entry.weight);
         label.lowest = label.lowest.min(entry.key.address);
         label.highest = label.highest.max(entry.key.address);
         if label.kind != Kind::Segment {
