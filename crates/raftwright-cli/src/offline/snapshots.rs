@@ -84,6 +84,18 @@ fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) ->
     let serving = inspection.snapshots.iter().find(|row| row.is_usable());
     match serving {
         _ if !damaged.held => "It was never installed, and nothing depends on it".into(),
+        // A new snapshot would list the damaged file again.
+        _ if damaged.lists_files && (serving.is_some() || inspection.log.start.index.0 == 0) => {
+            format!(
+                "No data is lost yet, but a start may use it: stop the server and remove {}, so that the log replaces it",
+                damaged.file.display()
+            )
+        }
+        _ if damaged.lists_files => {
+            "A server cannot read that data. If the other members are a majority, it \
+            fetches it from them; if not, restore a backup"
+                .into()
+        }
         Some(other) => format!(
             "No data is lost: the snapshot at {} and the log after it contain the same data",
             other.id

@@ -20,6 +20,8 @@ pub struct InspectedSnapshot {
     pub bytes: u64,
     /// Number of parts of the state machine.
     pub parts: usize,
+    /// `true` if the snapshot lists state files. A start does not read them whole, so it may not notice their damage.
+    pub lists_files: bool,
     /// `true` if the log continues from the snapshot: it contains that entry, or begins after it.
     pub held: bool,
     /// Damage found so far.
@@ -44,11 +46,19 @@ impl Snapshots {
         let mut found = Vec::new();
         for id in self.list()? {
             let file = self.store.disk.path(&file_name(id));
-            let mut row =
-                InspectedSnapshot { id, file, bytes: 0, parts: 0, held: held(id), fault: None };
+            let mut row = InspectedSnapshot {
+                id,
+                file,
+                bytes: 0,
+                parts: 0,
+                lists_files: false,
+                held: held(id),
+                fault: None,
+            };
             match self.open(id) {
                 Ok(reader) => {
                     (row.bytes, row.parts) = (reader.info().bytes, reader.parts().len());
+                    row.lists_files = reader.lists_files();
                 }
                 Err(_) if !self.snapshot_exists(id)? => continue,
                 Err(fault) => row.fault = Some(fault),
