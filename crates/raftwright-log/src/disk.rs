@@ -36,6 +36,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
     /// Syncs a directory: makes the creation, renaming and removal of its files durable.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
+    /// Returns the size of a file in bytes.
+    fn file_bytes(&self, name: &str) -> io::Result<u64> {
+        self.open_for_reading(name)?.bytes()
+    }
     /// Returns the free space of the file system in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
     /// Returns the full path of a file for messages, given its relative name.
@@ -375,6 +379,12 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         File::from(self.open_dir(dir)?).sync_all()
+    }
+
+    fn file_bytes(&self, name: &str) -> io::Result<u64> {
+        let stat = rustix::fs::statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+        Ok(if is_file { stat.st_size.cast_unsigned() } else { 0 })
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

@@ -291,7 +291,8 @@ impl Store {
         let room = self.tightest_quota(Area::Map, 0).room();
         let room_after_waiting_command =
             room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
-        self.limits.history.bytes_max(room).min(room_after_waiting_command)
+        let by_quota = self.limits.history.bytes_max(room).min(room_after_waiting_command);
+        by_quota.min(self.map.history_room_on_disk())
     }
 }
 

@@ -33,10 +33,15 @@ impl Cluster {
 
     /// Creates servers with separate disks whose power can be cut, without starting them.
     pub fn on_images(test_dir: TestDir, size: usize) -> Self {
+        Self::on_images_of(test_dir, size, 512)
+    }
+
+    /// Like [`Self::on_images`], with disks of this size.
+    pub fn on_images_of(test_dir: TestDir, size: usize, mebibytes: u64) -> Self {
         let mut cluster = Self::in_dir(test_dir, size);
         for at in 0..size {
             let port = cluster.port(at);
-            let image = Image::new(&cluster.test_dir, &format!("disk-{port}"), 512);
+            let image = Image::new(&cluster.test_dir, &format!("disk-{port}"), mebibytes);
             let dir = image.path().join("data");
             cluster.servers[at] = Server::with_dir(&cluster.list, port, &dir);
             cluster.images.push(image);

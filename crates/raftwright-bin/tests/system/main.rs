@@ -37,6 +37,7 @@ mod readme;
 mod reads;
 mod routes;
 mod security;
+mod small_volume;
 mod standby;
 mod stopping;
 mod take_over;

@@ -247,14 +247,8 @@ impl SegmentSet {
 
     pub(crate) fn pool(&self, spares: Vec<SpareSegment>, options: &Options) -> SparePool {
         let numbers = self.segments.iter().map(|segment| segment.file.number + 1);
-        SparePool {
-            spares,
-            spares_wanted: options.spares,
-            wanted_bytes: options.segment_bytes_start,
-            next_number: numbers.max().unwrap_or(0),
-            room: 0,
-            log_bytes: 0,
-        }
+        let next_number = numbers.max().unwrap_or(0);
+        SparePool { spares, options: *options, next_number, ..SparePool::default() }
     }
 }
 

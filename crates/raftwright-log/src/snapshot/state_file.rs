@@ -125,6 +125,17 @@ impl StateFiles {
         Ok(StateFileWriter { stream: StreamedFile::new(Arc::clone(&file.file), writing), file })
     }
 
+    /// Returns the free space of the disk when the server last looked; `u64::MAX` before that. It does no I/O.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.store.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records the result of a look at the disk, for [`Self::free_bytes`].
+    pub fn set_free_bytes(&self, bytes: u64) {
+        self.store.free_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Describes the damage that a read has found in one of these files, if there is any.
     #[must_use]
     pub fn damage(&self) -> Option<String> {

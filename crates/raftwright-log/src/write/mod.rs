@@ -159,14 +159,17 @@ impl LogWriter {
 
     /// Writes a block that records that everything before it is durable, unless the last block
     /// already says so. Called after a pause and at a clean stop, so that later damage to the last
-    /// commit is noticed. Returns the index of the last entry.
+    /// commit is noticed. The block begins a new segment if a compaction waits for one. Returns the
+    /// index of the last entry.
     pub fn attest(&mut self) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         // The last page of a segment is for its SEAL block.
         let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
-        let spare = match self.segment.ends {
-            SegmentEnd::AtNextWrite => self.shared.pool().take(0, self.segment.file.bytes),
-            _ => None,
+        let spare = {
+            let mut pool = self.shared.pool();
+            let ends = self.segment.ends == SegmentEnd::AtNextWrite || pool.awaits_header();
+            let wanted = self.segment.file.bytes.min(pool.fitting_bytes.unwrap_or(u64::MAX));
+            if ends { pool.take(0, wanted) } else { None }
         };
         if spare.is_some() || !self.attested && fits {
             let drafts = vec![self.new_attest_block()];
@@ -195,11 +198,19 @@ impl LogWriter {
                 self.state.compact(compaction.start);
                 self.first_segment_seq = compaction.first_segment_seq;
                 self.segment.note_compaction(&compaction.free);
-                self.shared.pool().spares.extend(compaction.free);
+                let mut pool = self.shared.pool();
+                pool.unrecorded.extend(compaction.free.iter().map(|spare| spare.file.number));
+                pool.spares.extend(compaction.free);
+                drop(pool);
                 self.publish_free_space();
             }
         }
         self.state.start()
+    }
+
+    /// Keeps this many more bytes of spares, because the log will need them before its next compaction.
+    pub fn expect_growth(&mut self, bytes: u64) {
+        self.shared.pool().expected_bytes = bytes;
     }
 
     /// Returns the total size of the log's segment files in bytes.
@@ -292,6 +303,7 @@ impl LogWriter {
         };
         spare.repair_header()?;
         write_header(&spare.file, &header, &mut self.counters)?;
+        self.shared.pool().unrecorded.clear();
         let (segment_seq, salt) = (header.segment_seq, header.salt);
         let file = spare.file;
         let ends = match self.segment.ends {
@@ -339,7 +351,7 @@ impl LogWriter {
         let log_bytes = self.bytes().saturating_sub(self.segment.room());
         let mut pool = self.shared.pool();
         (pool.room, pool.log_bytes) = (self.segment.room(), log_bytes);
-        pool.wanted_bytes = self.options.next_segment_bytes(self.segment.file.bytes);
+        pool.segment_bytes = self.segment.file.bytes;
     }
 
     fn update_catalog(&self, placed: Vec<CatalogChange>) {

@@ -278,7 +278,7 @@ impl<'a> WritePlanner<'a> {
 
     fn begin_next_segment(&mut self, block: u64) -> Result<(), SpareSegmentError> {
         let least = segment_bytes_for_block(block).max(self.options.segment_bytes_start);
-        let grown = self.options.next_segment_bytes(self.segment_bytes);
+        let grown = self.shared.pool().next_segment_bytes(self.segment_bytes);
         let spare = self.shared.take_spare(least, grown.max(least))?;
         self.segment_bytes = spare.file.bytes;
         self.room = capacity(spare.file.bytes);

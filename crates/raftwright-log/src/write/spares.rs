@@ -26,6 +26,9 @@ const ALLOCATED_BYTES_MIN: u64 = 32 << 20;
 /// Bytes of a reused segment that a start examines at once.
 const ERASE_BYTES: u64 = 1024 * 1024;
 
+/// A new segment takes at most this share of the log's files and the free space together, as a divisor.
+const SEGMENT_SHARE: u64 = 32;
+
 /// Options for opening a log.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -56,12 +59,6 @@ impl Options {
         );
         assert!(sizes[1] <= SEGMENT_BYTES_MAX, "segment sizes up to 4 GiB");
     }
-
-    /// Returns the size of the new segment file that follows one of `bytes` bytes: sizes double up
-    /// to a limit.
-    pub(crate) fn next_segment_bytes(&self, bytes: u64) -> u64 {
-        bytes.saturating_mul(2).clamp(self.segment_bytes_start, self.segment_bytes_max)
-    }
 }
 
 /// Creates segment files for the log ahead of need, on any thread that may block on the disk.
@@ -75,8 +72,24 @@ impl SpareMaker {
     #[must_use]
     pub fn needed_spare_bytes(&self) -> Option<u64> {
         let pool = self.shared.pool();
-        let ready = pool.spares.iter().filter(|spare| spare.file.bytes >= pool.wanted_bytes);
-        (ready.count() < pool.spares_wanted).then_some(pool.wanted_bytes)
+        let wanted = pool.wanted_bytes();
+        let ready = pool.spares.iter().filter(|spare| spare.file.bytes >= wanted);
+        (ready.count() < pool.options.spares).then_some(wanted)
+    }
+
+    /// Adapts the log to the free space of its disk: limits the size of new segments, and removes the spares that the
+    /// log does not need soon. Blocks on the disk.
+    pub fn fit_to_disk(&self, free_bytes: u64) {
+        let surplus = {
+            let mut pool = self.shared.pool();
+            let space = free_bytes.saturating_add(pool.log_bytes + pool.free_bytes());
+            pool.fitting_bytes = Some(1 << (space / SEGMENT_SHARE).max(1).ilog2());
+            pool.take_surplus()
+        };
+        for spare in surplus {
+            // Best effort, and not synced: the next start finds a file that has stayed, and takes it for a spare.
+            drop(self.shared.disk.remove(&segment_name(spare.file.number)));
+        }
     }
 
     /// Creates a spare segment file of at least `bytes` for the log. Blocks on the disk.
@@ -197,8 +210,16 @@ impl SpareSegment {
 #[derive(Debug, Default)]
 pub(crate) struct SparePool {
     pub(crate) spares: Vec<SpareSegment>,
-    pub(crate) spares_wanted: usize,
-    pub(crate) wanted_bytes: u64,
+    pub(crate) options: Options,
+    /// Size of the segment that is being written; zero before there is one.
+    pub(crate) segment_bytes: u64,
+    /// Largest segment for which the disk is large enough; `None` until [`SpareMaker::fit_to_disk`] is called.
+    pub(crate) fitting_bytes: Option<u64>,
+    /// See [`LogWriter::expect_growth`](crate::LogWriter::expect_growth).
+    pub(crate) expected_bytes: u64,
+    /// Numbers of the spares that a start would still take for a part of the log, because no header records their
+    /// compaction yet.
+    pub(crate) unrecorded: Vec<u32>,
     /// Number of the next segment file.
     pub(crate) next_number: u32,
     /// Bytes left in the segment that is being written.
@@ -208,6 +229,51 @@ pub(crate) struct SparePool {
 }
 
 impl SparePool {
+    /// Returns the size of the new segment file that follows one of `bytes` bytes: sizes double up
+    /// to a limit.
+    pub(crate) fn next_segment_bytes(&self, bytes: u64) -> u64 {
+        let fitting = bytes.saturating_mul(2).min(self.fitting_bytes.unwrap_or(u64::MAX));
+        fitting.clamp(self.options.segment_bytes_start, self.options.segment_bytes_max)
+    }
+
+    fn wanted_bytes(&self) -> u64 {
+        self.next_segment_bytes(self.segment_bytes)
+    }
+
+    /// Returns the numbers of the spares that the log does not need soon. One always stays, because a start needs it.
+    fn surplus(&self) -> Vec<u32> {
+        if self.fitting_bytes.is_none() {
+            return Vec::new();
+        }
+        let wanted = self.wanted_bytes();
+        // Twice the usual number, so that a steady load neither makes nor removes segments.
+        let allowed = self.expected_bytes.saturating_add(2 * self.options.spares as u64 * wanted);
+        let mut files: Vec<&SegmentFile> = self.spares.iter().map(|spare| &spare.file).collect();
+        files.sort_by_key(|file| {
+            // A start cannot use an unrecorded one.
+            let is_unrecorded = self.unrecorded.contains(&file.number);
+            (is_unrecorded, file.bytes < wanted, file.bytes.abs_diff(wanted))
+        });
+        let mut kept = 0;
+        let is_surplus = |file: &&SegmentFile| {
+            let is_kept = kept == 0 || kept + file.bytes <= allowed;
+            kept += if is_kept { file.bytes } else { 0 };
+            !is_kept
+        };
+        files.into_iter().filter(is_surplus).map(|file| file.number).collect()
+    }
+
+    fn take_surplus(&mut self) -> Vec<SpareSegment> {
+        let mut numbers = self.surplus();
+        numbers.retain(|number| !self.unrecorded.contains(number));
+        self.spares.extract_if(.., |spare| numbers.contains(&spare.file.number)).collect()
+    }
+
+    /// Returns `true` if a new segment would free space: it takes one spare, and its header lets others be removed.
+    pub(crate) fn awaits_header(&self) -> bool {
+        self.surplus().iter().filter(|number| self.unrecorded.contains(number)).count() > 1
+    }
+
     /// Takes a spare segment file of at least `least` bytes: the smallest one with at least
     /// `wanted` bytes, otherwise the largest.
     pub(crate) fn take(&mut self, least: u64, wanted: u64) -> Option<SpareSegment> {

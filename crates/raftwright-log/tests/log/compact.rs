@@ -171,6 +171,30 @@ fn a_compaction_allows_writes_on_a_full_disk() {
 }
 
 #[test]
+fn surplus_spares_are_removed_once_a_header_records_their_compaction() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let segments = format::segments(&disk).len();
+    let start = log.writer.compact(snapshot(&dir, 20, 1), 0);
+    log.spares.fit_to_disk(u64::MAX);
+    assert_eq!(format::segments(&disk).len(), segments, "a start would still read them");
+
+    log.writer.attest().unwrap();
+    log.writer.expect_growth(1 << 20);
+    log.spares.fit_to_disk(u64::MAX);
+    assert_eq!(format::segments(&disk).len(), segments, "the log needs them soon");
+    log.writer.expect_growth(0);
+    log.spares.fit_to_disk(u64::MAX);
+    assert_eq!(format::segments(&disk).len(), 4, "two segments of the log, and two spares");
+    assert_eq!(log.spares.needed_spare_bytes(), None);
+
+    drop((dir, log));
+    disk.set_free(Some(0));
+    let found = recovered(&disk);
+    assert_eq!((found.start, found.last_index), (start, Index(20)));
+}
+
+#[test]
 fn a_log_continues_after_a_reset_to_a_snapshot() {
     let disk = MemDisk::default();
     let (dir, mut log) = filled(&disk);

@@ -123,6 +123,24 @@ fn segments_double_up_to_the_maximum_size() {
 }
 
 #[test]
+fn a_disk_that_fills_up_gets_smaller_segments_in_place_of_large_spares() {
+    let disk = MemDisk::default();
+    let options = Options { segment_bytes_max: 1 << 20, spares: 2, ..small(1) };
+    let (_dir, mut log) = open_with(&disk, options).unwrap();
+    log.writer.write(&[entries(1, 1, 1, 300_000)]).unwrap();
+    let spares_beside = |free_bytes| loop {
+        log.spares.fit_to_disk(free_bytes);
+        let Some(bytes) = log.spares.needed_spare_bytes() else {
+            let spares = disk.names().into_iter().filter(|name| name.ends_with(".seg")).skip(2);
+            break spares.map(|name| disk.read(&name).len() >> 10).collect::<Vec<_>>();
+        };
+        log.spares.make(bytes).unwrap();
+    };
+    assert_eq!(spares_beside(1 << 30), [1024, 1024]);
+    assert_eq!(spares_beside(0), [64, 64]);
+}
+
+#[test]
 fn a_group_commit_is_one_write_and_one_sync() {
     let disk = MemDisk::default();
     let (_dir, mut log) = open(&disk, 1).unwrap();

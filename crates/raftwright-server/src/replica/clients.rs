@@ -391,7 +391,7 @@ impl Replica {
     /// Returns the disk space that a request must leave to the files of the state machine. So a full disk always has
     /// room to delete, and to get the space back.
     fn bytes_to_leave_free(&self, queued: &QueuedRequest) -> u64 {
-        let reserved = self.machine.file_needs.reserved_bytes;
+        let reserved = self.bytes_reserved_for_files();
         let needed = self.log_bytes_to_admit(queued.encoded_bytes() as u64) + reserved;
         // Far from a full disk, the command is not decoded.
         let must_leave = !self.space.has_room(needed, &self.raft)

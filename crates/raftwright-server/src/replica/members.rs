@@ -489,7 +489,7 @@ impl Replica {
     /// full disk, or itself if its state machine is full.
     fn members_out_of_space(&self) -> Vec<NodeId> {
         let raft = &self.raft;
-        let bytes = self.log_bytes_to_admit(0) + self.machine.file_needs.reserved_bytes;
+        let bytes = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         let are_disks_full = !self.space.has_room(bytes, raft)
             && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
         let is_state_full = self.idle_machine().map_or(self.machine.was_full, Machine::is_full);

@@ -428,6 +428,10 @@ impl Replica {
     /// that it occupies.
     pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
         self.begin_call(now);
+        // The needs of the files depend on the free space, and a member that refuses commands has no other cause to ask.
+        self.file_care.needs_refresh |= self.has_state_files()
+            && free_log_bytes != self.space.own_free
+            && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         self.space.own_free = free_log_bytes;
         self.snapshots.set_log_disk_bytes(log_bytes);
     }

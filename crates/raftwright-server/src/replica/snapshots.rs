@@ -28,6 +28,11 @@ const STRETCH_MAX: u64 = 4;
 const LARGE: u64 = 1024 * 1024 * 1024;
 /// Lower bound of that growth on a full disk, as a divisor of [`SnapshotLimits::bytes`].
 const SCARCE_SHARE: u64 = 16;
+/// A state with files gets a checkpoint when the new log has this share of the free space, as a divisor.
+const CHECKPOINT_SHARE: u64 = 8;
+/// Shares of the log and the free space together, as divisors: for the log below a snapshot, and for the whole log.
+const KEEP_SHARE: u64 = 16;
+const LOG_SHARE: u64 = 2;
 
 /// Limits for taking snapshots and compacting the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +43,10 @@ pub struct SnapshotLimits {
     pub bytes: u64,
     /// Number of new entries after which a snapshot is taken in any case.
     pub entries: u64,
-    /// Bytes of log kept below a snapshot, for members that lag a little.
+    /// Bytes of log kept below a snapshot, for members that lag a little. It is lower on a small or full disk.
     pub keep_bytes: u64,
     /// Size of the log in bytes above which entries are removed even if a peer still needs them. If the last snapshot
-    /// exceeds 1 GiB, the excess is added to this limit.
+    /// exceeds 1 GiB, the excess is added to this limit. It is lower on a small or full disk.
     pub log_bytes_max: u64,
     /// Approximate limit for sending snapshots, in bytes per second. There is none by default.
     pub rate: u64,
@@ -92,6 +97,8 @@ pub struct Compaction {
     /// Size of the log in bytes above which entries up to `through` are removed even if peers need
     /// them.
     pub log_bytes_max: u64,
+    /// Bytes of the freed segments that are kept, because the log fills them before the next snapshot.
+    pub spare_bytes: u64,
 }
 
 /// State of a replica's snapshots: the newest one, the one that is being written, and those that
@@ -140,6 +147,7 @@ impl Compaction {
     /// Removes entries from the beginning of the log. Returns the last entry before its new
     /// beginning.
     pub fn carry_out(&self, writer: &mut LogWriter) -> LogId {
+        writer.expect_growth(self.spare_bytes);
         let start = writer.compact(self.unneeded, self.keep_bytes);
         if writer.bytes() <= self.log_bytes_max {
             return start;
@@ -246,10 +254,19 @@ impl Replica {
         if entries == 0 || applied < snapshots.replay_end {
             return false;
         }
-        let limits = &self.limits.snapshots;
         let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_then);
-        bytes >= limits.bytes_after(snapshots.size, self.space.own_free)
-            || entries >= limits.entries
+        bytes >= self.log_bytes_between_snapshots() || entries >= self.limits.snapshots.entries
+    }
+
+    /// Returns the bytes of new log after which a snapshot is due. A checkpoint is cheap, so it comes before the log
+    /// can take the room of the files, even if the entries change nothing.
+    fn log_bytes_between_snapshots(&self) -> u64 {
+        let free = self.space.own_free;
+        let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
+        match self.has_state_files() {
+            true => usual.min((free / CHECKPOINT_SHARE).max(self.limits.reserved_log_bytes)),
+            false => usual,
+        }
     }
 
     /// Returns the index up to which entries may be applied now. A snapshot contains only entries
@@ -362,8 +379,19 @@ impl Replica {
         let unneeded = self.last_unneeded_entry(through.index);
         let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
         let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
-        let compaction = Compaction { through, unneeded, keep_bytes, log_bytes_max };
-        self.ready.compaction = Some(compaction);
+        let space = self.space.own_free.saturating_add(self.snapshots.log_bytes);
+        self.ready.compaction = Some(Compaction {
+            through,
+            unneeded,
+            keep_bytes: keep_bytes.min(space / KEEP_SHARE),
+            log_bytes_max: log_bytes_max.min(space / LOG_SHARE),
+            // A state with files asks for its checkpoints much earlier.
+            spare_bytes: if self.has_state_files() {
+                0
+            } else {
+                self.log_bytes_between_snapshots()
+            },
+        });
     }
 
     /// Returns the last entry up to `through` that no peer and no snapshot file needs from the log.

@@ -81,6 +81,19 @@ impl FileCare {
 }
 
 impl Replica {
+    /// Returns `true` if the state has files, or changes that will be in one. Only such a state reserves space.
+    pub(super) const fn has_state_files(&self) -> bool {
+        self.machine.file_needs.reserved_bytes > 0
+    }
+
+    /// Returns the free space that new data must leave to the files. The free space of a member includes the spares of
+    /// its log, which files cannot use. Those take an eighth of it, or a few of the smallest segments.
+    pub(super) const fn bytes_reserved_for_files(&self) -> u64 {
+        let reserved = self.machine.file_needs.reserved_bytes;
+        let spares = reserved / 4 + 4 * self.limits.reserved_log_bytes;
+        if self.has_state_files() { reserved + spares } else { 0 }
+    }
+
     /// Returns `true` if the state machine wants a checkpoint, and may have one now.
     pub(super) fn is_checkpoint_wanted(&self, now: Time) -> bool {
         self.machine.file_needs.wants_checkpoint && self.file_care.checkpoint_at <= now
@@ -107,10 +120,7 @@ impl Replica {
             care.work_at = None;
             self.ready.file_jobs.push(SnapshotJob::Maintain(work));
         }
-        // Only a state with files reserves space.
-        if self.machine.file_needs.reserved_bytes > 0
-            && care.scrub_at.take_if(|at| *at <= now).is_some()
-        {
+        if self.has_state_files() && self.file_care.scrub_at.take_if(|at| *at <= now).is_some() {
             self.ready.file_jobs.push(SnapshotJob::Scrub);
         }
     }

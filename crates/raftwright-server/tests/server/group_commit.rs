@@ -31,6 +31,7 @@ impl Thread {
 }
 
 const COMPACTION: Compaction = Compaction {
+    spare_bytes: 0,
     through: LogId::new(5, 1),
     unneeded: LogId::new(5, 1),
     keep_bytes: 0,

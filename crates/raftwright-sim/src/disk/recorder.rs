@@ -102,6 +102,10 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("free"), self.disk.free_bytes())
     }
 
+    fn file_bytes(&self, name: &str) -> io::Result<u64> {
+        self.recorder.record(format_args!("measure {name}"), self.disk.file_bytes(name))
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.disk.path(name)
     }

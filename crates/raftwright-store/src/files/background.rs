@@ -90,6 +90,14 @@ impl Files {
         locked(&self.shared).status
     }
 
+    /// Tells the storage how much disk space the files have or can get.
+    pub(crate) fn measure_disk(&self) {
+        let Shared { place, status, .. } = &*locked(&self.shared);
+        let free = place.as_ref().map_or(u64::MAX, StateFiles::free_bytes);
+        let own = status.segment_bytes + status.run_bytes + status.replaced_bytes;
+        self.storage.set_disk_bytes(free.saturating_add(own).max(1));
+    }
+
     /// Records that a checkpoint will list files that are at least as new as the present ones.
     pub(crate) fn note_checkpoint(&self) {
         locked(&self.shared).status.replaced_bytes = 0;
@@ -133,7 +141,8 @@ impl Files {
     }
 
     fn is_cleaning_due(&self, set: &FileSet, cleaned_in_vain: Option<FlushPoint>) -> bool {
-        cleaned_in_vain != Some(set.point) && set.is_due_for_cleaning(&self.storage.options)
+        cleaned_in_vain != Some(set.point)
+            && set.is_due_for_cleaning(&self.storage.fitted_options())
     }
 
     fn advance(&self, tasks: &mut Tasks, place: &StateFiles) -> io::Result<()> {
@@ -216,17 +225,17 @@ impl FileStatus {
     pub(crate) fn has_space_to_free(&self, storage: &Storage) -> bool {
         // While the work goes on, a large store waits for more: each checkpoint lists all of its files.
         let enough = if self.has_work { self.segment_bytes / 64 } else { 0 };
-        self.replaced_bytes >= enough.max(storage.options.memtable_bytes)
+        self.replaced_bytes >= enough.max(storage.fitted_options().memtable_bytes)
     }
 
     /// Returns `true` if the segments would be cleaned, if a flush told them that only this many bytes are needed.
-    pub(crate) const fn would_be_cleaned(&self, needed_bytes: u64, storage: &Storage) -> bool {
-        !self.has_work && is_wasteful(self.record_bytes, needed_bytes, &storage.options)
+    pub(crate) fn would_be_cleaned(&self, needed_bytes: u64, storage: &Storage) -> bool {
+        !self.has_work && is_wasteful(self.record_bytes, needed_bytes, &storage.fitted_options())
     }
 
     /// Returns the disk space for one cleaned segment, for the deletions of all keys, and for a merge of all runs.
     pub(crate) fn reserved_bytes(&self, storage: &Storage) -> u64 {
         // A deletion takes about three times as much in a segment as in a run, which is compressed.
-        self.segment_bytes.min(storage.options.segment_bytes()) + 6 * self.run_bytes
+        self.segment_bytes.min(storage.fitted_options().segment_bytes()) + 6 * self.run_bytes
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,7 +23,7 @@ const SMALL_SEGMENTS_MAX: usize = 16;
 /// A cleaning in progress. It works on the files with which it began: what is dead there stays dead.
 #[derive(Debug)]
 pub(super) struct Cleaning {
-    set: Arc<FileSet>,
+    point: FlushPoint,
     phase: Phase,
     has_replaced_segments: bool,
 }
@@ -32,19 +31,11 @@ pub(super) struct Cleaning {
 #[derive(Debug)]
 enum Phase {
     /// The first pass over the index sums the live records of each segment.
-    Measuring {
-        versions: MergedRuns,
-        live: Vec<Live>,
-    },
+    Measuring { set: Arc<FileSet>, versions: MergedRuns, live: Vec<Live> },
     /// The second one collects the addresses of those in the chosen segments.
-    Marking {
-        versions: MergedRuns,
-        groups: Vec<Group>,
-    },
-    Sweeping {
-        groups: VecDeque<Group>,
-        copy: Option<Box<Sweep>>,
-    },
+    Marking { set: Arc<FileSet>, versions: MergedRuns, groups: Vec<Group> },
+    /// Only the groups that are left keep their files open, so that the space of the others can come back.
+    Sweeping { groups: VecDeque<(Vec<Segment>, Vec<Address>)>, copy: Option<Box<Sweep>> },
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -107,15 +98,15 @@ impl Cleaning {
     pub(super) fn begin(set: Arc<FileSet>) -> io::Result<Self> {
         let live = vec![Live::default(); set.segments.len()];
         Ok(Self {
-            phase: Phase::Measuring { versions: all_versions(&set)?, live },
-            set,
+            point: set.point,
+            phase: Phase::Measuring { versions: all_versions(&set)?, set, live },
             has_replaced_segments: false,
         })
     }
 
     /// Returns the point of the files with which it began, if it has replaced none of them.
     pub(super) fn point_if_in_vain(&self) -> Option<FlushPoint> {
-        (!self.has_replaced_segments).then_some(self.set.point)
+        (!self.has_replaced_segments).then_some(self.point)
     }
 
     /// Visits up to this many entries of the index, or copies a memtable's worth of records.
@@ -125,9 +116,8 @@ impl Cleaning {
         place: &StateFiles,
         entries: usize,
     ) -> io::Result<Progress> {
-        let set = &*self.set;
         match &mut self.phase {
-            Phase::Measuring { versions, live } => {
+            Phase::Measuring { set, versions, live } => {
                 let add = |address, bytes: u32| {
                     if let Some(live) = live.get_mut(set.segment_at(address)) {
                         live.bytes += u64::from(bytes);
@@ -135,18 +125,20 @@ impl Cleaning {
                     }
                 };
                 if visit_live(set, versions, entries, add)? {
+                    let set = Arc::clone(set);
                     let live_entries: usize = live.iter().map(|live| live.records).sum();
-                    let groups = plan(&set.segments, live, &files.storage.options);
+                    let groups = plan(&set.segments, live, &files.storage.fitted_options());
+                    let is_wasteful = 2 * (live_entries as u64) < set.entries();
                     self.phase = match groups.is_empty() {
                         true => Phase::Sweeping { groups: VecDeque::new(), copy: None },
-                        false => Phase::Marking { versions: all_versions(set)?, groups },
+                        false => Phase::Marking { versions: all_versions(&set)?, set, groups },
                     };
-                    if 2 * (live_entries as u64) < set.entries() {
+                    if is_wasteful {
                         return Ok(Progress::IndexIsWasteful);
                     }
                 }
             }
-            Phase::Marking { versions, groups } => {
+            Phase::Marking { set, versions, groups } => {
                 let mark = |address, _| {
                     let position = set.segment_at(address);
                     let at = groups.partition_point(|group| group.positions.end <= position);
@@ -159,20 +151,18 @@ impl Cleaning {
                 if visit_live(set, versions, entries, mark)? {
                     // A nearly full disk has room for the emptiest group, which then makes room for the next.
                     groups.sort_by_key(|group| group.live_bytes);
-                    self.phase = Phase::Sweeping { groups: mem::take(groups).into(), copy: None };
+                    let with_files =
+                        |it: Group| (set.segments[it.positions].to_vec(), it.addresses);
+                    let groups = groups.drain(..).map(with_files).collect();
+                    self.phase = Phase::Sweeping { groups, copy: None };
                 }
             }
             Phase::Sweeping { groups, copy } => {
-                let Some(group) = groups.front_mut() else { return Ok(Progress::Done) };
-                let old = &set.segments[group.positions.clone()];
-                let begin = || Box::new(Sweep::begin(files, place, old, &mut group.addresses));
+                let Some((old, addresses)) = groups.front_mut() else { return Ok(Progress::Done) };
+                let begin = || Box::new(Sweep::begin(files, place, old, addresses));
                 let mut current = copy.take().unwrap_or_else(begin);
-                current.advance(
-                    old,
-                    &mut group.addresses,
-                    files.storage.options.memtable_bytes / 4,
-                )?;
-                if group.addresses.is_empty() {
+                current.advance(old, addresses, files.storage.options.memtable_bytes / 4)?;
+                if addresses.is_empty() {
                     current.finish(files, old)?;
                     groups.pop_front();
                     self.has_replaced_segments = true;

@@ -102,14 +102,13 @@ fn write_segments(
     storage: &Arc<Storage>,
     changes: &[Change<'_>],
 ) -> io::Result<Vec<Segment>> {
+    let segment_bytes = storage.fitted_options().segment_bytes();
     let mut segments = Vec::new();
     let mut changes = changes.iter().peekable();
     while changes.peek().is_some() {
         // Recent records are the most likely to be read.
         let mut writer = TableWriter::new(Kind::Segment, place, Writing::Cached, storage);
-        while let Some(change) =
-            changes.next_if(|_| writer.value_bytes() < storage.options.segment_bytes())
-        {
+        while let Some(change) = changes.next_if(|_| writer.value_bytes() < segment_bytes) {
             let weight = change.history_bytes.into();
             writer.push(Entry {
                 key: key_of(change.address),

@@ -19,6 +19,11 @@ const ITEM_BYTES: u64 = 128;
 const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 16;
 
+/// Smallest size at which a memtable is full, unless the options ask for less.
+const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
+/// Largest share of a memtable in the disk space of the files, as a divisor.
+const MEMTABLE_SHARE: u64 = 64;
+
 /// Sizes of the map's memory and files. Members may differ in them, and no answer depends on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageOptions {
@@ -51,6 +56,8 @@ pub struct Storage {
     pub(crate) options: StorageOptions,
     /// See [`Self::set_quota`]; 0 if there is none.
     quota: AtomicU64,
+    /// Bytes of the files and of the free space together; 0 if that is unknown.
+    disk_bytes: AtomicU64,
     /// Created by the first read, which a small store never makes.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
@@ -88,10 +95,16 @@ impl StorageOptions {
             // A start loads this much in about a second.
             in_memory_bytes: cache_bytes.min(256 << 20),
             // A start replays the changes of a memtable or two, and reads the index for each.
-            memtable_bytes: (cache_bytes / 8).clamp(64 << 10, 32 << 20),
+            memtable_bytes: (cache_bytes / 8).clamp(MEMTABLE_BYTES_MIN, 32 << 20),
             page_bytes: 8 << 10,
             compresses: false,
         }
+    }
+
+    /// Returns the bytes of keys and history that this many files can hold. With dead records, those take twice as much.
+    #[must_use]
+    pub const fn bytes_in_files(&self, files: u64) -> u64 {
+        files.saturating_mul(self.memtable_bytes / 2)
     }
 
     /// Returns the bytes of records at which a segment is full.
@@ -132,6 +145,21 @@ impl Storage {
 
     pub(crate) fn quota(&self) -> Option<u64> {
         Some(self.quota.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    pub(crate) fn set_disk_bytes(&self, bytes: u64) {
+        self.disk_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the disk space that the files have or can get.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        Some(self.disk_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the options with a memtable that suits the disk. The tolerated garbage and the reserve follow from it.
+    pub(crate) fn fitted_options(&self) -> StorageOptions {
+        let fitting = (self.disk_bytes() / MEMTABLE_SHARE).max(MEMTABLE_BYTES_MIN);
+        StorageOptions { memtable_bytes: self.options.memtable_bytes.min(fitting), ..self.options }
     }
 
     pub(super) fn cached(&self, key: CacheKey) -> Option<Cached> {

@@ -23,6 +23,11 @@ pub(super) const RECORD_OVERHEAD: u64 = 128;
 /// Number of full memtables that may wait for their flush before apply does it.
 const WAITING_MAX: u64 = 4;
 
+/// Shares of the disk space, as divisors: the history goes if it takes more together with the keys, but not below the
+/// second one. Dead records and the index need the rest.
+const RECORDS_SHARE: u64 = 3;
+const HISTORY_SHARE_MIN: u64 = 32;
+
 /// The state of a map that has files.
 #[derive(Debug)]
 pub(super) struct Flusher {
@@ -95,7 +100,7 @@ impl Flusher {
     }
 
     fn memtable_bytes(&self) -> u64 {
-        self.files.storage.options.memtable_bytes
+        self.files.storage.fitted_options().memtable_bytes
     }
 
     /// Returns the memory of the changes that are in no file yet.
@@ -176,6 +181,14 @@ impl VersionedMap {
     /// Returns `true` if the map takes a bounded amount of memory, however large it gets.
     pub(crate) fn is_on_disk(&self) -> bool {
         self.flusher.as_ref().is_some_and(|flusher| !flusher.is_converting)
+    }
+
+    /// Returns the bytes of history for which the disk has room. A quota above the disk must not let the history fill it.
+    pub(crate) fn history_room_on_disk(&self) -> u64 {
+        let Some(Flusher { files, .. }) = &self.flusher else { return u64::MAX };
+        let disk_bytes = files.storage.disk_bytes();
+        let usable = disk_bytes.saturating_sub(files.status().reserved_bytes(&files.storage));
+        (usable / RECORDS_SHARE).saturating_sub(self.bytes).max(usable / HISTORY_SHARE_MIN)
     }
 
     /// Returns the memory of a map that has everything in one memtable.
@@ -281,7 +294,9 @@ impl VersionedMap {
     /// Like [`Self::adopt_files`], and leaves the freeing of the memtables to the background work.
     pub(super) fn adopt_files_quickly(&mut self) {
         let replaced = self.adopt_files();
-        if let Some(flusher) = self.flusher.as_ref().filter(|_| !replaced.is_empty()) {
+        let Some(flusher) = &self.flusher else { return };
+        flusher.files.measure_disk();
+        if !replaced.is_empty() {
             flusher.files.drop_later(replaced);
         }
     }

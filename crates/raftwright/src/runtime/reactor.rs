@@ -421,7 +421,8 @@ impl<'a> Reactor<'a> {
         let observed = &self.context.observed;
         observed.disk_used.store(used, Ordering::Relaxed);
         observed.disk_free.store(free, Ordering::Relaxed);
-        if let Some(member) = self.server.member_mut() {
+        if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
+            member.note_log_space(LogSpace::of(&workers.spares));
             member.handle_free_space(self.context.now(), free);
         }
     }

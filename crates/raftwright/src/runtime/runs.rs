@@ -310,7 +310,8 @@ fn create_member(
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
         .map_err(Failure::cannot("start a thread"))?;
     let disk = Arc::clone(dir.disk());
-    let helper = helper::start(log.reader, log.spares, disk, context.sender.clone())
+    let state_files = log.snapshots.state_files();
+    let helper = helper::start(log.reader, log.spares, state_files, disk, context.sender.clone())
         .map_err(Failure::cannot("start a thread"))?;
     let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use raftwright_log::{Disk, LogReader, ReadError, SpareMaker};
+use raftwright_log::{Disk, LogReader, ReadError, SpareMaker, StateFiles};
 use raftwright_server::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -33,10 +33,11 @@ const PAUSE: Duration = Duration::from_millis(4);
 pub(crate) fn start(
     reader: LogReader,
     spares: SpareMaker,
+    state_files: StateFiles,
     disk: Arc<dyn Disk>,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<HelperJob>> {
-    let helper = Helper { reader, spares, disk, answers: answers.clone() };
+    let helper = Helper { reader, spares, state_files, disk, answers: answers.clone() };
     Worker::start("raft-helper", answers, move |job, other_jobs| {
         Some(match job {
             HelperJob::Read(read) => helper.read(&read),
@@ -51,6 +52,7 @@ pub(crate) fn start(
 struct Helper {
     reader: LogReader,
     spares: SpareMaker,
+    state_files: StateFiles,
     disk: Arc<dyn Disk>,
     answers: UnboundedSender<ReactorEvent>,
 }
@@ -71,20 +73,24 @@ impl Helper {
         }
     }
 
-    /// Measures the free disk space, and the size of the data directory.
+    /// Measures the free disk space, and the size of the data directory. First removes the spares that are not needed.
     fn measure_disk(&self) -> ReactorEvent {
-        ReactorEvent::Disk {
-            used: used_bytes(&*self.disk),
-            // If the free space is unknown, no shortage is assumed: a write that finds no space
-            // reports it.
-            free: self.disk.free_bytes().unwrap_or(u64::MAX),
-        }
+        self.spares.fit_to_disk(self.free_bytes());
+        let free = self.free_bytes();
+        self.state_files.set_free_bytes(free);
+        ReactorEvent::Disk { used: used_bytes(&*self.disk), free }
+    }
+
+    /// If the free space is unknown, no shortage is assumed: a write that finds no space reports it.
+    fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes().unwrap_or(u64::MAX)
     }
 
     /// Creates a spare log segment slowly, and reads old entries in the pauses. Gives up when the
     /// reactor ends. A disk check waits for the end, because half a segment is neither free space
     /// nor a segment.
     fn make_segment(&self, other_jobs: &Receiver<HelperJob>) -> ReactorEvent {
+        self.spares.fit_to_disk(self.free_bytes());
         let Some(bytes) = self.spares.needed_spare_bytes() else {
             return ReactorEvent::Spare { result: Ok(()) };
         };
@@ -113,7 +119,7 @@ impl Helper {
 fn used_bytes(disk: &dyn Disk) -> u64 {
     let dir_bytes = |dir: &str, prefix: &str| -> u64 {
         let names = disk.list(dir).unwrap_or_default();
-        let size = |name: &String| disk.open(&format!("{prefix}{name}")).ok()?.bytes().ok();
+        let size = |name: &String| disk.file_bytes(&format!("{prefix}{name}")).ok();
         names.iter().filter_map(size).sum()
     };
     dir_bytes(".", "") + dir_bytes("wal", "wal/") + dir_bytes("snap", "snap/")

@@ -417,6 +417,11 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
+    /// Records the space that the log has now, for the next report. A check of the disk may have removed spares.
+    pub const fn note_log_space(&mut self, room: LogSpace) {
+        self.space.set_room(room);
+    }
+
     /// Handles the result of a check of the free disk space.
     pub fn handle_free_space(&mut self, now: Time, free: u64) {
         self.space.handle_free_space(free);

@@ -61,7 +61,7 @@ impl DiskMonitor {
 
     /// Stores the new values of the log's space. If the log needs no more segments, because compaction has freed
     /// some, earlier failures to create one no longer count.
-    const fn set_room(&mut self, room: LogSpace) {
+    pub(super) const fn set_room(&mut self, room: LogSpace) {
         self.room = room;
         if !room.segment_wanted {
             self.failing = false;

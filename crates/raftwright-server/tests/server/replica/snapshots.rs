@@ -280,9 +280,9 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
     grow(&mut fixture, 5);
     let through = fixture.snapshot();
     assert_eq!(through, LogId::new(5, 1));
-    let SnapshotLimits { keep_bytes, log_bytes_max, .. } = SnapshotLimits::default();
+    let SnapshotLimits { keep_bytes, log_bytes_max, bytes, .. } = SnapshotLimits::default();
     let unneeded = LogId::new(1, 1);
-    let expected = Compaction { through, unneeded, keep_bytes, log_bytes_max };
+    let expected = Compaction { through, unneeded, keep_bytes, log_bytes_max, spare_bytes: bytes };
     assert_eq!(fixture.compaction(), Some(expected));
     // A member that is not connected can receive a snapshot later.
     fixture.link(N3, false);

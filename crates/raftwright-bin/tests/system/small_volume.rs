@@ -1,0 +1,167 @@
+//! Tests of volumes that are smaller than the quota: updates go on, a full volume refuses new data, and the space of
+//! deleted keys comes back without help.
+
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Instant;
+
+use raftwright::client::{Client, ClientOptions, Reason};
+use raftwright_protocol::fill;
+use raftwright_store::{Answer, Command, Keys, Op, Txn};
+use raftwright_testkit::e2e::{Cluster, TIMEOUT, TestDir, raft, run};
+use serde_json::Value;
+
+const MIB: u64 = 1 << 20;
+
+/// Bytes of the values in one transaction.
+const BATCH_BYTES: u64 = 64 << 10;
+
+struct Volumes {
+    client: Client,
+    cluster: Cluster,
+    value_bytes: u64,
+}
+
+impl Volumes {
+    fn start(members: usize, mebibytes: u64, value_bytes: u64) -> Self {
+        let mut cluster = Cluster::on_images_of(TestDir::new(), members, mebibytes);
+        cluster.servers.iter_mut().for_each(|server| server.add_arguments(&["--quota", "8GiB"]));
+        cluster.start_all();
+        cluster.leader();
+        Self { client: client_of(&cluster), cluster, value_bytes }
+    }
+
+    fn restart(&mut self) {
+        self.cluster.kill_all();
+        self.cluster.start_all();
+        self.cluster.leader();
+        self.client = client_of(&self.cluster);
+    }
+
+    /// Returns the answer to a command, or `None` if the disks are too full for it.
+    fn write(&self, command: impl Into<Command>) -> Option<Answer> {
+        match self.client.write(command.into().encode()).wait() {
+            Ok(written) => Some(Answer::decode(&written.response).expect("an answer")),
+            Err(error) if error.reason == Some(Reason::DiskFull) => None,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Puts the keys of a batch. Returns `false` if the disks are too full.
+    fn put(&self, batch: u64) -> bool {
+        let value = vec![batch as u8; self.value_bytes as usize];
+        let put = |number| Txn::put(format!("{batch}/{number}"), value.clone()).success;
+        let success = (0..BATCH_BYTES / self.value_bytes).flat_map(put).collect();
+        self.write(Txn { success, ..Txn::default() }).is_some()
+    }
+
+    /// Overwrites 1 MiB of keys again and again, with this many bytes in total.
+    fn update(&self, bytes: u64) {
+        for number in 0..bytes / BATCH_BYTES {
+            let is_put = self.put(number % (MIB / BATCH_BYTES));
+            assert!(is_put, "refused after {} MiB", number * BATCH_BYTES / MIB);
+        }
+    }
+
+    /// Adds keys until that is refused. Their bytes must be within `expected`.
+    fn add_until_refused(&self, expected: Range<u64>) {
+        let batches = (0..=expected.end / BATCH_BYTES).take_while(|batch| self.put(*batch)).count();
+        let bytes = batches as u64 * BATCH_BYTES;
+        assert!(expected.contains(&bytes), "refused after {} MiB", bytes / MIB);
+    }
+
+    fn delete_and_compact(&self) {
+        let delete = Txn { success: vec![Op::Delete(Keys::prefix(""))], ..Txn::default() };
+        let Some(Answer::Txn { revision, .. }) = self.write(delete) else {
+            panic!("the deletion is refused");
+        };
+        self.write(Command::Compact(revision)).expect("room for a compaction");
+    }
+
+    /// Waits until each member reports the true size of its directory, and that is at most `bytes_max`.
+    fn wait_until_shrunk(&self, bytes_max: u64) {
+        let deadline = Instant::now() + 2 * TIMEOUT;
+        for server in &self.cluster.servers {
+            loop {
+                let (reported, bytes) = (self.disk_used(&server.address()), bytes_in(server.dir()));
+                if reported == Some(bytes) && bytes <= bytes_max {
+                    break;
+                }
+                assert!(Instant::now() < deadline, "{bytes} bytes, reported as {reported:?}");
+            }
+        }
+    }
+
+    fn disk_used(&self, address: &str) -> Option<u64> {
+        let command = raft(["status", "-o", "json", "--endpoints", address]);
+        let status: Value = serde_json::from_str(&run(&self.cluster.test_dir, command).out).ok()?;
+        let row = status["members"].as_array()?.iter().find(|row| row["address"] == address)?;
+        row["stats"]["disk_used"].as_u64()
+    }
+}
+
+fn client_of(cluster: &Cluster) -> Client {
+    let addresses = cluster.servers.iter().map(|it| it.address().parse().expect("an address"));
+    Client::new(addresses, fill!(ClientOptions { timeout: TIMEOUT })).expect("a client")
+}
+
+/// Returns the size of a file, or of all files in a directory. A server may remove some meanwhile.
+fn bytes_in(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_in(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
+    }
+}
+
+#[test]
+fn a_small_store_takes_updates_of_several_times_its_volume() {
+    Volumes::start(1, 64, 8192).update(200 * MIB);
+}
+
+#[test]
+fn a_small_store_takes_updates_beside_a_file_that_leaves_little_room() {
+    let volumes = Volumes::start(1, 512, 8192);
+    volumes.update(60 * MIB);
+    let image = &volumes.cluster.images[0];
+    let room = image.path().join("room");
+    fs::write(&room, vec![1; 32 << 20]).expect("written");
+    image.fill();
+    fs::remove_file(room).expect("removed");
+    volumes.update(250 * MIB);
+}
+
+fn fills_and_recovers(mut volumes: Volumes, expected: Range<u64>) {
+    volumes.add_until_refused(expected.clone());
+    volumes.restart();
+    volumes.delete_and_compact();
+    volumes.wait_until_shrunk(16 * MIB);
+    volumes.add_until_refused(expected);
+}
+
+#[test]
+fn a_full_volume_has_room_to_restart_delete_and_compact() {
+    fills_and_recovers(Volumes::start(1, 64, 8192), 25 * MIB..64 * MIB);
+}
+
+#[test]
+fn three_full_volumes_have_room_to_restart_delete_and_compact() {
+    fills_and_recovers(Volumes::start(3, 64, 8192), 25 * MIB..64 * MIB);
+}
+
+#[test]
+fn a_volume_full_of_small_keys_has_room_to_delete_them() {
+    fills_and_recovers(Volumes::start(1, 64, 256), 12 * MIB..64 * MIB);
+}
+
+#[test]
+fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
+    let mut volumes = Volumes::start(1, 512, 8192);
+    assert!((0..100 * MIB / BATCH_BYTES).all(|batch| volumes.put(batch)));
+    volumes.cluster.images[0].fill();
+    volumes.add_until_refused(0..64 * MIB);
+    volumes.restart();
+    volumes.delete_and_compact();
+    volumes.wait_until_shrunk(40 * MIB);
+    volumes.update(20 * MIB);
+}
