@@ -5,7 +5,8 @@ import re
 import struct
 
 HEADER = 128
-ROWS, END = 3, 4
+ROWS, END, FILES = 3, 4, 5
+LISTS_FILES = 1
 
 
 class Refused(Exception):
@@ -36,7 +37,7 @@ def number(data, offset, size):
 def sections(data, magic, node, *numbers):
     """All sections of a snapshot's file, kind and body, if it is sound."""
     header, kind, found = data[:HEADER], 0, []
-    right = header[:10] == magic + b"\2\0" and not number(header, 16, 8)
+    right = header[:10] == magic + b"\2\0" and not number(header, 16, 8) & ~LISTS_FILES
     right = right and number(header, 12, 4) == crc32c(header[:12] + header[16:])
     right = right and header[32:64] == struct.pack(
         "<QQQQ", *divmod(int(node["cluster"], 16), 1 << 64)[::-1], *numbers)
@@ -52,6 +53,17 @@ def sections(data, magic, node, *numbers):
     return found if right and number(body, 32, 4) == crc32c(heads) else None
 
 
+def state_files_sound(directory, rows):
+    """Whether each state file in these rows is there, with its size and checksum."""
+    while len(rows) >= 68 + number(rows, 64, 4):
+        path = directory / f"{number(rows, 0, 8):016x}.data"
+        data = path.read_bytes() if path.exists() else b""
+        if not data or (len(data), crc32c(data)) != (number(rows, 8, 8), number(rows, 16, 4)):
+            return False
+        rows = rows[68 + number(rows, 64, 4):]
+    return not rows
+
+
 def sound(path, node, *numbers):
     """Whether all of a snapshot can be read, the files that it names too."""
     found = sections(path.read_bytes(), b"RAFTSNAP", node, *numbers) or []
@@ -62,7 +74,8 @@ def sound(path, node, *numbers):
             part = path.with_name(f"{name:016x}.part")
             read = part.exists() and sections(part.read_bytes(), b"RAFTPART", node, name, 0)
             good = good and read and number(read[-1][1], 32, 4) == number(rows, at + 4, 4)
-    return good
+    files = b"".join(body for kind, body in found if kind == FILES)
+    return good and state_files_sound(path.parent, files)
 
 
 def newest_snapshot(directory, node, terms):
