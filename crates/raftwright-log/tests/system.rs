@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::{fs, thread};
 
-use raftwright_core::NodeId;
+use raftwright_core::{LogId, NodeId};
 use raftwright_log::{
     Disk, InspectError, Inspection, Kind, Layout, MemberIdentity, OpenError, RealDisk, Shown,
     Write, inspect,
@@ -19,8 +19,8 @@ use raftwright_log::{
 use raftwright_testkit::is_long;
 use raftwright_testkit::log::damage::change::samples;
 use raftwright_testkit::log::damage::fixture::fixtures;
-use raftwright_testkit::log::model::Model;
-use raftwright_testkit::log::{Crash, MemDisk, Random, open};
+use raftwright_testkit::log::model::{Model, entries, vote};
+use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
 use raftwright_testkit::system::require;
 
 /// Runs the `main` function of the script for many directories in one process, because starting
@@ -169,6 +169,7 @@ fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
 fn write_out(image: &MemDisk, dir: &Path) {
     fs::create_dir_all(dir.join("wal")).unwrap();
     for name in image.names() {
+        fs::create_dir_all(dir.join(&name).parent().unwrap()).unwrap();
         fs::write(dir.join(&name), &**image.contents(&name).unwrap()).unwrap();
     }
 }
@@ -186,6 +187,26 @@ fn both_readers_agree_on_stored_directories() {
     let mut script = Script::start();
     for dir in dirs {
         assert!(compare(&mut script, &dir, &dir.display().to_string()), "{}", dir.display());
+    }
+}
+
+#[test]
+fn the_script_uses_a_snapshot_only_if_its_state_files_are_intact() {
+    let disk = MemDisk::default();
+    let (_dir, mut log) = open(&disk, 1).unwrap();
+    log.writer.write(&[vote(1, Some(1)), entries(1, 3, 1, 20)]).unwrap();
+    let file = |bytes: &[u8]| state_file(&log.snapshots.state_files(), None, bytes).unwrap();
+    let files = vec![file(b"one"), file(b"another")];
+    log.snapshots.write_with_files(LogId::new(3, 1), b"own", files).unwrap().finish().unwrap();
+
+    let (mut script, temp) = (Script::start(), tempfile::tempdir().unwrap());
+    write_out(&disk, temp.path());
+    assert!(compare(&mut script, temp.path(), "intact"));
+    assert!(script.read(temp.path()).0.contains("snapshot 3\n"));
+    for name in disk.names().iter().filter(|name| name.ends_with(".data")) {
+        write_out(&disk, temp.path());
+        fs::write(temp.path().join(name), disk.read(name).to_ascii_uppercase()).unwrap();
+        assert!(script.read(temp.path()).0.contains("snapshot none\n"));
     }
 }
 

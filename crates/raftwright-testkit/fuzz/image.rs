@@ -190,7 +190,9 @@ pub fn seal_sections(seal: u8, file: &mut [u8]) {
         let crc = crc_without(&file[..HEADER], 12);
         put(file, 12, crc);
     }
-    let (mut all, mut count, mut at) = (crc32c::crc32c(&file[..HEADER]), 0_u64, HEADER);
+    // The state files of a saved snapshot precede its sections.
+    let embedded = if file[16] & 1 == 0 { 0 } else { u32_of(&file[64..68]) as usize };
+    let (mut all, mut count, mut at) = (crc32c::crc32c(&file[..HEADER]), 0_u64, HEADER + embedded);
     while let Some(length) = file.get(at + 16..at + 24) {
         let length = u64::from_le_bytes(length.try_into().expect("eight bytes"));
         let length = usize::try_from(length).unwrap_or(usize::MAX);

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{
-    DataDir, Disk, DiskFile, InitialMember, LockHolder, Log, MemberIdentity, NodeState, OpenError,
-    Options,
+    DataDir, Disk, DiskFile, InitialMember, ListedFile, LockHolder, Log, MemberIdentity, NodeState,
+    OpenError, Options, Span, StateFiles, Writing,
 };
 
 /// The smallest unit that a disk reads.
@@ -467,6 +467,13 @@ pub fn open_with(disk: &dyn CloneDisk, options: Options) -> Result<(DataDir, Log
 
 pub fn open(disk: &MemDisk, seed: u64) -> Result<(DataDir, Log), OpenError> {
     open_with(disk, small(seed))
+}
+
+/// Writes a state file with these bytes.
+pub fn state_file(place: &StateFiles, span: Option<Span>, bytes: &[u8]) -> io::Result<ListedFile> {
+    let mut writer = place.create(Writing::Cached)?;
+    writer.append(bytes)?;
+    Ok(ListedFile { file: writer.finish()?, span, label: "label".into() })
 }
 
 pub trait CloneDisk {

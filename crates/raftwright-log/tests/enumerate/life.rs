@@ -6,14 +6,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Kind, Layout, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
-    SnapshotError, SnapshotPart, Snapshots, Write, encode_entry,
+    DataDir, Kind, Layout, ListedFile, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
+    SnapshotError, SnapshotPart, Snapshots, Span, StateFiles, Write, encode_entry,
 };
 
 use crate::disk::{Image, Kept, Moment, Recorder};
 use crate::recover::Outcome;
 use raftwright_testkit::log::model::Model;
-use raftwright_testkit::log::{Random, holder, identity, read_all};
+use raftwright_testkit::log::{MemDisk, Random, holder, identity, open, read_all, state_file};
 
 /// One action of a member.
 #[derive(Clone, Debug)]
@@ -38,6 +38,14 @@ pub enum Step {
     /// Receives a snapshot from another member. It contains this number of entries more than are
     /// committed here.
     Install(u64),
+    /// Writes a snapshot with new state files, and removes the older one. It may be of the same entry.
+    Checkpoint,
+    /// The same with the files of another directory.
+    Import,
+    /// Like `Install`, for a snapshot with state files. The transfer is interrupted once.
+    CatchUp(u64),
+    /// Removes the spares that a full disk has no room for.
+    Shrink,
     Stop,
 }
 
@@ -278,7 +286,15 @@ impl<'a> Life<'a> {
             Step::Show => self.show(),
             Step::Snapshot => self.snapshot(),
             Step::Compact => self.compact(),
-            Step::Install(more) => self.install(*more),
+            Step::Install(more) => self.install(*more, false),
+            Step::Checkpoint => self.checkpoint(false),
+            Step::Import => self.checkpoint(true),
+            Step::CatchUp(more) => self.install(*more, true),
+            Step::Shrink => {
+                self.start()?;
+                self.log.as_ref().ok_or("no log")?.spares.fit_to_disk(0);
+                Ok(())
+            }
             Step::Stop => {
                 self.stop();
                 Ok(())
@@ -414,10 +430,34 @@ impl<'a> Life<'a> {
         let id = LogId { index, term: self.acked.term_at(index.0) };
         let mut hashes = prefixes(&self.before, &self.acked.entries);
         hashes.truncate(usize::try_from(index.0).expect("a short log") + 1);
-        write_snapshot(&self.snapshots()?, id, &hashes)?;
+        write_snapshot(&self.snapshots()?, id, &hashes, Vec::new())?;
         self.snapshot = id;
         self.tell();
         Ok(())
+    }
+
+    fn checkpoint(&mut self, is_foreign: bool) -> Result<(), String> {
+        self.start()?;
+        let index = Index(self.acked.commit);
+        if index == Index(0) {
+            return Ok(());
+        }
+        let id = LogId { index, term: self.acked.term_at(index.0) };
+        let mut hashes = prefixes(&self.before, &self.acked.entries);
+        hashes.truncate(usize::try_from(index.0).expect("a short log") + 1);
+        let snapshots = self.snapshots()?;
+        let place = if is_foreign { other_member(id)? } else { snapshots.clone() }.state_files();
+        let mut files = Vec::new();
+        if Index(0) < self.snapshot.index && self.snapshot.index < index {
+            let older = snapshots.open(self.snapshot).and_then(|older| older.state_files());
+            files = older.map_err(|error| error.to_string())?;
+            files.retain(|listed| listed.span.is_some());
+        }
+        add_files(&mut files, &place, index)?;
+        write_snapshot(&snapshots, id, &hashes, files)?;
+        self.snapshot = id;
+        self.tell();
+        snapshots.prune(id).map_err(|error| error.to_string())
     }
 
     fn compact(&mut self) -> Result<(), String> {
@@ -431,7 +471,7 @@ impl<'a> Life<'a> {
         self.snapshots()?.prune(self.snapshot).map_err(|error| error.to_string())
     }
 
-    fn install(&mut self, more: u64) -> Result<(), String> {
+    fn install(&mut self, more: u64, has_files: bool) -> Result<(), String> {
         self.start()?;
         // The term of a leader that this member never writes in otherwise.
         let ahead = 1000 * (self.starts + 1) + self.promises.len() as u64;
@@ -440,7 +480,14 @@ impl<'a> Life<'a> {
         let mut hashes = prefixes(&self.before, &self.acked.entries);
         hashes.truncate(usize::try_from(self.acked.commit).expect("a short log") + 1);
         (0..more).for_each(|entry| hashes.push(term.0 << 32 | id.index.0 << 8 | entry));
-        receive(&self.snapshots()?, id, &hashes)?;
+        let (leader, mut files) = (other_member(id)?, Vec::new());
+        if has_files {
+            // This member's own files cover the first span.
+            add_files(&mut files, &leader.state_files(), self.snapshot.index)?;
+            add_files(&mut files, &leader.state_files(), id.index)?;
+        }
+        write_snapshot(&leader, id, &hashes, files)?;
+        receive(&self.snapshots()?, &leader, id).map_err(|error| error.to_string())?;
 
         self.attempted.reset(id);
         let hard_state = HardState { term: Term(term.0 + 1), voted_for: None };
@@ -474,10 +521,15 @@ impl<'a> Life<'a> {
 }
 
 /// Writes a snapshot. Its own data are the hashes of all prefixes.
-fn write_snapshot(snapshots: &Snapshots, id: LogId, hashes: &[u64]) -> Result<(), String> {
+fn write_snapshot(
+    snapshots: &Snapshots,
+    id: LogId,
+    hashes: &[u64],
+    files: Vec<ListedFile>,
+) -> Result<(), String> {
     let own: Vec<u8> = hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect();
     let work = || {
-        let mut writer = snapshots.write(id, &own)?;
+        let mut writer = snapshots.write_with_files(id, &own, files)?;
         for part in
             [SnapshotPart::Changing, SnapshotPart::Sealed(1), SnapshotPart::Sealed(id.index.0)]
         {
@@ -488,23 +540,36 @@ fn write_snapshot(snapshots: &Snapshots, id: LogId, hashes: &[u64]) -> Result<()
     work().map(drop).map_err(|error| error.to_string())
 }
 
-/// Receives a snapshot from another member.
-fn receive(snapshots: &Snapshots, id: LogId, hashes: &[u64]) -> Result<(), String> {
-    let other = DataDir::open_seeded(Recorder::default().shared(), holder(), Some(1));
-    let mut other = other.map_err(|error| error.to_string())?;
-    let member = identity(other.identity().incarnation());
-    other.set_identity(NodeState::Member(member)).map_err(|error| error.to_string())?;
-    let from = other.snapshots().ok_or("no member")?;
-    write_snapshot(&from, id, hashes)?;
-    let work = || {
-        let from = from.open(id)?;
-        let mut receiver = snapshots.receive(from.info())?;
-        while let Some(offset) = receiver.next_wanted_offset() {
-            receiver.add(offset, &from.read_at(offset, 600)?)?;
+/// Adds a state file whose span goes up to this index, and one without a span.
+fn add_files(files: &mut Vec<ListedFile>, place: &StateFiles, end: Index) -> Result<(), String> {
+    let start = files.iter().rev().find_map(|listed| listed.span).map_or(0, |span| span.end);
+    let span = Some(Span { sequence: 1, start, end: end.0.into() });
+    for span in [span.filter(|span| span.start < span.end), None] {
+        files
+            .push(state_file(place, span, &[end.0 as u8; 700]).map_err(|error| error.to_string())?);
+    }
+    Ok(())
+}
+
+/// Returns the snapshots of another member. The names of its state files follow from `id`.
+fn other_member(id: LogId) -> Result<Snapshots, String> {
+    let other = open(&MemDisk::default(), id.term.0 << 32 | id.index.0);
+    Ok(other.map_err(|error| error.to_string())?.1.snapshots)
+}
+
+/// Receives a snapshot from another member. The transfer of one with state files is interrupted in its last file.
+fn receive(to: &Snapshots, from: &Snapshots, id: LogId) -> Result<(), SnapshotError> {
+    let from = from.open(id)?;
+    let mut receiver = to.catch_up(from.info())?;
+    let mut is_to_be_interrupted = from.lists_files();
+    while let Some(offset) = receiver.next_wanted_offset() {
+        if from.info().bytes - offset < 600 && std::mem::take(&mut is_to_be_interrupted) {
+            drop(receiver);
+            receiver = to.catch_up(from.info())?;
         }
-        receiver.finish()
-    };
-    work().map(drop).map_err(|error| error.to_string())
+        receiver.add(offset, &from.read_at(offset, 600)?)?;
+    }
+    receiver.finish().map(drop)
 }
 
 /// The hashes of all prefixes up to the start of the log, as stored in the snapshot. Reads the

@@ -14,7 +14,7 @@ pub const DRAWN: u64 = 9;
 /// writes a table of three peers. A payload of 3936 bytes fills a block of one page, and one of 352
 /// bytes its first sector.
 #[rustfmt::skip]
-const SCRIPTS: [(&str, u64, &str); 18] = [
+const SCRIPTS: [(&str, u64, &str); 21] = [
     ("founding", SMALL,
         "enter|stop|enter|found|stop|start|vote|+10|commit +20|show|stop|start|stop|start"),
     ("removal", SMALL,
@@ -50,6 +50,14 @@ const SCRIPTS: [(&str, u64, &str); 18] = [
     ("given_up", SMALL,
         "found|vote +3000|+3000,3000 commit|snapshot|term +3000,3000|-2+9000|install1|+3000\
          |+3000,3000|commit|snapshot|compact|+9000|stop|+9000|stop|start"),
+    ("checkpoints", SMALL,
+        "found|vote +10 commit|checkpoint|+20 commit|checkpoint|checkpoint|stop|+30 commit|import\
+         |stop|checkpoint|stop|start"),
+    ("catch_up", SMALL,
+        "found|vote +10,300 commit|checkpoint|catchup3|+30 commit|checkpoint|stop|catchup2|stop|start"),
+    ("shrinking", SMALL,
+        "found|vote +9000|+9000|+9000|+9000|+9000|+9000|+9000|+10 commit|snapshot|compact|shrink|attest\
+         |shrink|+9000|stop|shrink|+9000|stop|start"),
 ];
 
 /// All scripts, and some random ones.
@@ -73,7 +81,13 @@ fn step(text: &str) -> Step {
         "show" => Step::Show,
         "snapshot" => Step::Snapshot,
         "compact" => Step::Compact,
+        "checkpoint" => Step::Checkpoint,
+        "import" => Step::Import,
+        "shrink" => Step::Shrink,
         "stop" => Step::Stop,
+        text if text.starts_with("catchup") => {
+            Step::CatchUp(text["catchup".len()..].parse().expect("so many entries more"))
+        }
         text if text.starts_with("install") => {
             Step::Install(text["install".len()..].parse().expect("so many entries more"))
         }

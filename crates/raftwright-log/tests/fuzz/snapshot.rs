@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use raftwright_core::LogId;
 use raftwright_log::{
-    DataDir, MemberIdentity, NewIdentity, NodeState, SnapshotPart, SnapshotReader, Snapshots, Write,
+    DataDir, MemberIdentity, NewIdentity, NodeState, SnapshotPart, SnapshotReader, Snapshots, Span,
+    Write,
 };
 
 use crate::directory::directory;
 use crate::{files_of, named};
 use raftwright_testkit::fuzz::image::{Files, SEAL_ALL, pack, seal_sections, unpack};
-use raftwright_testkit::fuzz::{Cap, Target, Verdict, fuzz, within};
+use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use raftwright_testkit::log::model::{entries, vote};
-use raftwright_testkit::log::{MemDisk, holder, identity, open_with, small};
+use raftwright_testkit::log::{MemDisk, holder, identity, open_with, small, state_file};
 
 const WORDS: &[&[u8]] = &[
     b"RAFTSNAP",
@@ -27,10 +28,13 @@ const WORDS: &[&[u8]] = &[
     &[2, 0, 0, 0],
     &[3, 0, 0, 0],
     &[4, 0, 0, 0],
+    &[5, 0, 0, 0],
     &[40, 0, 0, 0, 0, 0, 0, 0],
     &[0, 0, 0x10, 0, 0, 0, 0, 0],
     &[0xff; 8],
 ];
+
+const STATE_FILE: &[u8] = b"the bytes of a state file";
 
 /// Memory limit: a section is read as a whole, and a table row by row.
 const FILE: Cap = Cap { base: 64 << 10, each: 24 };
@@ -80,8 +84,47 @@ fn saved_snapshot() {
                 made.push(named(what, [vec![SEAL_ALL], file].concat()));
             }
         }
+        made.extend(with_state_files());
         made
     });
+}
+
+/// A saved snapshot with two state files, and changes of its list.
+fn with_state_files() -> Vec<Named> {
+    let to = MemDisk::default();
+    checkpoint(&MemDisk::default()).save(&to, "kept.snap", &mut |_| {}).expect("saved");
+    let file = to.read("kept.snap");
+    let row = 128 + 2 * STATE_FILE.len() + 32;
+    let mut made = vec![named("state files", [vec![SEAL_ALL], file.clone()].concat())];
+    for (what, at) in [
+        ("more embedded bytes", 64),
+        ("embedded bytes beyond the file", 71),
+        ("another byte in a state file", 128),
+        ("a longer state file", row + 8),
+        ("a state file beyond memory", row + 15),
+        ("another checksum of a state file", row + 16),
+        ("a span that ends before it begins", row + 47),
+        ("a longer label", row + 64),
+        ("a label beyond memory", row + 67),
+    ] {
+        let mut file = file.clone();
+        file[at] ^= 0x80;
+        made.push(named(what, [vec![SEAL_ALL], file].concat()));
+    }
+    made
+}
+
+/// Writes a log, and a snapshot of it that lists two state files.
+fn checkpoint(disk: &MemDisk) -> Snapshots {
+    let options = raftwright_log::Options { spares: 0, ..small(1) };
+    let (_dir, mut log) = open_with(disk, options).expect("a log");
+    log.writer.write(&[vote(2, Some(1)), entries(1, 3, 2, 20)]).expect("written");
+    let place = log.snapshots.state_files();
+    let files = [Some(Span { sequence: 1, start: 0, end: 9 }), None]
+        .map(|span| state_file(&place, span, STATE_FILE).expect("written"));
+    let writer = log.snapshots.write_with_files(LogId::new(3, 2), b"own", files.into());
+    writer.expect("begun").finish().expect("whole");
+    log.snapshots
 }
 
 #[test]
@@ -94,34 +137,42 @@ fn snapshot_directory() {
         check: |input| directory(&unpack(input), input.len()),
     };
     fuzz(&target, || {
-        let good = installed();
-        let mut made = vec![named("two snapshots", pack(SEAL_ALL, &good))];
-        let mut strange = |what: &str, change: &dyn Fn(&mut Files)| {
-            let mut files = good.clone();
-            change(&mut files);
-            made.push(named(what, pack(SEAL_ALL, &files)));
-        };
-        let snapshots: Vec<String> =
-            good.keys().filter(|name| name.starts_with("snap/")).cloned().collect();
-        for name in &snapshots {
-            strange("a file gone", &|files| drop(files.remove(name)));
-            strange("a file empty", &|files| drop(files.insert(name.clone(), Vec::new())));
-            strange("a file cut", &|files| {
-                let file = files.get_mut(name).expect("there");
-                file.truncate(file.len() / 2);
-            });
-            strange("under another name", &|files| {
-                let file = files[name].clone();
-                files.insert("snap/7-3".into(), file.clone());
-                files.insert("snap/18446744073709551615-1".into(), file.clone());
-                files.insert("snap/00000000000000ff.part".into(), file);
-            });
-            strange("with another body", &|files| {
-                files.get_mut(name).expect("there")[165] ^= 1;
-            });
-        }
-        made
+        let disk = MemDisk::default();
+        drop(checkpoint(&disk));
+        disk.take_away("LOCK");
+        [variations("two snapshots", &installed()), variations("state files", &files_of(&disk))]
+            .concat()
     });
+}
+
+/// A directory, and changes of each file of its snapshots.
+fn variations(what: &str, good: &Files) -> Vec<Named> {
+    let mut made = vec![named(what, pack(SEAL_ALL, good))];
+    let mut strange = |what: &str, change: &dyn Fn(&mut Files)| {
+        let mut files = good.clone();
+        change(&mut files);
+        made.push(named(what, pack(SEAL_ALL, &files)));
+    };
+    for name in good.keys().filter(|name| name.starts_with("snap/")) {
+        strange("a file gone", &|files| drop(files.remove(name)));
+        strange("a file empty", &|files| drop(files.insert(name.clone(), Vec::new())));
+        strange("a file cut", &|files| {
+            let file = files.get_mut(name).expect("there");
+            file.truncate(file.len() / 2);
+        });
+        strange("under another name", &|files| {
+            let file = files[name].clone();
+            files.insert("snap/7-3".into(), file.clone());
+            files.insert("snap/18446744073709551615-1".into(), file.clone());
+            files.insert("snap/00000000000000ff.part".into(), file);
+        });
+        strange("with another body", &|files| {
+            let file = files.get_mut(name).expect("there");
+            let at = 165 % file.len();
+            file[at] ^= 1;
+        });
+    }
+    made
 }
 
 /// Reads a saved snapshot. Its contents must stay the same when they are written, saved and read
@@ -141,7 +192,8 @@ fn saved(file: &[u8]) -> Verdict {
     let (own, state) = read?;
     let (cluster, id) = (reader.cluster(), reader.info().id);
     let (snapshots, _dir, _disk) = directory_of(cluster);
-    let mut writer = snapshots.write(id, &own).expect("begun");
+    let files = reader.state_files().expect("they were read");
+    let mut writer = snapshots.write_with_files(id, &own, files).expect("begun");
     writer.part(SnapshotPart::Changing, |to| to.write_all(&state)).expect("written");
     writer.finish().expect("whole");
     let to = MemDisk::default();
@@ -158,6 +210,10 @@ fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
     let mut contents = snapshot.contents().map_err(|error| error.to_string())?;
     let mut state = Vec::new();
     contents.read_to_end(&mut state).map_err(|error| error.to_string())?;
+    if snapshot.lists_files() {
+        // Only this compares the state files with their checksums.
+        snapshot.verify().map_err(|error| error.to_string())?;
+    }
     Ok((contents.take_server_bytes(), state))
 }
 

@@ -15,3 +15,4 @@ mod reference_model;
 mod repair;
 mod snapshots;
 mod space;
+mod state_files;

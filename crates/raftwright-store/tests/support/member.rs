@@ -52,8 +52,12 @@ fn id_after(commands: usize) -> LogId {
 impl Member {
     /// Creates a member whose store uses no files yet.
     pub fn new(seed: u64, options: StorageOptions) -> Self {
-        let disk = MemDisk::default();
-        let (dir, log) = open(&disk, seed).expect("a new directory");
+        Self::on(MemDisk::default(), seed, options)
+    }
+
+    /// Like [`Self::new`], on a disk that may have been used. Each start needs another seed.
+    pub fn on(disk: MemDisk, seed: u64, options: StorageOptions) -> Self {
+        let (dir, log) = open(&disk, seed).expect("a directory");
         let storage = Storage::new(options);
         let store = empty_store().with_storage(&storage);
         let snapshots = log.snapshots;
@@ -76,13 +80,17 @@ impl Member {
     }
 
     pub fn write_captured(&mut self) {
-        let Some((applied, state)) = self.captured.take() else { return };
-        let files = state.files(&self.snapshots.state_files()).expect("no error");
+        self.try_write_captured().expect("no error");
+    }
+
+    pub fn try_write_captured(&mut self) -> Result<(), Box<dyn std::error::Error>> {
+        let Some((applied, state)) = self.captured.take() else { return Ok(()) };
+        let files = state.files(&self.snapshots.state_files())?;
         let id = id_after(applied);
-        let mut writer = self.snapshots.write_with_files(id, &[], files).expect("no error");
-        writer.part(SnapshotPart::Changing, |to| state.write(0, to)).expect("no error");
-        writer.finish().expect("no error");
-        self.snapshots.prune(id).expect("no error");
+        let mut writer = self.snapshots.write_with_files(id, &[], files)?;
+        writer.part(SnapshotPart::Changing, |to| state.write(0, to))?;
+        writer.finish()?;
+        Ok(self.snapshots.prune(id)?)
     }
 
     pub fn checkpoint(&mut self) {

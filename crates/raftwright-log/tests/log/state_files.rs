@@ -1,0 +1,176 @@
+//! Tests of state files: the snapshots that list them, their removal, their transfer, and the scrub.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use raftwright_core::LogId;
+use raftwright_log::{ListedFile, Scrub, SnapshotError, SnapshotReader, Snapshots, Span};
+use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
+
+const FILE_BYTES: usize = 3000;
+
+fn snapshots_on(disk: &MemDisk, seed: u64) -> Snapshots {
+    open(disk, seed).unwrap().1.snapshots
+}
+
+/// Writes a file that has only this byte. An empty range stands for no span.
+fn file(snapshots: &Snapshots, byte: u8, Range { start, end }: Range<u128>) -> ListedFile {
+    let span = (start < end).then_some(Span { sequence: 1, start, end });
+    state_file(&snapshots.state_files(), span, &[byte; FILE_BYTES]).unwrap()
+}
+
+fn checkpoint(snapshots: &Snapshots, index: u64, files: &[ListedFile]) -> SnapshotReader {
+    let id = LogId::new(index, 1);
+    snapshots.write_with_files(id, b"own", files.to_vec()).unwrap().finish().unwrap();
+    snapshots.prune(id).unwrap();
+    snapshots.open(id).unwrap()
+}
+
+fn names(disk: &MemDisk) -> Vec<String> {
+    disk.names().into_iter().filter(|name| name.ends_with(".data")).collect()
+}
+
+/// Returns the byte of each state file on a disk, sorted.
+fn on_disk(disk: &MemDisk) -> Vec<u8> {
+    let mut bytes: Vec<u8> = names(disk).iter().map(|name| disk.read(name)[0]).collect();
+    bytes.sort_unstable();
+    bytes
+}
+
+/// Verifies a snapshot, and returns the byte of each of its files.
+fn listed(snapshot: &SnapshotReader) -> Vec<u8> {
+    snapshot.verify().unwrap();
+    snapshot.state_files().unwrap().iter().map(|it| it.file.read(0, 1).unwrap()[0]).collect()
+}
+
+/// Receives a snapshot. Returns the bytes that were sent.
+fn catch_up(to: &Snapshots, from: &SnapshotReader) -> Result<usize, SnapshotError> {
+    let (mut receiver, mut sent) = (to.catch_up(from.info())?, 0);
+    while let Some(offset) = receiver.next_wanted_offset() {
+        let chunk = from.read_at(offset, 1000)?;
+        sent += chunk.len();
+        receiver.add(offset, &chunk)?;
+    }
+    receiver.finish().map(|_| sent)
+}
+
+#[test]
+fn a_file_stays_while_it_is_listed_or_may_still_be() {
+    let disk = MemDisk::default();
+    let snapshots = snapshots_on(&disk, 1);
+    let [first, second, third, unused] = [1, 2, 3, 4].map(|byte| file(&snapshots, byte, 0..0));
+    let sent = checkpoint(&snapshots, 5, &[first.clone(), second.clone()]);
+    drop(unused);
+    assert_eq!(on_disk(&disk), [1, 2, 3]);
+
+    // The same entry again, while the first snapshot of it is being sent.
+    assert_eq!(listed(&checkpoint(&snapshots, 5, &[second, third.clone()])), [2, 3]);
+    assert_eq!(listed(&sent), [1, 2]);
+    drop(sent);
+    checkpoint(&snapshots, 6, &[third]);
+    assert_eq!(on_disk(&disk), [3]);
+    assert_eq!(snapshots.list().unwrap(), [LogId::new(6, 1)]);
+    assert_eq!(first.file.read(0, 2).unwrap(), [1, 1], "an open file outlives its name");
+}
+
+#[test]
+fn files_that_a_crash_has_left_are_removed() {
+    let disk = MemDisk::default();
+    let snapshots = snapshots_on(&disk, 1);
+    let files = [1, 2].map(|byte| file(&snapshots, byte, 0..0));
+    checkpoint(&snapshots, 5, &files[..1]);
+    let disk = disk.crash(Crash::Process, &mut Random(1));
+    snapshots_on(&disk, 2).prune(LogId::new(5, 1)).unwrap();
+    assert_eq!(on_disk(&disk), [1]);
+}
+
+#[test]
+fn a_saved_snapshot_has_its_files_and_another_directory_copies_them() {
+    let snapshots = snapshots_on(&MemDisk::default(), 1);
+    let files = [file(&snapshots, 1, 0..10), file(&snapshots, 2, 0..0)];
+    checkpoint(&snapshots, 5, &files);
+    let backup = MemDisk::default();
+    snapshots.save(&backup, "kept.snap", &mut |_| {}).unwrap();
+    let open_saved = || Snapshots::open_saved(Arc::new(backup.clone()), "kept.snap").unwrap();
+    assert_eq!(listed(&open_saved()), [1, 2]);
+
+    let disk = MemDisk::default();
+    let restored = checkpoint(&snapshots_on(&disk, 2), 1, &open_saved().state_files().unwrap());
+    assert_eq!((listed(&restored), on_disk(&disk)), (vec![1, 2], vec![1, 2]));
+    let described = |it: &ListedFile| (it.file.name(), it.span, it.label.clone());
+    assert!(restored.state_files().unwrap().iter().map(described).eq(files.iter().map(described)));
+
+    backup.damage("kept.snap", |bytes| bytes[FILE_BYTES + 500] ^= 1);
+    assert!(matches!(open_saved().verify(), Err(SnapshotError::Damaged { .. })));
+    let copied = snapshots_on(&MemDisk::default(), 3).write_with_files(
+        LogId::new(1, 1),
+        b"own",
+        open_saved().state_files().unwrap(),
+    );
+    assert!(matches!(copied, Err(SnapshotError::Damaged { .. })));
+}
+
+#[test]
+fn a_transfer_uses_own_files_and_resumes_after_any_crash() {
+    let leader = snapshots_on(&MemDisk::default(), 1);
+    let files = [file(&leader, 1, 0..10), file(&leader, 2, 10..20), file(&leader, 3, 0..0)];
+    let offered = checkpoint(&leader, 9, &files);
+    let before = MemDisk::default();
+    let member = snapshots_on(&before, 2);
+    checkpoint(&member, 5, &[file(&member, 7, 0..15), file(&member, 8, 0..0)]);
+    let whole = offered.info().file_bytes as usize + 2 * FILE_BYTES;
+
+    let mut resumed = 0;
+    for cut in 0.. {
+        let disk = before.fork();
+        let member = snapshots_on(&disk, 3);
+        disk.cut_after(cut);
+        if let Ok(sent) = catch_up(&member, &offered) {
+            assert_eq!(sent, whole);
+            break;
+        }
+        for crash in [Crash::Process, Crash::PowerNothing, Crash::PowerTorn(512)] {
+            let disk = disk.crash(crash, &mut Random(cut));
+            let member = snapshots_on(&disk, 4);
+            assert_eq!(listed(&member.open(LogId::new(5, 1)).unwrap()), [7, 8]);
+            // A torn file is found at its end, and the next transfer fetches it again.
+            let sent = catch_up(&member, &offered).or_else(|error| {
+                assert_eq!(crash, Crash::PowerTorn(512), "{error}");
+                catch_up(&member, &offered)
+            });
+            resumed += usize::from(sent.unwrap() < whole);
+            member.prune(offered.info().id).unwrap();
+            assert_eq!(listed(&member.open(offered.info().id).unwrap()), [7, 2, 3]);
+            assert_eq!(on_disk(&disk), [2, 3, 7]);
+        }
+    }
+    assert!(resumed > 20, "only {resumed} transfers were resumed");
+}
+
+#[test]
+fn the_scrub_finds_a_changed_a_cut_an_unreadable_and_a_missing_file() {
+    let intact = MemDisk::default();
+    let snapshots = snapshots_on(&intact, 1);
+    checkpoint(&snapshots, 5, &[1, 2, 3].map(|byte| file(&snapshots, byte, 0..0)));
+    let scrubbed = |disk: &MemDisk| {
+        let (snapshots, mut scrub) = (snapshots_on(disk, 2), Scrub::default());
+        let steps = (0..100).take_while(|_| scrub.step(&snapshots, 700)).count();
+        assert!((8..=13).contains(&steps), "{steps} steps");
+        snapshots.state_files().damage()
+    };
+    assert_eq!(scrubbed(&intact.fork()), None);
+
+    let faults: [fn(&MemDisk, &str); 4] = [
+        |disk, name| disk.damage(name, |bytes| bytes[100] ^= 1),
+        |disk, name| disk.damage(name, |bytes| bytes.truncate(2000)),
+        |disk, name| disk.lose_sector(name, 2000),
+        MemDisk::take_away,
+    ];
+    for name in names(&intact) {
+        for fault in faults {
+            let disk = intact.fork();
+            fault(&disk, &name);
+            assert!(scrubbed(&disk).is_some_and(|damage| damage.contains(&name)), "{name}");
+        }
+    }
+}
