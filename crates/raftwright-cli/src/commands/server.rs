@@ -157,11 +157,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     }
     let start = || with_default(notices.clone(), || builder.start(store)).map_err(problem);
     let node = force_new_cluster::start_node(config, &dir, notices, start)?;
-    match (config.options.quota.or(config.default_quota), volume_bytes) {
-        (Some(quota), _) => storage.set_quota(quota),
-        (None, Some(bytes)) => quota::follow_smallest_disk(&node, storage, bytes)?,
-        (None, None) => {}
-    }
+    set_quota(config, &node, storage, volume_bytes, notices)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
     let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
@@ -361,6 +357,27 @@ fn node_builder(
 /// the memory holds it.
 pub(crate) fn default_quota(wanted: Option<u64>) -> u64 {
     wanted.unwrap_or(Limits::default().map_bytes_max).min(available_memory() / STATE_SHARE)
+}
+
+/// Sets the quota that counts once the keys are on disk.
+fn set_quota(
+    config: &ServerConfig,
+    node: &Node<Store>,
+    storage: Arc<Storage>,
+    volume_bytes: Option<u64>,
+    notices: &Notices,
+) -> Result<(), Problem> {
+    let bytes_max = quota::quota_for_open_files(&storage_options(&config.options));
+    match (config.options.quota, config.default_quota, volume_bytes) {
+        (Some(quota), ..) => {
+            quota::warn_of_open_files(quota.min(volume_bytes.unwrap_or(quota)), bytes_max, notices);
+            storage.set_quota(quota);
+        }
+        (None, Some(quota), _) => storage.set_quota(quota.min(bytes_max)),
+        (None, None, Some(bytes)) => quota::follow_smallest_disk(node, storage, bytes, bytes_max)?,
+        (None, None, None) => {}
+    }
+    Ok(())
 }
 
 fn storage_options(options: &ServerOptions) -> StorageOptions {

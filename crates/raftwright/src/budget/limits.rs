@@ -5,10 +5,18 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-/// Returns how many of `files` descriptors are kept free of connections. The log needs two for each segment, so that of
-/// a large store needs hundreds. Snapshots and dials need some.
+/// Descriptors for the log, for snapshots and for dials. The log needs two for each segment.
+const KEPT_FOR_SERVER: usize = 64;
+
+/// Returns how many of `files` descriptors are kept free of connections, for the server and for the files of its state.
 pub(super) fn reserved_files(files: usize) -> usize {
-    (files / 16).max(128)
+    (files / 8).max(2 * KEPT_FOR_SERVER)
+}
+
+/// Returns the number of files that a state machine can keep open, however many clients connect.
+#[must_use]
+pub fn state_files_max() -> usize {
+    reserved_files(open_files()) - KEPT_FOR_SERVER
 }
 
 /// Further file descriptors that are kept free of clients. Without connections to the other

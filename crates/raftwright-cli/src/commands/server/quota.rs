@@ -3,9 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use raftwright::budget::state_files_max;
 use raftwright::{Membership, Node, block_on};
-use raftwright_store::{Storage, Store};
+use raftwright_store::{Storage, StorageOptions, Store};
 
+use super::notices::Notices;
 use crate::errors::Problem;
 use crate::host::machine::spawn_thread;
 
@@ -28,11 +30,30 @@ pub(crate) const fn quota_for_volume(bytes: u64) -> u64 {
     bytes / DISK_SHARE
 }
 
-/// Keeps the quota at that of the smallest voter's volume, because each voter must be able to store all keys.
+/// Returns the quota up to which this process can keep the store's files open.
+pub(super) fn quota_for_open_files(options: &StorageOptions) -> u64 {
+    options.bytes_in_files(state_files_max() as u64)
+}
+
+/// Warns of a `--quota` whose files may need more descriptors than clients leave.
+pub(super) fn warn_of_open_files(quota: u64, bytes_max: u64, notices: &Notices) {
+    if quota > bytes_max {
+        notices.note(format!(
+            "warning: the store may grow to {} MiB, but the limit of open files is only certain to suffice for {} MiB: \
+             beyond, the server may run out of them and stop; raise the limit (ulimit -Hn)",
+            quota >> 20,
+            bytes_max >> 20
+        ));
+    }
+}
+
+/// Keeps the quota at that of the smallest voter's volume, because each voter must be able to store all keys. It does
+/// not exceed `bytes_max`.
 pub(super) fn follow_smallest_disk(
     node: &Node<Store>,
     storage: Arc<Storage>,
     own_bytes: u64,
+    bytes_max: u64,
 ) -> Result<(), Problem> {
     let mut changes = node.membership();
     spawn_thread("quota", move || {
@@ -40,7 +61,7 @@ pub(super) fn follow_smallest_disk(
             let voters = members.iter().filter(|member| member.voter);
             let sizes =
                 voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
-            storage.set_quota(quota_for_volume(sizes.min().unwrap_or(own_bytes)));
+            storage.set_quota(quota_for_volume(sizes.min().unwrap_or(own_bytes)).min(bytes_max));
         }
     })
 }
