@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+use raftwright_core::LogId;
+
 use super::file_list::{FileRow, substitute_own_files};
 use super::reader::{SnapshotReader, read_file_rows, read_table};
 use super::section::{FileId, SECTION_BYTES_MAX, SectionReader};
 use super::state_file::{RunningChecksum, StateFile, StateFileId};
 use super::writer::TemporaryFile;
 use super::{
-    FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
-    locked, sealed_name,
+    FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, SnapshotPart, Snapshots,
+    file_name, locked, sealed_name,
 };
 use crate::disk::DiskFile;
 use crate::error::SnapshotError;
@@ -189,11 +191,7 @@ impl SnapshotReceiver {
 
     /// Opens or creates the next snapshot file to be received.
     fn open_incoming_file(&mut self, piece: ExpectedFile) -> Result<(), SnapshotError> {
-        let name = match piece.kind {
-            ExpectedKind::Main => self.temporary.clone(),
-            ExpectedKind::Sealed(part) => receiving_name(part),
-            ExpectedKind::State(id) => format!("{}.recv", id.file_name()),
-        };
+        let name = incoming_name(&piece, &self.temporary);
         self.hold.add(name.clone());
         let disk = &self.store.disk;
         let file = match disk.open(&name) {
@@ -307,7 +305,9 @@ impl SnapshotReceiver {
             return Err(self.other_snapshot_error());
         }
         self.parts.reverse();
-        Ok(())
+        // Transfers that were given up must not pile up until this one has no room.
+        self.parts.iter().for_each(|piece| self.hold.add(incoming_name(piece, &self.temporary)));
+        Snapshots { store: Arc::clone(&self.store) }.prune(LogId::default())
     }
 
     /// Returns `true` if this member already has a sealed part of the snapshot, from an earlier
@@ -357,6 +357,11 @@ fn temporary_name(info: &SnapshotInfo) -> String {
     format!("{SNAPSHOT_DIR}/{index}-{term}-{:08x}.recv", info.checksum)
 }
 
-fn receiving_name(part: u64) -> String {
-    sealed_name(part).replace(".part", ".recv")
+/// Returns the name that a file has while it is received. `main` is that of the snapshot's own file.
+fn incoming_name(piece: &ExpectedFile, main: &str) -> String {
+    match piece.kind {
+        ExpectedKind::Main => main.to_owned(),
+        ExpectedKind::Sealed(part) => sealed_name(part).replace(".part", ".recv"),
+        ExpectedKind::State(id) => format!("{}.recv", id.file_name()),
+    }
 }

@@ -148,6 +148,24 @@ fn a_transfer_uses_own_files_and_resumes_after_any_crash() {
 }
 
 #[test]
+fn a_transfer_removes_what_an_abandoned_one_has_left() {
+    let disk = MemDisk::default();
+    let member = snapshots_on(&disk, 1);
+    checkpoint(&member, 5, &[file(&member, 7, 0..0)]);
+    for byte in [1, 2] {
+        let leader = snapshots_on(&MemDisk::default(), 10 + u64::from(byte));
+        let offered = checkpoint(&leader, 9, &[byte, 9].map(|byte| file(&leader, byte, 0..0)));
+        let mut receiver = member.catch_up(offered.info()).unwrap();
+        while let Some(offset) =
+            receiver.next_wanted_offset().filter(|_| !on_disk(&disk).contains(&byte))
+        {
+            receiver.add(offset, &offered.read_at(offset, 1000).unwrap()).unwrap();
+        }
+        assert_eq!(on_disk(&disk), [byte, 7]);
+    }
+}
+
+#[test]
 fn the_scrub_finds_a_changed_a_cut_an_unreadable_and_a_missing_file() {
     let intact = MemDisk::default();
     let snapshots = snapshots_on(&intact, 1);
