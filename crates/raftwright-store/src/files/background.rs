@@ -15,6 +15,9 @@ use super::{FileSet, FlushPoint, Index, Storage};
 /// dozen milliseconds.
 const BYTES_PER_STEP_ENTRY: u64 = 256;
 
+/// Number of memtables that may wait to be freed.
+const GARBAGE_MAX: usize = 2;
+
 /// The files of a map.
 #[derive(derive_more::Debug)]
 #[debug("Files")]
@@ -103,9 +106,13 @@ impl Files {
         locked(&self.shared).status.replaced_bytes = 0;
     }
 
-    /// Frees memory in the next step of the background work.
+    /// Frees memory in the next step of the background work. If those steps do not keep up, it does so at once.
     pub(crate) fn drop_later(&self, garbage: impl Send + 'static) {
         let mut shared = locked(&self.shared);
+        if shared.garbage.len() >= GARBAGE_MAX {
+            drop(shared);
+            return drop(garbage);
+        }
         shared.garbage.push(Box::new(garbage));
         shared.status.has_work = true;
     }
