@@ -91,6 +91,9 @@ pub enum Halt {
     /// The state machine returned an error or panicked. The text names the entry and the error.
     #[error("{0}")]
     StateMachine(String),
+    /// The entry needs a damaged file of the state, and no other member has replaced it. The text names both.
+    #[error("{0}")]
+    Damaged(String),
 }
 
 impl MachineJob {

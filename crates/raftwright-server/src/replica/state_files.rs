@@ -156,8 +156,11 @@ impl Replica {
 
     /// Begins to heal if damage has made a job fail. Otherwise halts.
     pub(super) fn heal_or_halt(&mut self, now: Time, failure: Halt) {
-        let can_heal = self.diverged_at.is_none() && self.has_majority_without_me(|_| true);
-        match can_heal && self.machine.damage().is_some() {
+        if self.machine.damage().is_none() {
+            return self.halt(failure);
+        }
+        let failure = Halt::Damaged(failure.to_string());
+        match self.diverged_at.is_none() && self.has_majority_without_me(|_| true) {
             true => self.begin_healing(now, Some(failure)),
             false => self.halt(failure),
         }

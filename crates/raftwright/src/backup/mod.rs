@@ -136,7 +136,9 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Entry(Halt::StateMachine(_)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }
-            RecoveryError::Missing { .. } => FailureClass::Damaged,
+            RecoveryError::Missing { .. } | RecoveryError::Entry(Halt::Damaged(_)) => {
+                FailureClass::Damaged
+            }
         };
         Self::new(class, error.to_string())
     }

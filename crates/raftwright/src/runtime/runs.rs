@@ -151,7 +151,9 @@ fn end_run(
         Next::Halted(Halt::StateMachine(what)) => {
             Err(Failure::new(FailureClass::StateMachine, what))
         }
-        Next::Damaged(what) => Err(Failure::new(FailureClass::Damaged, what)),
+        Next::Damaged(what) | Next::Halted(Halt::Damaged(what)) => {
+            Err(Failure::new(FailureClass::Damaged, what))
+        }
     }
 }
 
