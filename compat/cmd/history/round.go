@@ -41,6 +41,10 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	// Frequent snapshots make a member that was away catch up from one.
 	options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
+	if seed%2 == 0 {
+		// Most reads then go to the disk.
+		options.Variables = append(options.Variables, "RAFT_CACHE=64KiB")
+	}
 	options.Dir = dir
 	h, err := record(options, play, seed, length)
 	// A round that broke off may show the cause in its history, too.
