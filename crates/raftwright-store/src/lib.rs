@@ -52,8 +52,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftwright_server::{
-    Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile, Maintenance,
-    Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
+    Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile,
+    Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
 };
 
 use admission::{adds_data, ends_refusal};
@@ -289,18 +289,22 @@ impl Store {
         self.fences.0.iter().copied()
     }
 
-    /// Answers a query.
+    /// Answers a query. It may wait for the disk.
     #[must_use]
     pub fn ask(&self, query: &Query) -> Answer {
-        match query {
-            Query::Range(range) => self.map.range(range),
-            Query::Events { keys, after, skip } => self.map.events(keys, *after, *skip),
+        self.begin_answer(query.clone()).finish()
+    }
+
+    fn begin_answer(&self, query: Query) -> Answering<Answer> {
+        Answering::Done(match query {
+            Query::Range(range) => return self.map.range(range),
+            Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
             Query::Count => Answer::Count(self.messages.count()),
             Query::Standby => Answer::Standby(self.standby.clone().map(Box::new)),
             Query::Leases => Answer::Leases(
                 self.map.leases.iter().map(|(id, it)| LeaseTtl { id, ttl_ms: it.ttl_ms }).collect(),
             ),
-        }
+        })
     }
 
     /// Returns the reason why neither clients nor the time may change keys, leases or the history.
@@ -522,8 +526,14 @@ impl Queries for Store {
     type Answer = Bytes;
 
     fn query(&self, query: &Bytes) -> Bytes {
-        let query = Query::decode(query);
-        query.map_or_else(Answer::Refused, |query| self.ask(&query)).encode()
+        self.begin_query(query).finish()
+    }
+
+    fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
+        match Query::decode(query) {
+            Ok(query) => self.begin_answer(query).map(|answer| answer.encode()),
+            Err(refusal) => Answering::Done(Answer::Refused(refusal).encode()),
+        }
     }
 
     /// Returns the number of changes of the text log and the map.

@@ -172,8 +172,8 @@ pub mod users {
 /// Optional parts of the interface of state machines.
 pub mod state_machine {
     pub use raftwright_server::{
-        Admission, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index, ListedFile,
-        Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Span, StateFile,
+        Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
+        ListedFile, Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Span, StateFile,
         StateFileWriter, StateFiles, Usage, Writing,
     };
 

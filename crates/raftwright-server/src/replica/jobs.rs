@@ -116,7 +116,7 @@ impl MachineJob {
         let mut bytes_left = if halt.is_none() { self.answer_bytes_max } else { 0 };
         let mut reads = Vec::with_capacity(self.reads.len());
         for (number, read) in self.reads {
-            let result = read.result(self.now, &self.machine, &mut bytes_left);
+            let result = read.result(number, self.now, &self.machine, &mut bytes_left);
             reads.push((number, read, result));
         }
 

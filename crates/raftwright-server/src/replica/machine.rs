@@ -190,7 +190,7 @@ impl Machine {
     /// Answers a query from the current state.
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
-        self.apply.query(query)
+        self.apply.begin_query(query).finish()
     }
 
     /// Calls `edit` with the state, which no server may be using. Returns `None` if the state is not of type `M`.

@@ -55,6 +55,7 @@ mod queries;
 mod ready;
 mod repair;
 mod report;
+mod slow_query;
 mod snapshots;
 mod start;
 mod state_files;
@@ -75,6 +76,7 @@ pub use ready::{
     URGENT,
 };
 pub(crate) use report::known_members;
+pub use slow_query::{SlowAnswer, SlowQuery};
 pub use snapshots::{Compaction, SnapshotLimits};
 pub(crate) use start::outvoted_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};

@@ -5,6 +5,7 @@
 //! **Invariant:** a read leaves no trace in the state, so every refusal here is definite.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::ops::{Bound, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,10 +16,15 @@ use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition, fill,
 };
 
-use super::{LOCAL, Limits, Machine, Origin, Ready};
+use super::{LOCAL, Limits, Machine, Origin, Ready, SlowAnswer, SlowQuery};
+use crate::state_machine::Answering;
+use crate::storage::snapshots::SnapshotJob;
 
 /// Approximate memory that a pending read takes besides its query, in bytes.
 const READ_BYTES: u64 = 256;
+
+/// Bytes that a slow read takes from the budget of a job, for its view and for the part that it has read in vain.
+const SLOW_READ_BYTES: u64 = 64 * 1024;
 
 /// Divisor of the memory for pending reads: one client may use at most this part of it for reads
 /// that wait for changes.
@@ -27,6 +33,9 @@ const WAITING_SHARE: u64 = 8;
 /// Longest time that a read waits for changes, in milliseconds. A client that wants to wait longer asks again,
 /// and its permission is checked again.
 const WAIT_MS_MAX: u32 = 60_000;
+
+/// Number of slow queries that run at the same time. Each takes a thread, a view and the memory of an answer.
+const SLOW_QUERIES_MAX: usize = 8;
 
 /// Index for a confirmed read that needs no further entry to be applied.
 const AT_ONCE: Index = Index(0);
@@ -38,7 +47,8 @@ pub(super) type ReadNumber = u64;
 ///
 /// A linearizable read begins in `unconfirmed`, a local one in `confirmed`. [`Self::take_ready`] moves
 /// confirmed reads into a job of the state machine, and [`Self::finish_reads`] answers them. A read
-/// that finds no changes goes to `waiting`, and later back to `confirmed`.
+/// that finds no changes goes to `waiting`, and later back to `confirmed`. One that needs the disk goes to `slow`. If
+/// there is no room, it waits in `deferred` without its view, and is then confirmed and asked again.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
     last_number: ReadNumber,
@@ -54,6 +64,10 @@ pub(super) struct Queries {
     version: u64,
     /// Unfinished check of the waiting reads.
     check: Option<ChangeCheck>,
+    /// Reads whose [`SlowQuery`] runs; `None` if nobody waits for its answer any more.
+    slow: BTreeMap<ReadNumber, Option<PendingRead>>,
+    /// Reads that wait for room in `slow`.
+    deferred: BTreeMap<ReadNumber, PendingRead>,
     /// Connections whose clients do not read the answers already sent to them.
     slow_connections: BTreeSet<u64>,
     /// Reads held back for these connections.
@@ -97,6 +111,8 @@ struct ChangeCheck {
 pub(super) enum ReadResult {
     Answer(ReadAnswer),
     Refused(Reason),
+    /// The answer needs the disk.
+    Slow(SlowQuery),
     /// The read waits for changes, and there are none yet.
     NoChanges,
     /// The job has used up its budget of answer bytes. The next job answers the read.
@@ -129,7 +145,13 @@ impl PendingRead {
     }
 
     /// Answers the read from the current state. `bytes_left` is the budget for further answers.
-    pub(super) fn result(&self, now: Time, machine: &Machine, bytes_left: &mut u64) -> ReadResult {
+    pub(super) fn result(
+        &self,
+        number: ReadNumber,
+        now: Time,
+        machine: &Machine,
+        bytes_left: &mut u64,
+    ) -> ReadResult {
         if *bytes_left == 0 {
             return ReadResult::Postponed;
         }
@@ -149,24 +171,31 @@ impl PendingRead {
             if self.must_wait(now, machine, 0) {
                 return None;
             }
-            Some(if is_barrier { Bytes::new() } else { machine.query(&self.request.query) })
+            Some(match is_barrier {
+                true => Answering::Done(Bytes::new()),
+                false => machine.apply.begin_query(&self.request.query),
+            })
         };
-        let Ok(response) = catch_unwind(AssertUnwindSafe(query)) else {
-            let what = "the state machine panicked; the server's error output says why";
-            return ReadResult::Refused(Reason::Invalid(what.into()));
+        let Ok(answering) = catch_unwind(AssertUnwindSafe(query)) else {
+            return ReadResult::Refused(panic_reason());
         };
-        let Some(response) = response else { return ReadResult::NoChanges };
+        let Some(answering) = answering else { return ReadResult::NoChanges };
 
-        let size = response.len();
-        *bytes_left = bytes_left.saturating_sub(size as u64 + READ_BYTES);
-        if size > RESPONSE_BYTES_MAX {
-            let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
-            return ReadResult::Refused(Reason::Invalid(what));
-        }
         let applied = machine.applied();
         let version = machine.version;
         let stale = self.request.consistency == Consistency::Local;
-        ReadResult::Answer(fill!(ReadAnswer { response, applied, version, stale }))
+        let answer = fill!(ReadAnswer { response: Bytes::new(), applied, version, stale });
+        match answering {
+            Answering::Done(response) => {
+                *bytes_left = bytes_left.saturating_sub(response.len() as u64 + READ_BYTES);
+                checked_answer(answer, response)
+                    .map_or_else(ReadResult::Refused, ReadResult::Answer)
+            }
+            Answering::Slow(work) => {
+                *bytes_left = bytes_left.saturating_sub(SLOW_READ_BYTES);
+                ReadResult::Slow(SlowQuery { number, answer, work })
+            }
+        }
     }
 
     /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there
@@ -176,6 +205,24 @@ impl PendingRead {
             now < self.until && !machine.has_changes(&self.request.query, since.max(wait.after))
         })
     }
+}
+
+pub(super) fn panic_reason() -> Reason {
+    Reason::Invalid("the state machine panicked; the server's error output says why".into())
+}
+
+/// Adds the response to an answer, unless it is too large for a frame.
+pub(super) fn checked_answer(
+    mut answer: ReadAnswer,
+    response: Bytes,
+) -> Result<ReadAnswer, Reason> {
+    let size = response.len();
+    if size > RESPONSE_BYTES_MAX {
+        let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
+        return Err(Reason::Invalid(what));
+    }
+    answer.response = response;
+    Ok(answer)
 }
 
 impl Queries {
@@ -259,6 +306,10 @@ impl Queries {
                     self.waiting.insert((read.until, number), read);
                     continue;
                 }
+                (None, ReadResult::Slow(query)) => {
+                    self.begin_slow_read(read, query, ready);
+                    continue;
+                }
                 (None, ReadResult::Postponed) => {
                     self.confirmed.insert((AT_ONCE, number), read);
                     continue;
@@ -266,6 +317,35 @@ impl Queries {
             };
             self.subtract_read_bytes(&read);
             ready.reply(read.origin, answer);
+        }
+    }
+
+    /// Lets another thread finish a read, or defers it. It must not overtake a deferred one, which could starve.
+    fn begin_slow_read(&mut self, read: PendingRead, query: SlowQuery, ready: &mut Ready) {
+        let is_next =
+            self.deferred.first_key_value().is_none_or(|(first, _)| query.number < *first);
+        if is_next && self.slow.len() < SLOW_QUERIES_MAX {
+            self.slow.insert(query.number, Some(read));
+            ready.file_jobs.push(SnapshotJob::Query(query));
+        } else {
+            self.deferred.insert(query.number, read);
+        }
+    }
+
+    /// Answers a read that another thread has finished.
+    pub(super) fn finish_slow_read(&mut self, answer: SlowAnswer, ready: &mut Ready) {
+        let SlowAnswer { number, result } = answer;
+        let Some(read) = self.slow.remove(&number).flatten() else { return };
+        let connection = read.origin.connection;
+        if self.slow_connections.contains(&connection) {
+            // The answer would wait in memory, so the read is repeated later.
+            self.held_back.insert(HeldBackKey { connection, number }, read);
+            return;
+        }
+        self.subtract_read_bytes(&read);
+        match result {
+            Ok(answer) => ready.reply(read.origin, Answer::Read(answer)),
+            Err(reason) => ready.refuse(read.origin, Outcome::NotApplied, reason),
         }
     }
 
@@ -383,6 +463,10 @@ impl Queries {
         applied: Index,
         answer_bytes_max: u64,
     ) -> Vec<(ReadNumber, PendingRead)> {
+        let resumed =
+            iter::from_fn(|| self.deferred.pop_first()).take(SLOW_QUERIES_MAX - self.slow.len());
+        self.confirmed.extend(resumed.map(|(number, read)| ((AT_ONCE, number), read)));
+
         let mut taken = Vec::new();
         while taken.len() as u64 * READ_BYTES < answer_bytes_max
             && let Some(first) =
@@ -419,12 +503,16 @@ impl Queries {
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version != self.version
+            || !self.deferred.is_empty() && self.slow.len() < SLOW_QUERIES_MAX
             || self.confirmed.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
 
     /// Returns `true` if clients are owed answers. Reads that wait for changes do not count.
     pub(super) fn has_unanswered_requests(&self) -> bool {
-        !self.unconfirmed.is_empty() || !self.confirmed.is_empty()
+        !self.unconfirmed.is_empty()
+            || !self.confirmed.is_empty()
+            || !self.deferred.is_empty()
+            || self.slow.values().any(Option::is_some)
     }
 
     /// Drops the client reads of a closed connection. Reads that the core has to confirm remain,
@@ -443,8 +531,12 @@ impl Queries {
             self.confirmed.extract_if(.., |_, read| is_closed(read)).map(|(_, read)| read);
         let waiting = self.waiting.extract_if(.., |_, read| is_closed(read)).map(|(_, read)| read);
         let held_back = self.held_back.extract_if(HeldBackKey::all_of(connection), |_, _| true);
+        let held_back = held_back.map(|(_, read)| read);
+        let deferred =
+            self.deferred.extract_if(.., |_, read| is_closed(read)).map(|(_, read)| read);
+        let slow = self.slow.values_mut().filter_map(|read| read.take_if(is_closed));
         let dropped: Vec<PendingRead> =
-            confirmed.chain(waiting).chain(held_back.map(|(_, read)| read)).collect();
+            confirmed.chain(waiting).chain(held_back).chain(deferred).chain(slow).collect();
         for read in &dropped {
             self.subtract_read_bytes(read);
         }
@@ -456,7 +548,11 @@ impl Queries {
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
         let held_back = std::mem::take(&mut self.held_back).into_values();
         let unconfirmed = std::mem::take(&mut self.unconfirmed).into_values();
-        for read in waiting.chain(confirmed).chain(held_back).chain(unconfirmed) {
+        let deferred = std::mem::take(&mut self.deferred).into_values();
+        let slow: Vec<_> = self.slow.values_mut().filter_map(Option::take).collect();
+        for read in
+            waiting.chain(confirmed).chain(held_back).chain(unconfirmed).chain(deferred).chain(slow)
+        {
             self.subtract_read_bytes(&read);
             ready.refuse(read.origin, Outcome::NotApplied, reason.clone());
         }

@@ -97,8 +97,9 @@ pub struct Ready {
     pub frozen: Option<Box<FrozenState>>,
     /// State to hash. Answered by [`super::Replica::handle_state_hashed`].
     pub to_hash: Option<Box<FrozenState>>,
-    /// Background work on the files of the state machine, and steps of their scrub. Answered by
-    /// [`super::Replica::handle_files_maintained`] and [`super::Replica::handle_files_scrubbed`].
+    /// Background work on the files of the state machine, steps of their scrub, and queries that read them. Answered by
+    /// [`super::Replica::handle_files_maintained`], [`super::Replica::handle_files_scrubbed`] and
+    /// [`super::Replica::handle_slow_answer`].
     pub file_jobs: Vec<crate::storage::snapshots::SnapshotJob>,
     /// Damage that was found in one of those files.
     pub damage: Option<String>,

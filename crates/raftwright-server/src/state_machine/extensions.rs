@@ -96,6 +96,12 @@ pub trait Queries: StateMachine {
     /// Answers a query. An error in the query is an answer, too.
     fn query(&self, query: &Self::Query) -> Self::Answer;
 
+    /// Like [`Self::query`], but may leave work that waits for a disk to another thread, so that commands go on. A
+    /// server calls only this.
+    fn begin_query(&self, query: &Self::Query) -> Answering<Self::Answer> {
+        Answering::Done(self.query(query))
+    }
+
     /// Returns the version of the state. It must rise whenever the answer to some query may have
     /// changed. By default this is the index of the last applied entry.
     fn version(&self, applied: Index) -> u64 {
@@ -108,6 +114,34 @@ pub trait Queries: StateMachine {
     fn has_changes(&self, query: &Self::Query, since: u64) -> bool {
         let _ = (query, since);
         true
+    }
+}
+
+/// The answer to a query, or the work that finds it.
+#[derive(derive_more::Debug)]
+pub enum Answering<A> {
+    /// The answer.
+    Done(A),
+    /// Answers from a view of the state as it is now. A busy server drops it, and asks again later.
+    #[debug("Slow")]
+    Slow(Box<dyn FnOnce() -> A + Send>),
+}
+
+impl<A: 'static> Answering<A> {
+    /// Returns the answer, and does any work for it on this thread.
+    pub fn finish(self) -> A {
+        match self {
+            Self::Done(answer) => answer,
+            Self::Slow(work) => work(),
+        }
+    }
+
+    /// Converts the answer, now or when it is found.
+    pub fn map<B>(self, convert: impl FnOnce(A) -> B + Send + 'static) -> Answering<B> {
+        match self {
+            Self::Done(answer) => Answering::Done(convert(answer)),
+            Self::Slow(work) => Answering::Slow(Box::new(|| convert(work()))),
+        }
     }
 }
 
@@ -144,7 +178,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) permits: fn(&Permissions, &M::Command) -> bool,
     pub(super) permits_now: fn(&M, &Permissions, &M::Command) -> bool,
     pub(super) permits_query: fn(&Permissions, &[u8]) -> bool,
-    pub(super) query: fn(&M, &Bytes) -> Option<Bytes>,
+    pub(super) query: fn(&M, &Bytes) -> Option<Answering<Bytes>>,
     pub(super) version: fn(&M, Index) -> u64,
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
@@ -236,7 +270,9 @@ impl<M: StateMachine> Extensions<M> {
         M: Queries,
     {
         Self {
-            query: |state, query| Some(state.query(&M::Query::decode(query)?).encode()),
+            query: |state, query| {
+                Some(state.begin_query(&M::Query::decode(query)?).map(|answer| answer.encode()))
+            },
             version: M::version,
             has_changes: |state, query, since| {
                 M::Query::decode(query).is_none_or(|query| state.has_changes(&query, since))

@@ -11,7 +11,9 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
 use super::state_lock::StateLock;
-use super::{Codec, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot, StateMachine};
+use super::{
+    Answering, Codec, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot, StateMachine,
+};
 use crate::users::Users;
 
 /// Reason why a committed command was not applied. This member must not skip it.
@@ -106,8 +108,8 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if a user with these permissions may ask the query.
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool;
 
-    /// Answers a query.
-    fn query(&self, query: &[u8]) -> Bytes;
+    /// Answers a query, or returns the work that does.
+    fn begin_query(&self, query: &[u8]) -> Answering<Bytes>;
 
     /// Returns the version of the state after the entry at `applied`.
     fn version(&self, applied: Index) -> u64;
@@ -391,9 +393,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         (M::EXTENSIONS.permits_query)(permissions, query)
     }
 
-    fn query(&self, query: &[u8]) -> Bytes {
+    fn begin_query(&self, query: &[u8]) -> Answering<Bytes> {
         (M::EXTENSIONS.query)(&self.state.read(), &Bytes::copy_from_slice(query))
-            .unwrap_or_default()
+            .unwrap_or(Answering::Done(Bytes::new()))
     }
 
     fn version(&self, applied: Index) -> u64 {

@@ -24,7 +24,9 @@ use raftwright_log::{ListedFile, StateFiles};
 pub use codec::Codec;
 #[cfg(feature = "serde")]
 pub use codec::{from_json, to_json};
-pub use extensions::{Admission, Authorization, Extensions, Maintenance, NotAdmitted, Queries};
+pub use extensions::{
+    Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
+};
 pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 

@@ -14,7 +14,7 @@ use raftwright_log::{
 use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
-use crate::replica::{FrozenState, Machine, decode_state_machine_name};
+use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
 use crate::state_machine::{FileWork, Part};
 
 /// Maximum size of one chunk of a snapshot, in bytes.
@@ -35,6 +35,8 @@ pub enum SnapshotJob {
     Maintain(Arc<dyn FileWork>),
     /// Reads the next piece of those files, to find damage.
     Scrub,
+    /// Finishes a query that waits for the disk. Several may run at once, beside all other jobs.
+    Query(SlowQuery),
     /// Opens the newest snapshot, to send it.
     Open {
         /// Receiver of the snapshot.
@@ -99,6 +101,8 @@ pub enum SnapshotDone {
         /// Some files are still to be read.
         has_more: bool,
     },
+    /// Result of `Query`.
+    Answered(SlowAnswer),
     /// Result of `Open`.
     Opened {
         /// Receiver of the snapshot.
@@ -167,6 +171,7 @@ impl SnapshotWorker {
             SnapshotJob::Hash(frozen) => {
                 SnapshotDone::Hashed(frozen.hash().map_err(|error| error.to_string()))
             }
+            SnapshotJob::Query(query) => SnapshotDone::Answered(query.run()),
             SnapshotJob::Open { peer, transfer } => {
                 SnapshotDone::Opened { peer, transfer, info: self.open_for_peer(peer) }
             }

@@ -425,6 +425,10 @@ impl Queries for ObservedStore {
         lock(&self.state).store.query(query)
     }
 
+    fn begin_query(&self, query: &Bytes) -> raftwright_server::Answering<Bytes> {
+        lock(&self.state).store.begin_query(query)
+    }
+
     fn version(&self, applied: Index) -> u64 {
         Queries::version(&lock(&self.state).store, applied)
     }

@@ -91,6 +91,7 @@ impl Process {
             | SnapshotDone::Scrubbed { .. }
             | SnapshotDone::Opened { .. }
             | SnapshotDone::Read { .. }
+            | SnapshotDone::Answered(_)
             | SnapshotDone::Wanted(..)
             | SnapshotDone::Came(Err(_)) => {}
         }

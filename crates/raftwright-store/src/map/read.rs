@@ -3,6 +3,8 @@
 use std::io;
 use std::ops::RangeInclusive;
 
+use raftwright_server::Answering;
+
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{
@@ -12,6 +14,7 @@ use crate::command::txn::{
 use crate::files::{Address, ReadMode};
 
 use super::layers::{Layers, NEWEST, Version};
+use super::whole::ALL;
 use super::{KeyChange, RECORD_BYTES, ReadError, Record, VersionedMap};
 
 /// Maximum bytes of events in an answer, with the length of each. Only the puts of a large transaction may not fit.
@@ -60,18 +63,34 @@ impl Budget {
 
 impl VersionedMap {
     /// Reads a range at the revision that it names.
-    pub(crate) fn range(&self, range: &Range) -> Answer {
-        let read = || {
-            self.check_revision(range.revision)?;
-            let found = self.layers.read_range(
-                range,
-                &mut Budget::new(ANSWER_BYTES_MAX),
-                ReadMode::Blocking,
-            );
-            found.map_err(|_| Refusal::Unreadable)
-        };
-        read()
-            .map_or_else(Answer::Refused, |found| Answer::Range { revision: self.revision, found })
+    pub(crate) fn range(&self, range: Range) -> Answering<Answer> {
+        if let Err(refusal) = self.check_revision(range.revision) {
+            return Answering::Done(Answer::Refused(refusal));
+        }
+        let revision = self.revision;
+        let oldest = if range.revision == 0 { revision } else { range.revision };
+        self.answer(oldest, move |layers, mode| {
+            let found = layers.read_range(&range, &mut Budget::new(ANSWER_BYTES_MAX), mode)?;
+            Ok(Answer::Range { revision, found })
+        })
+    }
+
+    /// Answers from memory, or else returns the work that reads a view for the revisions from `oldest` on.
+    fn answer(
+        &self,
+        oldest: u64,
+        read: impl Fn(&Layers, ReadMode) -> Result<Answer, ReadError> + Send + 'static,
+    ) -> Answering<Answer> {
+        let refused = |error: ReadError| Answer::Refused(error.into());
+        match read(&self.layers, ReadMode::Fast) {
+            Err(ReadError::WouldBlock) => {
+                let view = self.layers.copy_after(oldest);
+                Answering::Slow(Box::new(move || {
+                    read(&view, ReadMode::Blocking).unwrap_or_else(refused)
+                }))
+            }
+            result => Answering::Done(result.unwrap_or_else(refused)),
+        }
     }
 
     /// Checks that a revision can be read; 0 stands for the newest.
@@ -99,32 +118,26 @@ impl VersionedMap {
     }
 
     /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
-    pub(crate) fn events(&self, keys: &Keys, after: u64, skip: u64) -> Answer {
+    pub(crate) fn events(&self, keys: Keys, after: u64, skip: u64) -> Answering<Answer> {
         if after < self.oldest {
-            return Answer::Refused(Refusal::Compacted { oldest: self.oldest });
+            return Answering::Done(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
         }
-        let read = self.layers.first_changes(
-            keys,
-            after..=self.revision,
-            ANSWER_BYTES_MAX,
-            false,
-            ReadMode::Blocking,
-        );
-        let (changes, through) = match read {
-            Ok(changes) => changes,
-            Err(error) => return Answer::Refused(error.into()),
-        };
+        let revision = self.revision;
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
-        let mut events: Vec<Record> =
-            changes.into_iter().skip(skip).map(|change| change.record).collect();
-        let mut budget = Budget::new(EVENT_BYTES_MAX);
-        match events.iter().position(|event| !budget.try_spend(event.size())) {
-            None => Answer::Events { revision: self.revision, through, events },
-            Some(fitting) => {
-                events.truncate(fitting);
-                Answer::SomeEvents(events)
-            }
-        }
+        self.answer(after.min(revision), move |layers, mode| {
+            let (changes, through) =
+                layers.first_changes(&keys, after..=revision, ANSWER_BYTES_MAX, false, mode)?;
+            let mut events: Vec<Record> =
+                changes.into_iter().skip(skip).map(|change| change.record).collect();
+            let mut budget = Budget::new(EVENT_BYTES_MAX);
+            Ok(match events.iter().position(|event| !budget.try_spend(event.size())) {
+                None => Answer::Events { revision, through, events },
+                Some(fitting) => {
+                    events.truncate(fitting);
+                    Answer::SomeEvents(events)
+                }
+            })
+        })
     }
 }
 
@@ -146,7 +159,14 @@ impl Layers {
             }
             return Ok(found);
         }
-        found.count = self.count(&range.keys, revision, mode)?;
+        found.count = match revision == NEWEST && range.keys == ALL {
+            // This estimate is exact, so the keys of a damaged store can still be counted.
+            true => self.estimate_count(&ALL),
+            false => self.count(&range.keys, revision, mode)?,
+        };
+        if range.only == Only::Count {
+            return Ok(found);
+        }
         for version in self.scan(&range.keys, revision, mode)?.existing() {
             if !self.try_push(&mut found, &version?, range, budget, mode)? {
                 break;

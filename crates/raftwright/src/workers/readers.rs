@@ -1,4 +1,4 @@
-//! The threads that run the closures of `Node::read`.
+//! The threads that run the closures of `Node::read`, and slow queries.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -45,6 +45,13 @@ impl Readers {
         match running.await {
             Ok(result) => Some(result),
             Err(error) => resume_unwind(error.try_into_panic().ok()?),
+        }
+    }
+
+    /// Starts `read` on one of the threads, and does not wait for it. The caller must limit the number of such reads.
+    pub(crate) fn spawn(&self, read: impl FnOnce() + Send + 'static) {
+        if let Some(pool) = &self.pool.0 {
+            pool.spawn_blocking(read);
         }
     }
 

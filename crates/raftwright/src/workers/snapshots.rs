@@ -5,10 +5,11 @@
 use std::io;
 
 use raftwright_log::Snapshots;
-use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::event::ReactorEvent;
+use crate::workers::readers::Readers;
 use crate::workers::worker::Worker;
 
 /// Niceness of the threads. Each gets a quarter of the processor time that another busy thread gets.
@@ -20,6 +21,9 @@ pub(crate) struct SnapshotThreads {
     snapshots: Worker<SnapshotJob>,
     hashes: Worker<SnapshotJob>,
     merges: Worker<SnapshotJob>,
+    /// Clients wait for these, so they keep their priority.
+    queries: Readers,
+    answers: UnboundedSender<ReactorEvent>,
 }
 
 impl SnapshotThreads {
@@ -32,6 +36,8 @@ impl SnapshotThreads {
             snapshots: start("raft-snapshot")?,
             hashes: start("raft-hash")?,
             merges: start("raft-merge")?,
+            queries: Readers::default(),
+            answers: answers.clone(),
         })
     }
 
@@ -39,6 +45,14 @@ impl SnapshotThreads {
         match job {
             SnapshotJob::Hash(_) => self.hashes.submit(job),
             SnapshotJob::Maintain(_) => self.merges.submit(job),
+            SnapshotJob::Query(query) => {
+                let answers = self.answers.clone();
+                self.queries.spawn(move || {
+                    // The reactor may have ended.
+                    let _sent =
+                        answers.send(ReactorEvent::Snapshot(SnapshotDone::Answered(query.run())));
+                });
+            }
             _ => self.snapshots.submit(job),
         }
     }

@@ -360,6 +360,7 @@ impl Member {
             SnapshotDone::Scrubbed { has_more } => {
                 self.replica.handle_files_scrubbed(now, has_more)
             }
+            SnapshotDone::Answered(answer) => self.replica.handle_slow_answer(now, answer),
             SnapshotDone::Hashed(hash) => self.replica.handle_state_hashed(now, hash),
             SnapshotDone::Opened { peer, transfer, info } => {
                 self.handle_opened_snapshot(now, peer, transfer, info)
