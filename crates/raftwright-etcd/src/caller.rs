@@ -13,6 +13,9 @@ const TURN_BYTES: usize = 256 * 1024;
 /// Maximum number of requests of one connection for renewals of leases that are in progress.
 pub(crate) const RENEWALS_MAX: usize = 64;
 
+/// Maximum number of reads of one connection that have a thread, or wait for one. All connections share 32 threads.
+const DISK_READS_MAX: usize = 8;
+
 /// The state of one connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
@@ -26,6 +29,7 @@ pub(crate) struct Caller {
     /// Renewals do not wait for the other work of their connection.
     pub(crate) renewal_work: Meter,
     pub(crate) renewals: Semaphore,
+    pub(crate) disk_reads: Arc<Semaphore>,
 }
 
 /// Counts work, and lets the other tasks of the thread run when it adds up.
@@ -45,6 +49,7 @@ impl Caller {
             work: meter(),
             renewal_work: meter(),
             renewals,
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
         }
     }
 }

@@ -24,6 +24,7 @@ mod services;
 mod status;
 pub mod top;
 mod transport;
+mod unread;
 
 /// Messages of etcd's API, generated from `proto/`.
 #[allow(missing_docs, clippy::all, reason = "generated code")]

@@ -7,7 +7,9 @@ use std::vec;
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use raftwright::budget::Charge;
-use raftwright_store::{KeyChange, Record};
+use raftwright_store::{Batch, KeyChange, ReadError, Record};
+
+use crate::unread::{Listed, Unread};
 
 /// Bytes after which a chunk gets no further record.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
@@ -33,6 +35,9 @@ pub(crate) struct Message {
     items: usize,
     /// Bytes of the largest of them.
     largest: usize,
+    /// The part of `len` and of `items` that is still in the files.
+    unread_len: usize,
+    unread_items: usize,
     /// Revision from which on the store's history has all these records; `None` if they are copies.
     pub(crate) shared_at: Option<u64>,
     pub(crate) kind: Kind,
@@ -54,6 +59,7 @@ pub(crate) enum Kind {
 enum Part {
     Encoded(Vec<u8>),
     Records { field: u32, has_values: bool, records: vec::IntoIter<Record> },
+    Unread { field: u32, has_values: bool, records: Box<Unread> },
     Events(vec::IntoIter<KeyChange>),
 }
 
@@ -61,6 +67,8 @@ enum Part {
 #[derive(Debug)]
 pub(crate) struct Records {
     list: Vec<Record>,
+    /// Records after those in the list.
+    unread: Option<Box<Unread>>,
     has_values: bool,
     len: usize,
     largest: usize,
@@ -115,7 +123,11 @@ fn numbers(record: &Record) -> impl Iterator<Item = (u32, u64)> {
 }
 
 fn record_len(record: &Record, has_value: bool) -> usize {
-    let value = if has_value { record.value().len() } else { 0 };
+    len_with_value(record, if has_value { record.value().len() } else { 0 })
+}
+
+/// Returns the length that a record has with a value of this length.
+fn len_with_value(record: &Record, value: usize) -> usize {
     let numbers =
         numbers(record).map(|(field, number)| key_len(field) + encoded_len_varint(number));
     field_len(record.key().len())
@@ -137,14 +149,32 @@ fn sum_and_max(fields: impl Iterator<Item = usize>) -> (usize, usize) {
 impl Records {
     pub(crate) fn new(list: Vec<Record>, has_values: bool) -> Self {
         let (len, largest) = sum_and_max(list.iter().map(|record| record_len(record, has_values)));
-        Self { list, has_values, len, largest }
+        Self { list, unread: None, has_values, len, largest }
     }
 
-    pub(crate) fn push(&mut self, record: Record) {
-        let len = field_len(record_len(&record, self.has_values));
+    pub(crate) fn push(&mut self, listed: Listed<'_>) {
+        let len = match listed {
+            Listed::Read(record) => {
+                let len = field_len(record_len(&record, self.has_values));
+                self.list.push(record);
+                len
+            }
+            Listed::Unread { head, value_len, source } => {
+                let len =
+                    field_len(len_with_value(&head, if self.has_values { value_len } else { 0 }));
+                let unread =
+                    self.unread.get_or_insert_with(|| source.starting_at(head.key()).into());
+                unread.range.limit += 1;
+                unread.len += len;
+                len
+            }
+        };
         self.len += len;
         self.largest = self.largest.max(len);
-        self.list.push(record);
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.list.len() + self.unread.as_deref().map_or(0, Unread::count)
     }
 
     /// Returns the length of their encoding.
@@ -152,12 +182,9 @@ impl Records {
         self.len
     }
 
+    /// Returns the records that are in memory: all of a range that is sorted or filtered.
     pub(crate) fn list(&self) -> &[Record] {
         &self.list
-    }
-
-    pub(crate) fn into_list(self) -> Vec<Record> {
-        self.list
     }
 }
 
@@ -176,6 +203,16 @@ impl Message {
         self.items
     }
 
+    /// Returns the bytes of the encoding whose records are still in the files.
+    pub(crate) const fn unread_len(&self) -> usize {
+        self.unread_len
+    }
+
+    /// Returns the number of records and events that are in memory.
+    pub(crate) const fn read_items(&self) -> usize {
+        self.items - self.unread_items
+    }
+
     /// Returns the maximum bytes of a chunk, which has only whole records and events.
     pub(crate) const fn chunk_bytes_max(&self) -> usize {
         CHUNK_BYTES + self.largest
@@ -189,10 +226,52 @@ impl Message {
 
     /// Adds records as a repeated field.
     pub(crate) fn with_records(mut self, field: u32, records: Records) -> Self {
-        let Records { list, has_values, len, largest } = records;
+        let Records { list, unread, has_values, len, largest } = records;
         self.count(len, list.len(), largest);
         self.parts.push_back(Part::Records { field, has_values, records: list.into_iter() });
+        if let Some(records) = unread {
+            self.items += records.count();
+            self.unread_items += records.count();
+            self.unread_len += records.len;
+            self.parts.push_back(Part::Unread { field, has_values, records });
+        }
         self
+    }
+
+    /// Returns the records that must be [read](Self::add_batch) before the next chunk.
+    pub(crate) fn next_unread(&self) -> Option<&Unread> {
+        match self.parts.front()? {
+            Part::Unread { records, .. } => Some(records),
+            _ => None,
+        }
+    }
+
+    /// Takes the first batch of [`Self::next_unread`].
+    pub(crate) fn add_batch(&mut self, batch: Batch) -> Result<(), ReadError> {
+        let Some(Part::Unread { field, has_values, records: unread }) = self.parts.front_mut()
+        else {
+            return Ok(());
+        };
+        let Records { list, len, .. } = Records::new(batch.records, *has_values);
+        let rest = batch.next.filter(|_| list.len() < unread.count());
+        // The client has been told the length.
+        let fits = if rest.is_some() { len < unread.len } else { len == unread.len };
+        if !fits {
+            return Err(ReadError::Failed("the records differ from their index".into()));
+        }
+
+        self.unread_len -= len;
+        self.unread_items -= list.len();
+        unread.len -= len;
+        unread.range.limit -= list.len() as u64;
+        let read =
+            Part::Records { field: *field, has_values: *has_values, records: list.into_iter() };
+        match rest {
+            Some(next) => unread.range.keys = unread.range.keys.starting_at(next),
+            None => drop(self.parts.pop_front()),
+        }
+        self.parts.push_front(read);
+        Ok(())
     }
 
     /// Adds events to a `WatchResponse`.
@@ -226,11 +305,13 @@ impl Message {
 
     pub(crate) fn append(&mut self, mut other: Self) {
         self.count(other.len, other.items, other.largest);
+        self.unread_len += other.unread_len;
+        self.unread_items += other.unread_items;
         self.shared_at = self.shared_at.into_iter().chain(other.shared_at).min();
         self.parts.append(&mut other.parts);
     }
 
-    /// Encodes and removes the next [`CHUNK_BYTES`] or a little more.
+    /// Encodes and removes the next [`CHUNK_BYTES`] or a little more. It stops at unread records, and may be empty.
     pub(crate) fn next_chunk(&mut self) -> Chunk {
         let bytes = Vec::with_capacity(self.len.min(256 + 96 * self.items).min(CHUNK_BYTES / 8));
         let mut to = ChunkWriter { bytes, ..ChunkWriter::default() };
@@ -245,6 +326,7 @@ impl Message {
                 Part::Records { field, has_values, records } => {
                     records.next().map(|record| to.put_record(*field, record, *has_values))
                 }
+                Part::Unread { .. } => break,
                 Part::Events(events) => events.next().map(|event| to.put_event(event)),
             };
             if item.is_none() {
@@ -256,8 +338,9 @@ impl Message {
         Chunk { bytes: to.bytes.into(), values: to.values, remaining, charge: None }
     }
 
-    /// Encodes the whole message.
+    /// Encodes the whole message, which must have no unread records.
     pub(crate) fn into_bytes(mut self) -> Bytes {
+        assert_eq!(self.unread_len, 0, "the records of a message are not read");
         let mut bytes = Vec::with_capacity(self.len);
         while self.len > 0 {
             bytes.put(self.next_chunk());

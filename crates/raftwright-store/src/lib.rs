@@ -79,8 +79,8 @@ pub use command::{
 };
 pub use files::{ReadMode, Storage, StorageOptions};
 pub use map::{
-    BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError, ReadView,
-    Record, RecordMeta, SizeOf,
+    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError,
+    ReadView, Record, RecordMeta, SizeOf,
 };
 pub use permissions::permits_txn;
 pub use retention::Retention;
@@ -195,6 +195,12 @@ impl Store {
     #[must_use]
     pub fn key_count(&self) -> u64 {
         self.map.key_count()
+    }
+
+    /// Returns `true` if the map keeps all its records in memory, until they are compacted.
+    #[must_use]
+    pub const fn is_in_memory(&self) -> bool {
+        self.map.is_in_memory()
     }
 
     /// Returns the present state of the map. Its records are shared, not copied.

@@ -132,6 +132,8 @@ pub struct Shared {
     pub(crate) options: ApiOptions,
     /// Revision up to which the feed has all changes.
     through: Sender<u64>,
+    /// The store kept all its records in memory when the feed last read it.
+    is_in_memory: AtomicBool,
     /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
     /// Hashes and verifies passwords, one at a time.
@@ -209,6 +211,7 @@ impl Etcd {
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
             through: Sender::new(0),
+            is_in_memory: AtomicBool::new(true),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             used_tokens: Mutex::default(),
@@ -289,6 +292,7 @@ impl Etcd {
             };
             let read = |store: &Store| {
                 store.hold_changes(after);
+                self.is_in_memory.store(store.is_in_memory(), Ordering::Relaxed);
                 // Without watchers, only the revision is needed.
                 let view = has_watchers.then(|| store.changes_view(after));
                 (view, store.revision(), store.oldest_revision(), store.replaced_revisions())

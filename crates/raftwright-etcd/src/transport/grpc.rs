@@ -106,7 +106,7 @@ async fn answer_within_limits(
     etcd.counters.count_sent(message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
-    if message.len() > CHUNK_BYTES / 2 {
+    if message.len() > CHUNK_BYTES / 2 || message.unread_len() > 0 {
         let data = chunks(Arc::clone(etcd), message)?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
     }

@@ -24,6 +24,7 @@ use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::WatchRequest;
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
+use crate::services::long_responses::read_whole;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::RequestLimits;
 use crate::services::watch::WatchService;
@@ -143,6 +144,7 @@ async fn convert(
 ) -> Result<Chunk, Status> {
     let bytes = BYTE_BYTES * message.len() + ITEM_BYTES * message.items();
     let mut charge = etcd.charge_response(&message, bytes)?;
+    let message = read_whole(etcd, message).await?;
     etcd.throttle(BYTE_WORK * message.len()).await;
 
     let is_large = message.len() > CHUNK_BYTES;

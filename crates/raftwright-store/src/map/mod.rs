@@ -45,7 +45,7 @@ use leases::Leases;
 use record::NO_LEASE;
 pub use record::{RECORD_BYTES, Record, RecordMeta};
 pub use transfer::MapImport;
-pub use view::{BATCH_KEYS, Batch, ReadError, ReadView};
+pub use view::{BATCH_BYTES, BATCH_KEYS, Batch, ReadError, ReadView};
 pub use whole::{MapView, SizeOf};
 
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.

@@ -9,13 +9,13 @@ use crate::command::txn::{Keys, Only, Range};
 use crate::files::ReadMode;
 
 use super::layers::{Layers, Version};
-use super::{KeyChange, Record, VersionedMap};
+use super::{KeyChange, RECORD_BYTES, Record, VersionedMap};
 
 /// Number of keys that one batch visits at most.
 pub const BATCH_KEYS: usize = 2048;
 
 /// Bytes of records from files after which a batch takes no more.
-const BATCH_BYTES: u64 = 4 << 20;
+pub const BATCH_BYTES: u64 = 1 << 20;
 
 /// The keys and values at one revision, which another thread can read while the store goes on. A view copies
 /// nothing: the store copies the nodes of its tree that it changes while a view exists, and the files never change.
@@ -34,6 +34,8 @@ pub struct ReadView {
 pub struct Batch {
     /// Records in the order of their keys. Unless the range asks for [`Only::All`], they may lack their values.
     pub records: Vec<Record>,
+    /// Length of the value of each record, even if it lacks that. Empty for [`Only::All`], and for a view in memory.
+    pub value_lengths: Vec<usize>,
     /// Key at which the rest of the range begins; `None` if there is no rest. The rest may have no records.
     pub next: Option<Bytes>,
     /// Number of keys that were visited, with those that did not exist at the revision.
@@ -75,6 +77,10 @@ impl From<ReadError> for Refusal {
 }
 
 impl VersionedMap {
+    pub(crate) const fn is_in_memory(&self) -> bool {
+        self.layers.is_in_memory()
+    }
+
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
         self.view_from(oldest_wanted.clamp(self.oldest_readable(), self.revision))
     }
@@ -143,7 +149,7 @@ impl ReadView {
     }
 
     /// Returns the first records of a range, up to its limit. A batch visits at most [`BATCH_KEYS`] keys, and reads about
-    /// 4 MiB at most, so the caller can pause between two. The disk reads its records at the same time.
+    /// [`BATCH_BYTES`] at most, so the caller can pause between two. The disk reads its records at the same time.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -152,14 +158,22 @@ impl ReadView {
         let limit = if range.limit == 0 { usize::MAX } else { range.limit as usize };
         let mut batch = Batch::default();
         let mut unread = Vec::new();
-        let mut add = |batch: &mut Batch, version| match version {
-            Version::InMemory(record) => batch.records.push(Record::clone(record)),
-            Version::InFile(_, entry) => {
-                let head = version.without_value();
-                batch.read_bytes +=
-                    if range.only == Only::All { entry.size.into() } else { head.size() };
-                unread.extend((range.only == Only::All).then_some((batch.records.len(), entry)));
-                batch.records.push(head);
+        let measures = range.only != Only::All && !self.is_in_memory();
+        let mut add = |batch: &mut Batch, version: Version<'_>| {
+            if measures {
+                let head_bytes = RECORD_BYTES + version.key().len();
+                batch.value_lengths.push((version.size() as usize).saturating_sub(head_bytes));
+            }
+            match version {
+                Version::InMemory(record) => batch.records.push(Record::clone(record)),
+                Version::InFile(_, entry) => {
+                    let head = version.without_value();
+                    batch.read_bytes +=
+                        if range.only == Only::All { entry.size.into() } else { head.size() };
+                    unread
+                        .extend((range.only == Only::All).then_some((batch.records.len(), entry)));
+                    batch.records.push(head);
+                }
             }
         };
 

@@ -3,21 +3,18 @@
 use std::cmp::Ordering;
 
 use raftwright_protocol::Consistency;
-use raftwright_store::{Found, Only, Range, Record};
+use raftwright_store::{Found, Keys, Only, Range, Record};
 use tokio::task::spawn_blocking;
 
 use crate::message::{Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::kv::{KvService, keys_of};
-use crate::services::view::{NEWEST_ONLY, View};
+use crate::services::view::{FOUND_BYTES, NEWEST_ONLY, View};
 use crate::status::{Code, Status};
 
 /// Number of the field `kvs` of a `RangeResponse`.
 const KVS: u32 = 2;
-
-/// Memory for a record that was found: its pointer, in a list that grows by doubling.
-pub(super) const FOUND_BYTES: usize = 2 * size_of::<Record>();
 
 /// Number of records above which they are sorted on another thread, and the work for each.
 const SORTED_HERE_MAX: usize = 512;
@@ -87,6 +84,30 @@ pub(crate) const fn oldest_wanted(request: &RangeRequest) -> u64 {
     if request.revision > 0 { request.revision.cast_unsigned() } else { NEWEST_ONLY }
 }
 
+pub(super) const fn consistency_of(request: &RangeRequest) -> Consistency {
+    if request.serializable { Consistency::Local } else { Consistency::Linearizable }
+}
+
+/// Returns `true` if a range may drop records that it has found, and needs no values to choose them.
+fn drops_unseen_values(request: &RangeRequest, range: &Range) -> bool {
+    range.only == Only::All
+        && !matches!(range.keys, Keys::One(_))
+        && request.sort_target() != SortTarget::Value
+        && (request.limit > 0 || has_filters(request))
+}
+
+/// Returns the number of keys in a range, and `true` if more are wanted than were found.
+pub(super) async fn count_and_more(
+    view: &View<'_>,
+    range: &Range,
+    found: usize,
+    has_all: bool,
+) -> Result<(u64, bool), Status> {
+    let found = found as u64;
+    let count = if has_all { found } else { view.count(&range.keys, range.revision).await? };
+    Ok((count, count > found && range.only != Only::Count))
+}
+
 fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
     let by = |of: fn(&Record) -> u64| of(left).cmp(&of(right));
     match target {
@@ -146,10 +167,8 @@ impl KvService<'_> {
 
     /// Returns the newest revision, and the records that a request asks for.
     pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
-        let consistency =
-            if request.serializable { Consistency::Local } else { Consistency::Linearizable };
         let range = range_of(request)?;
-        let mut view = self.etcd.view(consistency, oldest_wanted(request)).await?;
+        let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
         Ok((view.revision(), self.select(&mut view, request, &range).await?))
     }
 
@@ -160,24 +179,43 @@ impl KvService<'_> {
         request: &RangeRequest,
         range: &Range,
     ) -> Result<Selected, Status> {
-        let mut records = Records::new(Vec::new(), !request.keys_only);
-        let keep = |record| {
-            records.push(record);
-            Some(FOUND_BYTES)
-        };
-        let has_all = range.only != Only::Count && view.scan(range, keep).await?;
-        let found = records.list().len() as u64;
-        let count = if has_all { found } else { view.count(&range.keys, range.revision).await? };
-        let more = count > found && range.only != Only::Count;
-
-        let shared_at = view.shared_at();
-        if !needs_selection(request) {
-            return Ok(Selected { records, count, more, shared_at });
+        if needs_selection(request) {
+            return Box::pin(self.select_among_all(view, request, range)).await;
         }
-        let sorted =
-            Box::pin(self.sort(request, Found { records: records.into_list(), count, more }))
-                .await?;
-        Ok(Selected { shared_at, ..sorted })
+        let mut records = Records::new(Vec::new(), !request.keys_only);
+        let has_all = range.only != Only::Count && view.list(range, |it| records.push(it)).await?;
+        let (count, more) = count_and_more(view, range, records.count(), has_all).await?;
+        Ok(Selected { records, count, more, shared_at: view.shared_at() })
+    }
+
+    /// Answers a request that sorts or filters.
+    async fn select_among_all(
+        &self,
+        view: &mut View<'_>,
+        request: &RangeRequest,
+        range: &Range,
+    ) -> Result<Selected, Status> {
+        let reads_values_last = !view.is_in_memory() && drops_unseen_values(request, range);
+        let only = if reads_values_last { Only::Keys } else { range.only };
+        let range = &Range { only, ..range.clone() };
+
+        let mut records = Vec::new();
+        let mut found = 0;
+        let keep = |record| {
+            found += 1;
+            let is_kept = passes_filters(request, &record);
+            records.extend(is_kept.then_some(record));
+            Some(if is_kept { FOUND_BYTES } else { 0 })
+        };
+        let has_all = only != Only::Count && view.scan(range, keep).await?;
+        let (count, more) = count_and_more(view, range, found, has_all).await?;
+
+        let mut selected = self.sort(request, Found { records, count, more }).await?;
+        if reads_values_last {
+            let whole = view.add_values(selected.records.list(), range.revision).await?;
+            selected.records = Records::new(whole, true);
+        }
+        Ok(Selected { shared_at: view.shared_at(), ..selected })
     }
 
     async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {

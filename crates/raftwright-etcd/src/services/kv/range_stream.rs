@@ -3,12 +3,19 @@
 //! The records are found as for `Range`, and the messages are sent like one long response. So both calls have the
 //! same permissions, charges and turns.
 
+use std::mem;
+
+use raftwright_store::Only;
+
 use crate::message::{Kind, Message, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::services::kv::KvService;
-use crate::services::kv::range::{FOUND_BYTES, Selected, has_filters, range_of};
+use crate::services::kv::range::{
+    Selected, consistency_of, count_and_more, has_filters, oldest_wanted, range_of,
+};
 use crate::status::{Code, Status};
+use crate::unread::Listed;
 
 /// Number of the only field of a `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
@@ -19,9 +26,6 @@ const TARGET_BYTES: usize = 1536 * 1024;
 
 /// Bytes after which a message gets no further record, because gRPC cannot carry 2 GiB.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
-
-/// Work for moving a record into its message.
-const RECORD_WORK: usize = 64;
 
 fn check_options(request: &RangeRequest) -> Result<(), Status> {
     range_of(request)?;
@@ -54,32 +58,33 @@ impl KvService<'_> {
     /// Returns all messages of the stream, with their gRPC frames.
     pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
-        let (revision, Selected { records, count, more, shared_at }) = self.find(&request).await?;
-        let _moved = self.etcd.charge(records.list().len() * FOUND_BYTES)?;
+        let range = range_of(&request)?;
+        let mut view = self.etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
+        let shared_at = view.shared_at();
 
-        let mut rest = records.into_list().into_iter();
+        let no_records = || Records::new(Vec::new(), !request.keys_only);
         let mut all = Message::default();
+        let mut records = no_records();
         let mut batch_size = FIRST_RECORDS;
+        let mut found = 0;
         all.kind = Kind::Read;
-        loop {
-            let mut records = Records::new(Vec::new(), !request.keys_only);
-            while records.list().len() < batch_size
-                && records.bytes() < MESSAGE_BYTES_MAX
-                && let Some(record) = rest.next()
-            {
-                records.push(record);
+        let add = |record: Listed<'_>| {
+            if records.count() == batch_size || records.bytes() >= MESSAGE_BYTES_MAX {
+                batch_size = next_count(batch_size, records.bytes());
+                let records = mem::replace(&mut records, no_records());
+                let message =
+                    Selected { records, count: 0, more: false, shared_at }.into_message(None);
+                all.append(message.into_field(RANGE_RESPONSE).into_frame());
             }
-            if rest.as_slice().is_empty() {
-                let last = Selected { records, count, more, shared_at }
-                    .into_message(self.etcd.header(revision).await?);
-                all.append(last.into_field(RANGE_RESPONSE).into_frame());
-                return Ok(all);
-            }
+            records.push(record);
+            found += 1;
+        };
+        let has_all = range.only != Only::Count && view.list(&range, add).await?;
 
-            self.etcd.throttle(batch_size * RECORD_WORK).await;
-            batch_size = next_count(batch_size, records.bytes());
-            let message = Selected { records, count: 0, more: false, shared_at }.into_message(None);
-            all.append(message.into_field(RANGE_RESPONSE).into_frame());
-        }
+        let (count, more) = count_and_more(&view, &range, found, has_all).await?;
+        let header = self.etcd.header(view.revision()).await?;
+        let last = Selected { records, count, more, shared_at }.into_message(header);
+        all.append(last.into_field(RANGE_RESPONSE).into_frame());
+        Ok(all)
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -189,7 +190,10 @@ impl WatchStream {
 
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        message.shared_at = first.as_ref().map(|record| record.mod_revision() - 1);
+        // A store on disk drops its records from memory long before they are compacted.
+        let is_shared = self.etcd.is_in_memory.load(Ordering::Relaxed);
+        message.shared_at =
+            first.as_ref().filter(|_| is_shared).map(|record| record.mod_revision() - 1);
         self.etcd.record_stream_response(
             "Watch",
             first.as_ref().map_or(b"", Record::key),

@@ -172,7 +172,8 @@ impl Table {
         }
         mode.allow_waiting()?;
         let page = Arc::new(self.read_page(pointer)?);
-        if is_cached && mode == ReadMode::Blocking {
+        // A scan in the order of the keys comes back to the few inner pages of a segment for each record.
+        if is_cached && (mode == ReadMode::Blocking || self.label.kind == Kind::Segment) {
             self.storage.add_to_cache(key, Cached::Page(Arc::clone(&page)));
         }
         Ok(page)
