@@ -5,3 +5,4 @@ pub(crate) mod etcd_file;
 pub(crate) mod open;
 pub(crate) mod revisions;
 pub(crate) mod snapshots;
+pub(crate) mod storage;

@@ -39,7 +39,7 @@ use raftwright::frontend::ForeignPeers;
 
 pub use call_counts::CallCounts;
 pub use database::import::{
-    Database, DatabaseSummary, FileHash, Imported, StoredMember, is_database, read_database,
+    Database, DatabaseSummary, FileHash, Imported, StoredMember, is_database,
 };
 pub use database::wal::WalSummary;
 pub use message::Chunk;

@@ -4,8 +4,8 @@ use std::io::{self, Cursor, ErrorKind};
 
 use raftwright::StateMachine;
 use raftwright::users::{Access, Scope};
-use raftwright_etcd::{Imported, is_database, read_database};
-use raftwright_store::{Keys, ReadMode, Store};
+use raftwright_etcd::{Database, Imported, is_database};
+use raftwright_store::{Keys, ReadMode, Storage, StorageOptions, Store};
 use raftwright_testkit::fuzz::{Cap, Random, within};
 
 const SNAPSHOTS: [&[u8]; 4] = [
@@ -19,7 +19,7 @@ const NEWEST: &[u8] = include_bytes!("files/etcd-3.7.db");
 const PAGE: usize = 4096;
 
 fn read(file: &[u8]) -> io::Result<Imported> {
-    read_database(Cursor::new(file), true, u64::MAX, &mut |done, all| assert!(done <= all))
+    Database::open(Cursor::new(file), &mut |done, all| assert!(done <= all))?.import(true, u64::MAX)
 }
 
 /// Returns the database in a snapshot, which has no hash that would find all damage.
@@ -82,6 +82,35 @@ fn keys_history_leases_and_users_are_read() {
 }
 
 #[test]
+fn an_import_into_files_has_the_same_state_and_quota_as_one_in_memory() {
+    let sizes =
+        StorageOptions { memtable_bytes: 200, page_bytes: 128, ..StorageOptions::for_cache(0) };
+    let import = |snapshot, keeps_history, quota, has_files: bool| {
+        let progress = &mut |_, _| ();
+        let mut database = Database::open(Cursor::new(snapshot), progress)?;
+        let place = raftwright::node(std::env::temp_dir().join("not/there")).scratch_files()?;
+        database.files = has_files.then(|| (place, Storage::new(sizes)));
+        let store = database.import(keeps_history, quota)?.store;
+        assert_eq!(store.is_in_memory(), !has_files);
+        let mut hash = Vec::new();
+        store.snapshot()?.hash(&mut hash)?;
+        let records: io::Result<Vec<_>> = store.map_view().records().collect();
+        io::Result::Ok((hash, records?))
+    };
+    for snapshot in SNAPSHOTS {
+        for keeps_history in [false, true] {
+            for quota in (5000..40_000).step_by(5000).chain([u64::MAX]) {
+                let [in_memory, in_files] = [false, true].map(|has_files| {
+                    import(snapshot, keeps_history, quota, has_files).map_err(|error| error.kind())
+                });
+                assert!(in_memory == in_files, "{keeps_history} {quota}");
+                assert!(in_files.is_ok() || quota < u64::MAX);
+            }
+        }
+    }
+}
+
+#[test]
 fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
     let snapshot = NEWEST;
     let pages = snapshot.len() - 32;
@@ -107,7 +136,7 @@ fn what_this_server_cannot_take_is_named() {
         let refusal = refusal(&replaced(snapshot, old.as_bytes(), new.as_bytes()));
         assert!(refusal.0 == kind && refusal.1.contains(text), "{refusal:?}");
     }
-    let full = read_database(Cursor::new(snapshot), false, 5000, &mut |_, _| ());
+    let full = Database::open(Cursor::new(snapshot), &mut |_, _| ()).unwrap().import(false, 5000);
     assert_eq!(full.unwrap_err().kind(), ErrorKind::QuotaExceeded);
 }
 

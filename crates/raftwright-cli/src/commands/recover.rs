@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use raftwright::backup::Recovery;
 use raftwright::{Failure, FailureClass};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
 use crate::context::Context;
@@ -15,6 +15,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::open::{ItemCounts, with_data_dirs};
 use crate::offline::revisions::{RevisionArgs, describe_revisions};
+use crate::offline::storage::offline_store;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 
@@ -45,7 +46,7 @@ impl RecoverArgs {
             .commands_version(COMMANDS_VERSION)
             .keep_revisions(self.revisions.keep_revisions);
         let mut meter = ProgressLine::new("reading");
-        let read = builder.recover_with_progress(Store::default, &mut |read| meter.show(read));
+        let read = builder.recover_with_progress(offline_store, &mut |read| meter.show(read));
         meter.clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;

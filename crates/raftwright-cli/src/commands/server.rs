@@ -128,7 +128,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
         dir: &dir,
         address: selection.address(),
         builder_in: &builder_in,
-        quota: limits.map_bytes_max,
+        quota: quota::quota_on_disk(config.options.quota.or(config.default_quota), &dir),
         notices,
     };
     import.run()?;
@@ -355,7 +355,7 @@ fn node_builder(
 
 /// Returns the quota of a server on this machine that has no `--quota`: `wanted`, or else that of the store, as far as
 /// the memory holds it.
-pub(crate) fn default_quota(wanted: Option<u64>) -> u64 {
+fn default_quota(wanted: Option<u64>) -> u64 {
     wanted.unwrap_or(Limits::default().map_bytes_max).min(available_memory() / STATE_SHARE)
 }
 

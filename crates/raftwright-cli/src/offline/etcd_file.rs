@@ -4,10 +4,12 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use raftwright_etcd::{Imported, is_database, read_database};
+use raftwright::state_machine::StateFiles;
+use raftwright_etcd::{Database, Imported, is_database};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::offline::storage::offline_storage;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::format_size;
@@ -25,6 +27,7 @@ pub(crate) fn read_etcd_file(
     path: &Path,
     keeps_history: bool,
     quota: u64,
+    scratch: StateFiles,
     output: &Printer,
 ) -> Result<Imported, Problem> {
     // etcd locks its database while it runs.
@@ -36,7 +39,10 @@ pub(crate) fn read_etcd_file(
     let size = format_size(file.metadata().map_or(0, |file| file.len()));
     let mut meter = ProgressLine::new("reading");
     let mut progress = |done, total| meter.show_count(done, total, &size);
-    let read = read_database(file, keeps_history, quota, &mut progress);
+    let read = Database::open(file, &mut progress).and_then(|mut database| {
+        database.files = Some((scratch, offline_storage()));
+        database.import(keeps_history, quota)
+    });
     meter.clear();
     let imported = read.map_err(|error| import_problem(path, &error))?;
     if imported.has_corrupt_alarm {
@@ -65,12 +71,17 @@ pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
         ErrorKind::QuotaExceeded => (
             Exit::Refused,
             "is too large",
-            "give this command and the servers a higher --quota, if their memory allows it",
+            "give this command and the servers a higher --quota, if their disks have room",
         ),
         ErrorKind::InvalidInput => (
             Exit::Refused,
             "is above a limit",
             "change that in etcd, compact its history if it is a key, and take a new snapshot",
+        ),
+        ErrorKind::StorageFull | ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => (
+            Exit::Io,
+            "needs temporary files",
+            "make room in a writable data directory; raft snapshot inspect uses TMPDIR instead",
         ),
         _ => (Exit::Io, "cannot be read", "check the disk, or use another copy"),
     };

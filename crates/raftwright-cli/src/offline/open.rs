@@ -21,6 +21,7 @@ use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store
 
 use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
 use crate::exit::Exit;
+use crate::offline::storage::{offline_store, temporary_files};
 use crate::output::progress_line::ProgressLine;
 use crate::output::text;
 
@@ -130,6 +131,10 @@ impl From<Failure> for Problem {
 pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Problem> {
     let mut machine = empty_machine(Membership::default());
     restore_from_reader(reader, &mut machine).map_err(snapshot_problem)?;
+    if reader.lists_files() {
+        // The state machine only opens them.
+        reader.verify().map_err(snapshot_problem)?;
+    }
     Ok(machine)
 }
 
@@ -145,12 +150,13 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     if inspection.removed_at.is_some() {
         return Err(Problem::new(Exit::Identity, "its member was removed from the cluster"));
     }
-    let machine = empty_machine(initial_membership(&inspection.identity));
+    let mut machine = empty_machine(initial_membership(&inspection.identity));
+    machine.set_files(temporary_files()?);
     Ok(apply_whole_log(&inspection, &snapshots, machine).map_err(Failure::from)?.0)
 }
 
 fn empty_machine(initial: Membership) -> Machine {
-    Machine::new(Box::new(Hosted::new(Store::default)), Index(u64::MAX), initial)
+    Machine::new(Box::new(Hosted::new(offline_store)), Index(u64::MAX), initial)
         .with_newest_format(newest_format(COMMANDS_VERSION))
 }
 

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Seek};
+use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use prost::Message;
+use raftwright::state_machine::StateFiles;
 use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::{UserId, fill};
-use raftwright_store::{MapImport, RecordMeta, Store};
+use raftwright_store::{MapImport, RecordMeta, Storage, Store};
 
 use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
@@ -38,24 +40,6 @@ pub struct Imported {
     pub file: FileHash,
     /// etcd has found that the data of its members differ.
     pub has_corrupt_alarm: bool,
-}
-
-/// Reads etcd's database, or a snapshot of it. `progress` gets the work that is done, and all work.
-///
-/// # Errors
-/// | kind | cause |
-/// |---|---|
-/// | `InvalidData` | the file is damaged |
-/// | `Unsupported` | it is of a newer etcd |
-/// | `QuotaExceeded` | the keys take more than `quota` bytes |
-/// | `InvalidInput` | a key, user or role is above a limit |
-pub fn read_database(
-    file: impl Read + Seek,
-    keeps_history: bool,
-    quota: u64,
-    progress: &mut dyn FnMut(u64, u64),
-) -> io::Result<Imported> {
-    Database::open(file, progress)?.import(keeps_history, quota)
 }
 
 /// What the members of etcd compare before they import a database.
@@ -95,6 +79,8 @@ pub struct Database<'a, R> {
     /// Number from which the ids of the users follow. It comes from the checksum, so members that read different files
     /// with the same content must set it.
     pub origin: u64,
+    /// Place and sizes for the files of the imported store. Without them, it is built in memory.
+    pub files: Option<(StateFiles, Arc<Storage>)>,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
@@ -106,12 +92,24 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         }
         let (compacted, consistent_index) = read_meta(&mut reader)?;
         let origin = file.hash.clone().get_u64();
-        Ok(Self { reader, file, compacted, consistent_index, origin })
+        Ok(Self { reader, file, compacted, consistent_index, origin, files: None })
     }
 
-    /// Reads all of the database: see [`read_database`].
+    /// Reads all of the database.
+    ///
+    /// # Errors
+    /// | kind | cause |
+    /// |---|---|
+    /// | `InvalidData` | the file is damaged |
+    /// | `Unsupported` | it is of a newer etcd |
+    /// | `QuotaExceeded` | the keys take more than `quota` bytes |
+    /// | `InvalidInput` | a key, user or role is above a limit |
+    /// | `StorageFull` | [`Self::files`] has no room |
     pub fn import(mut self, keeps_history: bool, quota: u64) -> io::Result<Imported> {
         let mut map = MapImport::new(self.compacted, keeps_history, quota)?;
+        if let Some((place, storage)) = self.files.take() {
+            map = map.with_files(place, &storage);
+        }
         let users = self.users()?;
         let has_corrupt_alarm = self.has_corrupt_alarm()?;
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;

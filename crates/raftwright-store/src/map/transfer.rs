@@ -25,7 +25,8 @@ const SHOWN_BYTES: usize = 200;
 /// Builds a store from leases, and then changes in the order of their revisions. It checks them, so that the store
 /// is one that commands could have made. The cluster time is 0.
 ///
-/// Errors have the kind `InvalidData` for damage, `QuotaExceeded`, or `InvalidInput` for a key above a limit.
+/// Errors have the kind `InvalidData` for damage, `QuotaExceeded`, or `InvalidInput` for a key above a limit. Any other
+/// is of the files.
 #[derive(Debug)]
 pub struct MapImport {
     store: Store,
@@ -116,14 +117,15 @@ impl MapImport {
         }
         // Files get their records from the history, so it also takes the compacted changes then.
         map.copy_change(record, has_files || revision > self.oldest)?;
-        if has_files && self.oldest == u64::MAX {
-            map.history_bytes = 0;
-        }
         if map.limit_memory()? {
             map.work_until_idle()?;
+        } else if !map.layers.sealed.is_empty() {
+            // The flush has found no room, and nothing else would stop the memory from growing.
+            return Err(ErrorKind::StorageFull.into());
         }
 
-        if self.store.map_bytes() > self.quota {
+        let dropped_bytes = if self.oldest == u64::MAX { map.history_bytes } else { 0 };
+        if self.store.map_bytes() - dropped_bytes > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }

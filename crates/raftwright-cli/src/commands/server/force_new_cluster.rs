@@ -16,10 +16,11 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright::{FailureClass, Node};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::{COMMANDS_VERSION, Storage, Store};
 
 use super::config::ServerConfig;
 use super::notices::Notices;
+use super::storage_options;
 use crate::commands::recover::{describe_recovery, survivor_problem};
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -73,7 +74,8 @@ fn directory_problem(dir: &Path, error: &io::Error) -> Problem {
 fn recover(config: &ServerConfig, dir: &Path, notices: &Notices) -> Result<(), Problem> {
     let builder =
         raftwright::node(dir).listen(config.listen.clone()).commands_version(COMMANDS_VERSION);
-    let recovery = match builder.recover(Store::default) {
+    let storage = Storage::new(storage_options(&config.options));
+    let recovery = match builder.recover(move || Store::default().with_storage(&storage)) {
         // The server has never been a member, so it starts like a new one.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),
         read => read.map_err(|failure| survivor_problem(failure, dir))?,

@@ -19,13 +19,16 @@ use raftwright::{Address, Builder};
 use raftwright_etcd::{Database, Imported};
 use raftwright_log::{LockHolder, is_data_dir, layout, member_dir};
 use raftwright_migrate::import::{Conflict, Listed, Offer, Plan, Stage, Status, Step, next_step};
+use raftwright_store::Storage;
 
 use super::config::ServerConfig;
 use super::force_new_cluster;
 use super::notices::Notices;
+use super::storage_options;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::etcd_file::{CORRUPT_WARNING, import_problem, open_etcd_file};
+use crate::offline::storage::scratch_files;
 use crate::output::text::format_count;
 use files::{Agreement, Files};
 use meeting::{Answer, Meeting};
@@ -280,15 +283,17 @@ impl Import<'_> {
 
     fn load(&self, file: &File, plan: &Plan) -> Result<Imported, Problem> {
         let mut progress = self.progress("reading etcd's database");
+        let files = (scratch_files(self.dir)?, Storage::new(storage_options(&self.config.options)));
         let imported = Database::open(file, &mut progress).and_then(|mut database| {
             database.origin = plan.winner.content as u64;
+            database.files = Some(files);
             database.import(plan.keeps_revisions, self.quota)
         });
         imported.map_err(|error| {
             let problem = import_problem(&self.files().database(), &error);
             match error.kind() {
                 ErrorKind::QuotaExceeded => problem.hint(
-                    "give a higher --quota-backend-bytes or --quota, if the memory allows it; or start etcd, and compact",
+                    "give a higher --quota-backend-bytes or --quota, if the disk has room; or start etcd, and compact",
                 ),
                 _ => problem,
             }

@@ -30,6 +30,11 @@ pub(crate) const fn quota_for_volume(bytes: u64) -> u64 {
     bytes / DISK_SHARE
 }
 
+/// Returns the quota that is `wanted`, or else that for the volume of this directory.
+pub(crate) fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
+    wanted.or_else(|| volume_bytes(dir).map(quota_for_volume)).unwrap_or(u64::MAX)
+}
+
 /// Returns the quota up to which this process can keep the store's files open.
 pub(super) fn quota_for_open_files(options: &StorageOptions) -> u64 {
     options.bytes_in_files(state_files_max() as u64)

@@ -21,12 +21,13 @@ use crate::offline::open::{
     snapshot_problem,
 };
 use crate::offline::revisions::describe_range;
+use crate::offline::storage::temporary_files;
 use crate::output::text::{format_count, format_members, format_size};
 use crate::output::{Format, Printer};
 
 pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     if let Some(file) = open_etcd_file(path) {
-        let imported = read_etcd_file(file, path, true, u64::MAX, output)?;
+        let imported = read_etcd_file(file, path, true, u64::MAX, temporary_files()?, output)?;
         return show_etcd_file(path, &imported, output);
     }
     let (reader, machine, revisions) = if path.is_dir() {

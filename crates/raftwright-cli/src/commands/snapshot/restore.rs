@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use raftwright::backup::{NewCluster, Restore};
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
-use crate::commands::server::default_quota;
+use crate::commands::server::quota::quota_on_disk;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::machine;
@@ -19,6 +19,7 @@ use crate::host::select::{MODERN, Selection, find_own_address};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::ItemCounts;
 use crate::offline::revisions::{RevisionArgs, describe_revisions};
+use crate::offline::storage::{offline_store, scratch_files};
 use crate::output::Printer;
 use crate::values::{Addresses, address, addresses, named, parse_byte_size};
 
@@ -89,12 +90,19 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<Restore, Problem> {
     let token =
         &to_revision.map_or_else(|| token.to_owned(), |revision| format!("{token}\0{revision}"));
     let Some(file) = open_etcd_file(&args.file) else {
-        return Ok(builder.restore(&args.file, token, Store::default)?);
+        return Ok(builder.restore(&args.file, token, offline_store)?);
     };
     builder.import(token, || {
-        let quota = args.quota.unwrap_or_else(|| default_quota(None));
-        let Imported { store, users, mut file, .. } =
-            read_etcd_file(file, &args.file, keep || to_revision.is_some(), quota, output)?;
+        let quota = quota_on_disk(args.quota, &args.data_dir);
+        let scratch = scratch_files(&args.data_dir)?;
+        let Imported { store, users, mut file, .. } = read_etcd_file(
+            file,
+            &args.file,
+            keep || to_revision.is_some(),
+            quota,
+            scratch,
+            output,
+        )?;
         Ok((store, users, file.hash.get_u128()))
     })
 }
