@@ -105,7 +105,7 @@ impl Admission for Store {
         let staged = Quota {
             what: status::STAGED,
             bytes: self.staged.bytes,
-            bytes_max: self.limits.map_bytes_max,
+            bytes_max: self.staged_bytes_max(),
         };
         let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
         quotas.extend(self.memory_quota(history));
@@ -145,17 +145,23 @@ impl Store {
             }
             (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
             // The old map stays until an import is complete, so the staged bytes have a quota of their own.
-            (Some(&STANDBY_FORMAT), _) if self.staged.bytes > self.limits.map_bytes_max => {
+            (Some(&STANDBY_FORMAT), _) if self.staged.bytes > self.staged_bytes_max() => {
                 match Command::decode(command) {
                     Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
-                        let quota = self.limits.map_bytes_max;
-                        Err(NotAdmitted::Full(format!("it is above the quota of {quota} bytes")))
+                        let quota = self.staged_bytes_max();
+                        Err(NotAdmitted::Full(format!(
+                            "it is above the quota of {quota} bytes. A standby imports in memory, and may use half of its memory at most"
+                        )))
                     }
                     _ => Ok(()),
                 }
             }
             _ => Ok(()),
         }
+    }
+
+    fn staged_bytes_max(&self) -> u64 {
+        self.limits.staged_bytes_max.min(self.limits.map_bytes_max)
     }
 
     /// Refuses a command that grows the map while a `NOSPACE` alarm is set. As in etcd, all others are admitted.

@@ -142,6 +142,8 @@ pub struct Limits {
     /// Maximum bytes of text log and map together, if the memory of the process is known. Of a map that uses files, only
     /// the leases and their keys count.
     pub memory_bytes_max: Option<u64>,
+    /// Maximum bytes of a snapshot that a standby imports, if `map_bytes_max` allows more. It is staged in memory.
+    pub staged_bytes_max: u64,
     /// History that is kept.
     pub history: Retention,
     /// The member has a source to follow. As the leader, it makes an empty store a [standby].
@@ -155,6 +157,7 @@ impl Default for Limits {
             map_bytes_max: 4 << 30,
             print_bytes_max: u64::MAX,
             memory_bytes_max: None,
+            staged_bytes_max: u64::MAX,
             history: Retention::DEFAULT,
             has_source: false,
         }

@@ -127,7 +127,9 @@ impl Connector {
 
 fn cluster_error(error: ClientError) -> Error {
     match error.reason {
-        Some(Reason::Full { .. }) => Error::Unfit(format!("{error}; raise the standby's quota")),
+        Some(Reason::Full { .. }) => {
+            Error::Unfit(format!("{error}; raise the standby's quota, or its memory"))
+        }
         _ => Error::Cluster(format!("the standby's cluster has failed: {error}")),
     }
 }
