@@ -3,12 +3,13 @@
 //!
 //! Records in files are read batch by batch. Their view keeps old files and memtables, so its client must keep a pace.
 
+use std::future::ready;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, TryStreamExt, stream};
 use raftwright::budget::Charge;
 use raftwright_store::{BATCH_BYTES, Batch, ReadError, ReadMode};
 use tokio::time::Instant;
@@ -154,7 +155,7 @@ pub(crate) fn chunks(
         locked(&etcd.long_responses.0).push(Arc::downgrade(&response));
     }
 
-    Ok(stream::unfold(Some((etcd, response)), move |state| async move {
+    let chunks = stream::unfold(Some((etcd, response)), move |state| async move {
         let (etcd, response) = state?;
         if is_read || is_long {
             etcd.throttle(chunk_bytes).await;
@@ -169,7 +170,9 @@ pub(crate) fn chunks(
         let (chunk, is_last) = take_chunk(&response);
         let chunk = chunk.ok_or_else(|| io::ErrorKind::TimedOut.into());
         Some((chunk, (!is_last).then_some((etcd, response))))
-    }))
+    });
+    // A chunk is empty where a batch has no records. Proxies take empty frames for an attack.
+    Ok(chunks.try_filter(|chunk| ready(chunk.has_remaining())))
 }
 
 #[cfg(test)]
