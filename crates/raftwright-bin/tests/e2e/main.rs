@@ -39,6 +39,7 @@ mod map;
 mod member;
 mod membership;
 mod mistakes;
+mod on_disk;
 mod one_way;
 mod peer_urls;
 mod peers;

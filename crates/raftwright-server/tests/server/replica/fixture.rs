@@ -17,7 +17,8 @@ use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
 use raftwright_server::{
-    Admission, Codec, Entry, Extensions, Hosted, NotAdmitted, Queries, Show, Snapshot, StateMachine,
+    Admission, Answering, Codec, Entry, Extensions, Hosted, NotAdmitted, Queries, Show, Snapshot,
+    StateMachine,
 };
 
 pub(crate) const N1: NodeId = NodeId(1);
@@ -79,6 +80,16 @@ impl Queries for Counter {
 
     fn query(&self, _: &Bytes) -> Bytes {
         self.0.encode()
+    }
+
+    /// The queries `slow` and `slow panic` are left to another thread.
+    fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
+        let answer = self.query(query);
+        match &query[..] {
+            b"slow" => Answering::Slow(Box::new(|| answer)),
+            b"slow panic" => Answering::Slow(Box::new(|| panic!("no such query"))),
+            _ => Answering::Done(answer),
+        }
     }
 
     fn version(&self, _: Index) -> u64 {

@@ -9,6 +9,7 @@ mod jobs;
 mod leaders;
 mod members;
 mod reads;
+mod slow_queries;
 mod snapshots;
 mod space;
 mod upgrade;

@@ -1,0 +1,294 @@
+//! Tests of a store whose cache is so small that nearly all reads go to the disk.
+
+use std::fs::{self, OpenOptions};
+use std::io::BufRead;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+
+use raftwright_testkit::e2e::etcd::{ask, open};
+use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
+use raftwright_testkit::e2e::leases::{start, wait_until};
+use raftwright_testkit::e2e::{Cluster, Ended, raft, run};
+
+use crate::etcd_files::save;
+
+type Pairs = Vec<(String, String)>;
+
+fn on_disk(members: usize) -> Cluster {
+    let mut cluster = Cluster::new(members);
+    for server in &mut cluster.servers {
+        server.add_arguments(&["--cache", "64KiB", "--client-memory", "16MiB"]);
+        server.add_arguments(&["--history", "manual"]);
+        // An election would end a write that is under way.
+        server.set_election_timeout(if members == 1 { "100ms" } else { "1s" });
+    }
+    cluster
+}
+
+/// Returns keys with values of about this size, which differ in their letter and their length.
+fn pairs(numbers: Range<usize>, letter: &str, bytes: usize) -> Pairs {
+    let pair =
+        |at| (format!("key/{at:05}"), format!("<{letter}{at}>") + &letter.repeat(bytes + at % 200));
+    numbers.map(pair).collect()
+}
+
+/// Writes keys with a lease, or 0. Returns the last revision.
+fn put_all(port: u16, pairs: &[(String, String)], lease: u64) -> String {
+    let mut revision = String::new();
+    for some in pairs.chunks((500_000 / pairs[0].1.len()).min(128)) {
+        let put = |(key, value): &(String, String)| json!({ "request_put": { "key": key, "value": value, "lease": lease } });
+        let txn = json!({ "success": some.iter().map(put).collect::<Vec<_>>() });
+        let answer = ask(port, "kv/txn", &txn.to_string());
+        let written = answer["header"]["revision"].as_str();
+        revision = written.unwrap_or_else(|| panic!("{answer}")).into();
+    }
+    revision
+}
+
+fn pair_of(record: &Value) -> (String, String) {
+    let text = |name: &str| {
+        let bytes = BASE64_STANDARD.decode(record[name].as_str().unwrap_or_default());
+        String::from_utf8(bytes.expect("base64")).expect("text")
+    };
+    (text("key"), text("value"))
+}
+
+/// Returns the answer to a range over all keys, with these options.
+fn ask_range(port: u16, options: Value) -> Value {
+    let mut request = json!({ "key": "key/", "range_end": "key0" });
+    request
+        .as_object_mut()
+        .expect("an object")
+        .extend(options.as_object().cloned().expect("an object"));
+    ask(port, "kv/range", &request.to_string())
+}
+
+fn list(port: u16, options: Value) -> Pairs {
+    let answer = ask_range(port, options);
+    assert!(answer["error"].is_null(), "{answer}");
+    answer["kvs"].as_array().into_iter().flatten().map(pair_of).collect()
+}
+
+/// Returns the bytes of the protobuf fields with this number.
+fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
+    let varint = |from: &mut &[u8]| {
+        let (bytes, rest) = from.split_at(1 + from.iter().take_while(|it| **it >= 0x80).count());
+        *from = rest;
+        bytes.iter().rev().fold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
+    };
+    let mut found = Vec::new();
+    while !message.is_empty() {
+        let tag = varint(&mut message);
+        let length = varint(&mut message);
+        let bytes = message.split_off(..if tag & 7 == 2 { length } else { 0 });
+        found.extend((tag >> 3 == number).then(|| bytes.expect("a whole field")));
+    }
+    found
+}
+
+/// Returns the records in a gRPC response. `path` has the numbers of the fields that lead to them.
+fn records(mut response: &[u8], path: &[usize]) -> Pairs {
+    let mut all = Vec::new();
+    while let Some(([_, length @ ..], after)) = response.split_first_chunk::<5>() {
+        let (message, after) = after.split_at(u32::from_be_bytes(*length) as usize);
+        all.push(message);
+        response = after;
+    }
+    for number in path {
+        all = all.into_iter().flat_map(|message| fields(message, *number)).collect();
+    }
+    let text = |record, number| String::from_utf8(fields(record, number).concat()).expect("text");
+    all.into_iter().map(|record| (text(record, 1), text(record, 5))).collect()
+}
+
+fn all_keys() -> Vec<u8> {
+    [field(1, "key/"), field(2, "key0")].concat()
+}
+
+/// Runs a command in the folder of the test.
+fn command(cluster: &Cluster, line: &str) -> Ended {
+    let mut command = raft(line.split(' '));
+    command.current_dir(cluster.test_dir.path());
+    run(&cluster.test_dir, command)
+}
+
+fn at_member(cluster: &Cluster, member: usize, line: &str) -> Ended {
+    command(cluster, &format!("{line} --endpoints {}", cluster.servers[member].address()))
+}
+
+/// Restarts a member from a new checkpoint, so that it has no key in memory.
+fn restart(cluster: &mut Cluster, member: usize, port: u16) {
+    at_member(cluster, member, "snapshot now").exits(0);
+    cluster.servers[member].kill();
+    cluster.servers[member].start(&cluster.test_dir).wait_err("listening at");
+    cluster.leader();
+    wait_until("it serves", || ask(port, "kv/range", r#"{"key":"a"}"#)["error"].is_null());
+}
+
+/// Changes a byte wherever a file has this text. Returns `true` if it has.
+fn damage(file: &Path, text: &str) -> bool {
+    let Ok(bytes) = fs::read(file) else { return false };
+    let Some(at) = bytes.windows(text.len()).position(|it| it == text.as_bytes()) else {
+        return false;
+    };
+    let file = OpenOptions::new().write(true).open(file);
+    file.and_then(|file| file.write_all_at(b"?", at as u64)).is_ok()
+}
+
+fn damage_value(cluster: &Cluster, member: usize, text: &str) {
+    let files = fs::read_dir(cluster.servers[member].dir().join("member/snap")).expect("a folder");
+    let files: Vec<PathBuf> = files.map(|file| file.expect("a name").path()).collect();
+    assert!(files.iter().filter(|file| damage(file, text)).count() > 0, "no file has {text}");
+}
+
+#[test]
+fn a_range_streams_more_than_the_memory_for_clients() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    let all = pairs(0..900, "a", 20_000);
+    put_all(port, &all, 0);
+    let mut client = Http2::open(port, 1 << 30);
+    assert!(records(&client.ask("KV/Range", &all_keys()), &[2]) == all);
+    assert!(records(&client.ask("KV/RangeStream", &all_keys()), &[1, 2]) == all);
+    let limited = [&all_keys()[..], b"\x18\x78"].concat();
+    let txn = [field(2, field(1, &limited)), field(2, field(1, all_keys()))].concat();
+    assert!(records(&client.ask("KV/Txn", &txn), &[3, 1, 2]) == [&all[..120], &all].concat());
+
+    // JSON is converted as a whole. A sorted range reads only the values that it returns.
+    assert!(list(port, json!({ "limit": 70 })) == all[..70]);
+    assert_eq!(ask_range(port, json!({}))["error"], "etcdserver: too many requests");
+    assert!(list(port, json!({ "limit": 1, "sort_order": "DESCEND" })) == all[899..]);
+    assert!(list(port, json!({ "max_mod_revision": 4 })) == all[..72]);
+
+    let with_previous = [&all_keys()[..], b"\x18\x01"].concat();
+    assert!(records(&client.ask("KV/DeleteRange", &with_previous), &[3]) == all);
+}
+
+#[test]
+fn pages_and_watches_read_the_past_from_files() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    let old = pairs(0..5000, "a", 1);
+    let revision = put_all(port, &old, 0);
+    let new = pairs(0..100, "b", 1);
+    put_all(port, &new, 0);
+    // Whole batches of the list have no key then.
+    ask(port, "kv/deleterange", r#"{"key":"key/00100","range_end":"key/04990"}"#);
+    restart(&mut cluster, 0, port);
+
+    let mut client = Http2::open(port, 1 << 30);
+    let present = [&new[..], &old[4990..]].concat();
+    assert!(records(&client.ask("KV/Range", &all_keys()), &[2]) == present);
+    for (page, first) in old.chunks(2200).zip([0, 2200, 4400]) {
+        let options = json!({ "key": page[0].0, "limit": 2200, "revision": revision });
+        assert!(list(port, options.clone()) == page);
+        assert_eq!(ask_range(port, options)["count"], (5000 - first).to_string());
+    }
+    let keys = list(port, json!({ "keys_only": true, "revision": revision }));
+    assert!(keys.into_iter().eq(old.iter().map(|(key, _)| (key.clone(), String::new()))));
+    let got = at_member(&cluster, 0, &format!("get key/03000 --rev {revision}")).exits(0);
+    assert!(got.out.contains(&old[3000].1), "{got:?}");
+
+    let create = json!({ "key": "key/00050", "start_revision": 2, "prev_kv": true });
+    let lines = open(port, "watch", &json!({ "create_request": create }).to_string()).lines();
+    let responses =
+        lines.filter_map(|line| serde_json::from_str::<Value>(&line.expect("a line")).ok());
+    let events =
+        responses.flat_map(|it| it["result"]["events"].as_array().cloned().unwrap_or_default());
+    let seen: Vec<_> = events.take(2).map(|it| [&it["prev_kv"], &it["kv"]].map(pair_of)).collect();
+    assert_eq!(seen, [[Default::default(), old[50].clone()], [old[50].clone(), new[50].clone()]]);
+}
+
+#[test]
+fn a_lease_has_its_keys_after_a_restart() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    ask(port, "lease/grant", r#"{"ID":7,"TTL":1000}"#);
+    let all = pairs(0..300, "a", 1000);
+    put_all(port, &all, 7);
+    put_all(port, &all[..100], 0);
+    restart(&mut cluster, 0, port);
+    let lease = ask(port, "lease/timetolive", r#"{"ID":7,"keys":true}"#);
+    assert_eq!(lease["keys"].as_array().map(Vec::len), Some(200));
+    ask(port, "lease/revoke", r#"{"ID":7}"#);
+    assert!(list(port, json!({})) == all[..100]);
+}
+
+#[test]
+fn backups_and_a_recovery_have_the_keys_of_the_files() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    let old = pairs(0..300, "a", 1000);
+    let revision = put_all(port, &old, 0);
+    let new = pairs(0..300, "b", 1000);
+    put_all(port, &new, 0);
+    fs::write(cluster.test_dir.join("etcd.db"), save(port, "").0).expect("written");
+    at_member(&cluster, 0, "snapshot now").exits(0);
+    cluster.servers[0].kill();
+    let dir = cluster.servers[0].dir().display().to_string();
+    command(&cluster, &format!("snapshot save {dir} own.snap")).exits(0);
+
+    let own = format!("--data-dir {dir} --listen {}", cluster.servers[0].address());
+    for (line, expected) in [
+        (format!("recover {dir} --force-new-cluster --yes --to-revision {revision}"), &old),
+        (format!("snapshot restore etcd.db {own}"), &new),
+        (format!("snapshot restore etcd.db {own} --to-revision {revision}"), &old),
+        (format!("snapshot restore own.snap {own} --keep-revisions"), &new),
+    ] {
+        if line.contains("restore") {
+            fs::remove_dir_all(&dir).expect("removed");
+        }
+        command(&cluster, &line).exits(0);
+        cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
+        assert!(list(port, json!({})) == *expected, "{line}");
+        cluster.servers[0].kill();
+    }
+
+    command(&cluster, "snapshot inspect own.snap").exits(0);
+    assert!(damage(&cluster.test_dir.join("own.snap"), "<b150>"));
+    command(&cluster, "snapshot inspect own.snap").exits(7);
+    command(&cluster, "snapshot restore own.snap --data-dir other --listen :1").exits(7);
+}
+
+#[test]
+fn a_damaged_value_is_an_error_and_ends_a_response_that_has_begun() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    put_all(port, &pairs(0..100, "a", 20_000), 0);
+    restart(&mut cluster, 0, port);
+    damage_value(&cluster, 0, "<a90>");
+    assert_eq!(ask(port, "kv/range", r#"{"key":"key/00090"}"#)["code"], 14);
+    assert_eq!(ask_range(port, json!({}))["code"], 14);
+    at_member(&cluster, 0, "get key/00090").exits(7).says(["cannot read the data from its disk"]);
+    at_member(&cluster, 0, "get key/00010").exits(0);
+    let mut client = Http2::open(port, 1 << 30);
+    let stream = client.call("KV/Range", &all_keys());
+    assert_eq!(client.wait_for(RST_STREAM).stream, stream);
+}
+
+#[test]
+fn a_member_with_a_damaged_file_is_unavailable_and_heals() {
+    let mut cluster = on_disk(3);
+    let ports = start(&mut cluster);
+    let all = pairs(0..300, "a", 1000);
+    put_all(ports[cluster.leader()], &all, 0);
+    let bad = cluster.follower();
+    assert!(list(ports[bad], json!({})) == all);
+    restart(&mut cluster, bad, ports[bad]);
+    damage_value(&cluster, bad, "<a150>");
+
+    let read = || ask(ports[bad], "kv/range", r#"{"key":"key/00150"}"#);
+    assert_eq!(read()["code"], 14);
+    wait_until("the member has healed", || {
+        let answer = read();
+        assert!(answer["code"] == 14 || pair_of(&answer["kvs"][0]) == all[150], "{answer}");
+        answer["code"].is_null()
+    });
+    assert!(list(ports[bad], json!({})) == all);
+    at_member(&cluster, bad, "verify").exits(0);
+}
