@@ -48,9 +48,13 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Returns the layout of a file with these buckets, which are in the order of their names.
-    pub(crate) fn of<'a>(buckets: impl IntoIterator<Item = Bucket<'a>>) -> io::Result<Self> {
-        write_buckets(buckets, &mut io::sink())
+    /// Returns the layout of a file with these buckets, which are in the order of their names. An error of `sink` ends
+    /// the work.
+    pub(crate) fn of<'a>(
+        buckets: impl IntoIterator<Item = Bucket<'a>>,
+        sink: &mut dyn Write,
+    ) -> io::Result<Self> {
+        write_buckets(buckets, sink)
     }
 
     /// Returns the size of the file.
@@ -253,7 +257,7 @@ mod tests {
         let buckets = || -> [Bucket<'_>; 2] {
             [("empty", Box::new([].into_iter())), ("full", Box::new(pairs.iter().cloned()))]
         };
-        let layout = Layout::of(buckets()).expect("a layout");
+        let layout = Layout::of(buckets(), &mut io::sink()).expect("a layout");
         let mut file = Vec::new();
         layout.write(buckets(), &mut file).expect("a Vec takes everything");
         assert_eq!(file.len() as u64, layout.bytes());

@@ -45,8 +45,11 @@ impl<'a> Export<'a> {
     }
 
     /// Returns the layout of the file. This takes about as long as writing it.
-    pub(crate) fn layout(&self) -> io::Result<Layout> {
-        self.unless_unread(Layout::of(self.user_buckets().into_iter().chain(self.map_buckets())))
+    pub(crate) fn layout(&self, sink: &mut dyn Write) -> io::Result<Layout> {
+        self.unless_unread(Layout::of(
+            self.user_buckets().into_iter().chain(self.map_buckets()),
+            sink,
+        ))
     }
 
     pub(crate) fn write(&self, layout: Layout, to: &mut dyn Write) -> io::Result<()> {

@@ -9,6 +9,7 @@
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
@@ -27,6 +28,10 @@ use crate::status::{Code, Status};
 
 /// Maximum bytes of the file in a response.
 const BLOB_BYTES: usize = 64 * 1024;
+
+/// Interval of the empty responses while the layout is found. For a large store that takes minutes, and clients give up
+/// on a server that is silent.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Number of snapshots that are sent at the same time. Each takes a thread, and keeps an old state in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 2;
@@ -93,8 +98,10 @@ fn send(
     header: Option<ResponseHeader>,
     responses: Responses,
 ) -> io::Result<()> {
-    let layout = export.layout()?;
-    let blobs = Blobs { responses, header, remaining_bytes: layout.bytes(), hash: Sha256::new() };
+    // The size is not known yet, but 0 would mean the end.
+    let mut blobs = Blobs { responses, header, remaining_bytes: 1, hash: Sha256::new() };
+    let layout = export.layout(&mut KeepAlive { blobs: &mut blobs, last: Instant::now() })?;
+    blobs.remaining_bytes = layout.bytes();
     let mut to = BufWriter::with_capacity(BLOB_BYTES, blobs);
     export.write(layout, &mut to)?;
     let mut blobs = to.into_inner()?;
@@ -134,5 +141,47 @@ impl Write for Blobs {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Drops the bytes that are written to it, and sends an empty response now and then. That fails if the client has gone.
+struct KeepAlive<'a> {
+    blobs: &'a mut Blobs,
+    last: Instant,
+}
+
+impl Write for KeepAlive<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.last.elapsed() >= KEEP_ALIVE_INTERVAL {
+            self.blobs.send(&[])?;
+            self.last = Instant::now();
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_search_for_the_layout_sends_empty_responses_until_the_client_has_gone() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let runtime = runtime.expect("a runtime");
+        let _entered = runtime.enter();
+        let (responses, mut client) = mpsc::channel(2);
+        let blobs = &mut Blobs { responses, header: None, remaining_bytes: 1, hash: Sha256::new() };
+        let mut sink = KeepAlive { blobs, last: Instant::now() - KEEP_ALIVE_INTERVAL };
+        sink.write_all(b"one").and_then(|()| sink.write_all(b"two")).expect("sent");
+        assert!(client.try_recv().expect("a response").expect("no error").blob.is_empty());
+        assert!(client.try_recv().is_err());
+
+        drop(client);
+        sink.last -= KEEP_ALIVE_INTERVAL;
+        assert!(sink.write_all(b"three").is_err());
     }
 }
