@@ -207,10 +207,13 @@ impl View<'_> {
         range: &Range,
         mut visit: impl FnMut(Record) -> Option<usize>,
     ) -> Result<bool, Status> {
-        let visit_batch = |batch: Batch, _: &mut Only| {
-            let taken = batch.records.into_iter().map(&mut visit).sum::<Option<usize>>()?;
-            Some(if taken > 0 { taken + batch.read_bytes as usize } else { 0 })
+        let is_shared = self.is_in_memory();
+        let mut charged = |record: Record| {
+            let own_bytes = if is_shared { 0 } else { record.as_bytes().len() };
+            visit(record).map(|taken| if taken > 0 { taken + own_bytes } else { 0 })
         };
+        let visit_batch =
+            |batch: Batch, _: &mut Only| batch.records.into_iter().map(&mut charged).sum();
         self.scan_batches(range, visit_batch).await
     }
 
