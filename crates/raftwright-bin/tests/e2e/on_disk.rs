@@ -223,10 +223,12 @@ fn a_lease_has_its_keys_after_a_restart() {
 fn backups_and_a_recovery_have_the_keys_of_the_files() {
     let mut cluster = on_disk(1);
     let port = start(&mut cluster)[0];
+    put_all(port, &pairs(0..1, "dead", 3000), 0);
     let old = pairs(0..300, "a", 1000);
     let revision = put_all(port, &old, 0);
     let new = pairs(0..300, "b", 1000);
     put_all(port, &new, 0);
+    ask(port, "kv/compaction", r#"{"revision":4}"#);
     fs::write(cluster.test_dir.join("etcd.db"), save(port, "").0).expect("written");
     at_member(&cluster, 0, "snapshot now").exits(0);
     cluster.servers[0].kill();
@@ -250,7 +252,8 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
     }
 
     command(&cluster, "snapshot inspect own.snap").exits(0);
-    assert!(damage(&cluster.test_dir.join("own.snap"), "<b150>"));
+    // No read needs this value, which fills a page. So only a check of all bytes finds its damage.
+    assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
     command(&cluster, "snapshot inspect own.snap").exits(7);
     command(&cluster, "snapshot restore own.snap --data-dir other --listen :1").exits(7);
 }
