@@ -203,6 +203,19 @@ impl Layers {
         count.max(0).cast_unsigned()
     }
 
+    /// Returns the `count` keys of a range that exist at a revision. It ends at the last of them, because any number of deleted
+    /// keys may follow.
+    pub(super) fn existing<'a>(
+        &'a self,
+        keys: &'a Keys,
+        revision: u64,
+        count: u64,
+        mode: ReadMode,
+    ) -> io::Result<impl Iterator<Item = io::Result<Version<'a>>>> {
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        Ok(self.scan(keys, revision, mode)?.existing().take(count))
+    }
+
     pub(super) fn scan<'a>(
         &'a self,
         keys: &'a Keys,

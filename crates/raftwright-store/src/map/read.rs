@@ -167,7 +167,7 @@ impl Layers {
         if range.only == Only::Count {
             return Ok(found);
         }
-        for version in self.scan(&range.keys, revision, mode)?.existing() {
+        for version in self.existing(&range.keys, revision, found.count, mode)? {
             if !self.try_push(&mut found, &version?, range, budget, mode)? {
                 break;
             }

@@ -70,7 +70,8 @@ impl VersionedMap {
         };
         let keys = compare.keys();
         let mut holds = test.holds(None);
-        for version in self.layers.scan(&keys, NEWEST, ReadMode::Blocking)?.existing() {
+        let count = self.layers.count(&keys, NEWEST, ReadMode::Blocking)?;
+        for version in self.layers.existing(&keys, NEWEST, count, ReadMode::Blocking)? {
             holds = self.holds_for(test, &version?)?;
             if !holds {
                 break;
@@ -205,7 +206,7 @@ impl VersionedMap {
             let mut deletions = Vec::new();
             if let Keys::One(key) = &keys {
                 deletions.extend(self.layers.get(key, NEWEST, ReadMode::Blocking)?.map(deletion));
-            } else {
+            } else if self.layers.count(&keys, NEWEST, ReadMode::Blocking)? > 0 {
                 let mut scan = self.layers.scan(&keys, NEWEST, ReadMode::Blocking)?;
                 for step in scan.by_ref().take(DELETED_AT_ONCE) {
                     deletions.extend(step?.map(deletion));
