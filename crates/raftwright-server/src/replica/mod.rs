@@ -327,6 +327,10 @@ impl Replica {
     /// Returns the state machine with its sessions, for reuse when this member starts again.
     #[must_use]
     pub fn into_machine(mut self) -> Machine {
+        if self.file_care.has_partial_state() {
+            // It must neither serve again, nor become a snapshot.
+            return self.machine.fresh();
+        }
         self.machine.position = self.applied_position();
         *self.machine
     }

@@ -67,6 +67,11 @@ impl FileCare {
         self.healing.is_some()
     }
 
+    /// Returns `true` if the state may have a part of a command that has met damage.
+    pub(super) fn has_partial_state(&self) -> bool {
+        self.healing.as_ref().is_some_and(|healing| healing.failure.is_some())
+    }
+
     /// Records the end of a checkpoint whose own file has this size.
     pub(super) fn note_checkpoint(&mut self, now: Time, file_bytes: u64) {
         self.checkpoint_at = now + file_bytes / CHECKPOINT_BYTES_PER_MS;
