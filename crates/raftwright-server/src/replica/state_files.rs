@@ -26,7 +26,8 @@ const SCRUB_PAUSE_MS: u64 = 3_600_000;
 const ASK_TIMEOUTS: u64 = 2;
 const GIVE_UP_TIMEOUTS: u64 = 15;
 
-/// Election timeouts for which a member then serves with its damage, before it tries again.
+/// Election timeouts for which a member then serves with its damage, before it tries again. Each member before it in the
+/// configuration adds [`GIVE_UP_TIMEOUTS`]: members that stop together leave no majority, and must not do so again.
 const SERVE_TIMEOUTS: u64 = 60;
 
 /// The schedule of the work on the state machine's files.
@@ -201,7 +202,8 @@ impl Replica {
 
         let FileCare { healing, election_timeout, heal_at, .. } = &mut self.file_care;
         if let Some(ended) = healing.take_if(|it| it.give_up_at <= now) {
-            *heal_at = now + SERVE_TIMEOUTS * *election_timeout;
+            let rank = self.raft.membership().members.range(..self.raft.id()).count() as u64;
+            *heal_at = now + (SERVE_TIMEOUTS + rank * GIVE_UP_TIMEOUTS) * *election_timeout;
             match ended.failure {
                 Some(failure) => self.halt(failure),
                 None => self.resume_serving(),
