@@ -263,7 +263,7 @@ impl Cluster {
 
     /// Finishes work of a server's disk or helper threads, unless that start of the server has ended.
     fn finish_work(&mut self, host: usize, start: u64, work: Work) {
-        let needs_disk = matches!(work, Work::LogWrite | Work::Snapshot);
+        let needs_disk = matches!(work, Work::LogWrite | Work::Snapshot | Work::Files);
         let hangs = self.world.disk_hangs_until(host).filter(|_| needs_disk);
         let until = self.hosts[host].paused_until.max(hangs.unwrap_or_default());
         if until > self.world.time() && self.hosts[host].process_of_start(start).is_some() {
@@ -281,6 +281,7 @@ impl Cluster {
             Work::LogTimer => process.run_log_thread(world),
             Work::LogRead(read) => process.read_log(world, read),
             Work::Snapshot => process.complete_snapshot_job(world),
+            Work::Files => process.complete_file_work(world),
             Work::Spare => process.make_spare_segment(world),
             // All such work ended when the faults did.
             Work::Machine => process.complete_machine_job(world),

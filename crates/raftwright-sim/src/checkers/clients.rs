@@ -198,6 +198,10 @@ impl Checkers {
             self.fail("linearizability", what);
         }
         self.history.index_reported(*applied);
+        if Answer::decode(response) == Ok(Answer::Refused(Refusal::Unreadable)) {
+            self.check_unreadable(query);
+            return value.iter().for_each(|value| self.values.operation_failed(value, now));
+        }
         if let Some(value) = value {
             let checked = self.values.operation_answered(value, now, response);
             self.record_result("linearizability", checked);

@@ -15,7 +15,7 @@ use raftwright_log::{Chunk, Log, OpenError, ReadError};
 use super::disks::position_of;
 use super::log_matching::digest_of;
 use super::{CheckResult, Checkers};
-use crate::disk::{DamageKind, DamageRecord, DamagedPart};
+use crate::disk::{DamageKind, DamageRecord, DamagedPart, STATE_FILE};
 use crate::host::address;
 use crate::probes::Probe;
 
@@ -28,6 +28,8 @@ pub(super) struct DamageChecker {
     /// Hosts with a torn write that the bytes cannot tell from damage.
     undecidable: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskDamage>,
+    /// The stores use files, so a member keeps no older snapshot.
+    pub(super) keeps_one_snapshot: bool,
 }
 
 /// Damage to the disk of one host, and what its server has noticed of it.
@@ -95,6 +97,13 @@ impl DamageChecker {
         self.hosts.contains_key(&host)
     }
 
+    /// Returns `true` if a file of a host's store was ever damaged, maybe while it was received or copied.
+    pub(super) fn has_damaged_state_file(&self, host: usize) -> bool {
+        self.hosts
+            .get(&host)
+            .is_some_and(|damage| damage.has_file(|name| name.contains(STATE_FILE)))
+    }
+
     /// Returns the first entry that a host may forget because its newest commit was damaged.
     pub(super) fn first_forgettable_entry(&self, host: usize) -> Option<Index> {
         Some(self.hosts.get(&host)?.forgets?.0)
@@ -111,11 +120,12 @@ impl DamageChecker {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RefusedIdentity))
             }
-            // Both kept snapshots can end inside the newest commit. Without it, neither fits the log.
+            // All kept snapshots can end inside the newest commit. Without it, none fits the log.
             OpenError::Damaged { what, .. }
                 if self
                     .first_forgettable_entry(host)
-                    .is_some_and(|first| all_snapshots_reach(what, first)) =>
+                    .is_some_and(|first| all_snapshots_reach(what, first))
+                    && (self.keeps_one_snapshot || what.contains("; ")) =>
             {
                 return probe_for_refusal(host, what);
             }
@@ -369,7 +379,7 @@ fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
 }
 
-/// Returns `true` if a refusal names several snapshots, and the only fault of each is that it ends at or after `first`,
+/// Returns `true` if a refusal names snapshots, and the only fault of each is that it ends at or after `first`,
 /// where the log does not go on.
 fn all_snapshots_reach(refusal: &str, first: Index) -> bool {
     let Some((_, notes)) = refusal.split_once("no snapshot goes so far: ") else { return false };
@@ -377,5 +387,5 @@ fn all_snapshots_reach(refusal: &str, first: Index) -> bool {
         let path = note.strip_suffix(": not used: the log was not reset to it")?;
         path.rsplit_once('/')?.1.split_once('-')?.0.parse().ok().map(Index)
     };
-    notes.contains("; ") && notes.split("; ").all(|note| end(note) >= Some(first))
+    notes.split("; ").all(|note| end(note) >= Some(first))
 }

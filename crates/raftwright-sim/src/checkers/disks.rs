@@ -428,6 +428,11 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
     }
 }
 
+/// Returns the snapshots of the data directory with these files, if it has any.
+pub(super) fn open_snapshots(files: &FileContents) -> Option<Snapshots> {
+    open_data_dir(files.to_disk()).ok()?.snapshots()
+}
+
 /// Returns the intact snapshots among these files, and descriptions of the damaged ones. Does not
 /// read those in `known`, which are known to be intact.
 pub(super) fn list_snapshots(
@@ -435,10 +440,7 @@ pub(super) fn list_snapshots(
     known: &[SnapshotInfo],
 ) -> Result<(Vec<SnapshotInfo>, Vec<String>), SnapshotError> {
     let (mut found, mut wrong) = (Vec::new(), Vec::new());
-    let Some(snapshots) = open_data_dir(files.to_disk()).ok().and_then(|dir| dir.snapshots())
-    else {
-        return Ok((found, wrong));
-    };
+    let Some(snapshots) = open_snapshots(files) else { return Ok((found, wrong)) };
     for id in snapshots.list()? {
         if let Some(info) = known.iter().find(|info| info.id == id) {
             found.push(*info);

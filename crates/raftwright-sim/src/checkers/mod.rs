@@ -25,6 +25,7 @@ mod pre_votes;
 mod printed_lines;
 mod service_time;
 mod snapshots;
+mod state_files;
 mod values;
 mod verification;
 mod votes;
@@ -52,6 +53,7 @@ use crate::trace::TraceEvent;
 pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
+pub(crate) use state_files::unlisted_files;
 pub(crate) use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.
@@ -83,6 +85,7 @@ pub(crate) struct Checkers {
     leases: leases::LeaseChecker,
     printed_lines: printed_lines::PrintedLineChecker,
     snapshots: snapshots::SnapshotChecker,
+    state_files: state_files::StateFileChecker,
     history: history::AnswerChecker,
     is_full: bool,
     message_history: message_history::MessageHistory,
@@ -130,6 +133,8 @@ impl Checkers {
     pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
         let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
         checkers.snapshots.sessions = settings.empty_session_table();
+        checkers.state_files.are_used = settings.has_files;
+        checkers.damage.keeps_one_snapshot = settings.has_files;
         checkers.leadership.t = settings.t;
         checkers.leases.skew = settings.skew;
         checkers.applied.map.retention = Some(history).filter(|kept| kept.age_ms < u64::MAX);
@@ -216,6 +221,7 @@ impl Checkers {
         self.check_snapshots_on_disk(host, sim_disk);
         self.leadership.member_started(host);
         self.guessing_hosts.remove(&host);
+        self.state_files.member_started(host);
         self.monotone.member_started(host, log.recovered.hard_state);
         self.commits.member_started(host);
         self.set_log_start(host, log.recovered.start);
@@ -264,6 +270,11 @@ impl Checkers {
         self.damage.process_started(host);
         self.applied.machine_started(host);
         self.printed_lines.machine_started(host, shown, lost);
+    }
+
+    /// Records that a server goes on with a state machine that has applied nothing.
+    pub(crate) fn machine_emptied(&mut self, host: usize) {
+        self.applied.machine_started(host);
     }
 
     /// Returns `true` if a member is the one that sends false messages.

@@ -1,6 +1,6 @@
 //! Snapshots in place of log (thesis, chapter 5). A snapshot is the state after all committed
 //! entries up to its index, sessions and configuration included, and has the same bytes on every
-//! member. Entries below the beginning of a log are in a snapshot that is durable on that server. A
+//! member, unless it lists files of the store. Entries below the beginning of a log are in a snapshot that is durable on that server. A
 //! snapshot contains only entries that are applied and durable.
 //!
 //! The expected state comes from a separate state machine, which applies the committed entries and
@@ -18,7 +18,7 @@ use raftwright_server::sessions::Sessions;
 
 use super::disks::position_of;
 use super::{CheckResult, Checkers, disks};
-use crate::disk::{FileContents, SimulatedDisk};
+use crate::disk::{FileContents, STATE_FILE, SimulatedDisk};
 use crate::host::NEWEST_FORMAT;
 use crate::host::database::DATABASE;
 use crate::host::observed_store::{ObservedStore, StoreContents, StoreLimits, StoreObserver};
@@ -36,7 +36,8 @@ pub(super) struct SnapshotChecker {
     /// Committed configurations up to `looked_to`, the initial members' first.
     memberships: Vec<(Index, Arc<Membership>)>,
     looked_to: Index,
-    reference: Option<(Machine, StoreObserver)>,
+    /// State machines at several entries, so that a member that lags needs no replay from the first one.
+    references: Vec<(Machine, StoreObserver)>,
     /// Expected state at each snapshot.
     states: BTreeMap<LogId, ExpectedState>,
     /// Snapshots that were seen on any disk.
@@ -53,16 +54,18 @@ struct ServerSnapshots {
     log_start: LogId,
     /// Last snapshot that it installed from a leader, since its last start.
     installed: Option<LogId>,
-    /// Files that were checked last, and the result, which is valid until they change.
+    /// Files that were checked last, and the intact snapshots among them.
     files: FileContents,
-    found: (Vec<SnapshotInfo>, Vec<String>),
+    found: Vec<SnapshotInfo>,
 }
 
 impl ServerSnapshots {
     /// Returns the intact snapshots whose files have not changed: neither their own file nor any
     /// that they may share.
     fn unchanged_snapshots(&self, files: &FileContents) -> Vec<SnapshotInfo> {
-        let shared = |name: &str| !name.contains('/') || name.ends_with(".part");
+        let shared = |name: &str| {
+            !name.contains('/') || name.ends_with(".part") || name.ends_with(STATE_FILE)
+        };
         if !self.files.has_same_files(files, shared) {
             return Vec::new();
         }
@@ -71,7 +74,7 @@ impl ServerSnapshots {
             let own = own(info.id);
             files.contains_file(&own) && self.files.has_same_files(files, |name| name == own)
         };
-        self.found.0.iter().filter(stays).copied().collect()
+        self.found.iter().filter(stays).copied().collect()
     }
 }
 
@@ -91,6 +94,16 @@ impl SnapshotChecker {
             self.memberships.push((Index(0), Arc::new(initial_members.clone())));
             self.initial_members = initial_members;
         }
+    }
+
+    /// Returns a state machine for the checkers' own use, which has no place for files.
+    pub(super) fn empty_machine(&self, limits: StoreLimits) -> (Machine, StoreObserver) {
+        let (store, observer) = ObservedStore::hosted(limits);
+        // Its lines are not needed.
+        let shown = Index(u64::MAX);
+        let machine = Machine::new(Box::new(store), shown, self.initial_members.clone())
+            .with_newest_format(NEWEST_FORMAT);
+        (machine.with_sessions(self.sessions.clone()), observer)
     }
 }
 
@@ -137,17 +150,13 @@ impl Checkers {
     /// Computes the expected state at an entry with a separate state machine that applies all
     /// committed entries.
     fn compute_expected_state(&mut self, at: LogId) -> CheckResult<ExpectedState> {
-        let reference = self.snapshots.reference.take();
-        let usable = reference.filter(|(machine, _)| machine.applied() <= at.index);
-        let (mut machine, observer) = usable.unwrap_or_else(|| {
-            let (store, observer) = ObservedStore::hosted(StoreLimits::default());
-            // Its lines are not needed.
-            let shown = Index(u64::MAX);
-            let machine =
-                Machine::new(Box::new(store), shown, self.snapshots.initial_members.clone())
-                    .with_newest_format(NEWEST_FORMAT);
-            (machine.with_sessions(self.snapshots.sessions.clone()), observer)
-        });
+        let references = &mut self.snapshots.references;
+        let applied = references.iter().map(|(machine, _)| machine.applied()).enumerate();
+        let nearest =
+            applied.filter(|(_, index)| *index <= at.index).max_by_key(|(_, index)| *index);
+        let usable = nearest.map(|(place, _)| references.swap_remove(place));
+        let (mut machine, observer) =
+            usable.unwrap_or_else(|| self.snapshots.empty_machine(StoreLimits::default()));
         while machine.applied() < at.index {
             let entry = self.committed_entry(machine.applied().next())?;
             let applied = machine.apply_entry(entry, &mut Output::default());
@@ -162,7 +171,7 @@ impl Checkers {
             store: observer.contents(),
         };
         drop(observer.take_activity());
-        self.snapshots.reference = Some((machine, observer));
+        self.snapshots.references.push((machine, observer));
         Ok(state)
     }
 
@@ -186,13 +195,17 @@ impl Checkers {
     }
 
     /// Checks the contents of the state machine that was restored from a snapshot.
-    fn compare_restored_store(&mut self, restored: &StoreContents, at: LogId) -> CheckResult {
+    pub(super) fn compare_restored_store(
+        &mut self,
+        restored: &StoreContents,
+        at: LogId,
+    ) -> CheckResult {
         let right = &self.expected_state(at)?.store;
         let what = if restored.trail != right.trail {
             "commands"
         } else if !restored.messages.iter().eq(right.messages.iter()) {
             "messages"
-        } else if restored.values != right.values {
+        } else if restored.map.is_some() && restored.map != right.map {
             "values"
         } else {
             return Ok(());
@@ -200,17 +213,22 @@ impl Checkers {
         Err(format!("the snapshot of {at} has other {what} than were agreed on"))
     }
 
-    /// Checks that the snapshots on a disk are the same as on all others, unless one of them is of a wrong state.
-    fn check_same_on_all_disks(&mut self, host: usize, found: &[SnapshotInfo]) -> CheckResult {
-        for info in found {
-            self.expected_state(info.id)?;
-            let known = self.snapshots.files.entry(info.id).or_insert(*info);
-            if known != info && !self.verification.wrong_snapshots.contains(&info.id) {
-                return Err(format!("host {host} has {info:?}, and others have {known:?}"));
-            }
+    /// Checks a snapshot that is new on a disk. One without a list of files must be the same as on all other disks,
+    /// unless one of them is of a wrong state.
+    fn check_new_snapshot(
+        &mut self,
+        host: usize,
+        files: &FileContents,
+        info: SnapshotInfo,
+    ) -> CheckResult {
+        self.expected_state(info.id)?;
+        if self.check_checkpoint(host, files, info)? {
+            return Ok(());
         }
-        let newest = found.iter().map(|info| info.id).max_by_key(|id| id.index);
-        self.snapshots.servers.entry(host).or_default().newest = newest.unwrap_or_default();
+        let known = self.snapshots.files.entry(info.id).or_insert(info);
+        if *known != info && !self.verification.wrong_snapshots.contains(&info.id) {
+            return Err(format!("host {host} has {info:?}, and others have {known:?}"));
+        }
         Ok(())
     }
 
@@ -221,18 +239,23 @@ impl Checkers {
         let others = ["LOCK", "SHOWN", "wal", DATABASE];
         let wanted = |name: &str| !others.iter().any(|other| name.starts_with(other));
         let files = sim_disk.durable_files(wanted);
-        if !server.files.is_same(&files) {
-            let known = server.unchanged_snapshots(&files);
-            // If none can be read, the check of a start, or of the whole disk, reports the reason.
-            server.found = disks::list_snapshots(&files, &known).unwrap_or_default();
-            server.files = files;
+        if server.files.is_same(&files) {
+            return;
         }
-        let (found, wrong) = server.found.clone();
+        let known = server.unchanged_snapshots(&files);
+        // If none can be read, the check of a start, or of the whole disk, reports the reason.
+        let (found, wrong) = disks::list_snapshots(&files, &known).unwrap_or_default();
+        let before = std::mem::replace(&mut server.found, found.clone());
+        server.newest =
+            found.iter().map(|info| info.id).max_by_key(|id| id.index).unwrap_or_default();
         if !wrong.is_empty() && !self.damage.is_damaged(host) {
             self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
         }
-        let checked = self.check_same_on_all_disks(host, &found);
-        self.record_result("snapshots agree", checked);
+        for info in found.into_iter().filter(|info| !before.contains(info)) {
+            let checked = self.check_new_snapshot(host, &files, info);
+            self.record_result("snapshots agree", checked);
+        }
+        self.snapshots.servers.entry(host).or_default().files = files;
     }
 
     /// Checks a snapshot that a member wrote. It shares files with earlier snapshots, but must not
@@ -250,6 +273,8 @@ impl Checkers {
         let (found, wrong) = disks::list_snapshots(&files, &[]).unwrap_or_default();
         if found.iter().any(|info| info.id == id) {
             self.probe(Probe::SnapshotBeside);
+        } else if wrong.first().is_some_and(|newest| newest.contains(STATE_FILE)) {
+            // A checkpoint lists the files of the store without reading them.
         } else if !(found.is_empty() && wrong.is_empty()) {
             let wrong = wrong.join("; ");
             self.fail("snapshots agree", format!("host {host} wrote {id} with damage: {wrong}"));

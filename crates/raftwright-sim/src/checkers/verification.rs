@@ -4,14 +4,14 @@
 //!
 //! The simulator knows which states it has made wrong, so no hash decides what is expected.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raftwright_core::{Index, LogId, NodeId, Raft};
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::Answer;
 use raftwright_protocol::payload::Payload;
 use raftwright_protocol::verification::{Verdict, Verification, VerifiedMember};
-use raftwright_server::replica::{Divergence, FrozenState, Ready, Replica};
+use raftwright_server::replica::{Divergence, Ready, Replica};
 
 use super::{CheckResult, Checkers, NamedCheckResult, is_quorum};
 use crate::host::observed_store::{Flaw, StoreObserver};
@@ -22,6 +22,10 @@ use crate::probes::Probe;
 pub(super) struct VerificationChecker {
     /// Flaw of the state that has each hash.
     flaws: BTreeMap<String, Flaw>,
+    /// Flaws of the states that each host has captured for a hash, and that were not hashed yet.
+    captured: BTreeMap<usize, VecDeque<Flaw>>,
+    /// Hash of the right state at each entry.
+    right_hashes: BTreeMap<LogId, u64>,
     /// Results that leaders have appended to their logs.
     results: BTreeMap<LogId, Verification>,
     /// Applied index of each host after its last step.
@@ -51,11 +55,36 @@ impl Checkers {
     /// Records the start of a member with the state at `base`. It knows only the results that were on its disk.
     pub(super) fn restart_verification(&mut self, host: usize, id: NodeId, base: Index) {
         self.verification.applied.insert(host, base);
+        self.verification.captured.remove(&host);
         let Some(at) = self.verification.outvoted.remove(&id) else { return };
         // It has written no snapshot since, so a later state is that of a leader.
         if base < at.index && self.disks.is_durable(host, at) {
             self.verification.outvoted.insert(id, at);
             self.probe(Probe::OutvotedRestarts);
+        }
+    }
+
+    /// Checks the hash of the oldest state that a member has captured.
+    pub(crate) fn check_hash(&mut self, host: usize, at: LogId, hash: &Result<u64, String>) {
+        let flaw = self.verification.captured.entry(host).or_default().pop_front();
+        let checked = match (hash, flaw) {
+            (Ok(hash), Some(flaw)) => self.verification.check_hash(at, *hash, flaw),
+            (Err(error), _) if !self.may_be_unreadable(host) && !error.contains("is gone") => {
+                Err(("verdicts", error.clone()))
+            }
+            _ => Ok(()),
+        };
+        self.record_named_result(checked);
+    }
+
+    /// Checks a member that wants to use its own files in place of those of a leader's snapshot.
+    pub(crate) fn check_may_keep_files(&mut self, host: usize) {
+        let id = self.disks.id_of(host);
+        if let Some(at) = self.verification.outvoted.get(&id) {
+            self.fail(
+                "outvoted stops",
+                format!("{id} keeps its files, although entry {at} outvotes it"),
+            );
         }
     }
 
@@ -68,9 +97,8 @@ impl Checkers {
         store: &StoreObserver,
     ) {
         let id = replica.raft().id();
-        if let Some(frozen) = &ready.to_hash {
-            let checked = self.verification.check_hash(frozen, store.flaw());
-            self.record_result("verdicts", checked);
+        if ready.to_hash.is_some() {
+            self.verification.captured.entry(host).or_default().push_back(store.flaw());
         }
         if let Some(frozen) = ready.frozen.as_ref().filter(|_| store.flaw() != Flaw::NONE) {
             self.verification.wrong_snapshots.insert(frozen.at());
@@ -78,7 +106,9 @@ impl Checkers {
         // Lies contradict committed entries, too.
         let is_lie =
             self.byzantine.is_some() && matches!(ready.divergence, Some(Divergence::Log(_)));
-        if let Some(divergence) = ready.divergence.filter(|_| !is_lie) {
+        // `state_files.rs` checks a stop for damage.
+        let is_damage = matches!(ready.divergence, Some(Divergence::Damage(_)));
+        if let Some(divergence) = ready.divergence.filter(|_| !is_lie && !is_damage) {
             self.record_result("digests", self.verification.check_divergence(id, divergence));
         }
         if let Some(installed) = ready.installed {
@@ -103,12 +133,14 @@ impl Checkers {
 }
 
 impl VerificationChecker {
-    fn check_hash(&mut self, frozen: &FrozenState, flaw: Flaw) -> CheckResult {
-        let hash = frozen.hash().map_err(|error| error.to_string())?;
-        match *self.flaws.entry(format!("{hash:016x}")).or_insert(flaw) == flaw {
-            true => Ok(()),
-            false => Err(format!("different states at {} have the same hash", frozen.at())),
+    fn check_hash(&mut self, at: LogId, hash: u64, flaw: Flaw) -> NamedCheckResult {
+        if *self.flaws.entry(format!("{hash:016x}")).or_insert(flaw) != flaw {
+            return Err(("verdicts", format!("different states at {at} have the same hash")));
         }
+        if flaw == Flaw::NONE && *self.right_hashes.entry(at).or_insert(hash) != hash {
+            return Err(("digests", format!("equal states at {at} have different hashes")));
+        }
+        Ok(())
     }
 
     fn check_verdict(

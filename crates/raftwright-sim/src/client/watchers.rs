@@ -3,7 +3,7 @@
 //! if that one dies or has no leader. Like Kubernetes, it may first list its keys in pages at one revision.
 //!
 //! Watchers send no messages, schedule no events and have their own random numbers, so they do not change a
-//! run.
+//! run, unless its stores use files: there they read the disk, and hold back the cleaning.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +111,14 @@ impl Watchers {
                 }
             });
         }
-        self.feeds.retain(|member, _| self.watchers.iter().any(|one| one.member == Some(*member)));
+        self.feeds.retain(|member, _| {
+            let is_used = self.watchers.iter().any(|one| one.member == Some(*member));
+            let host = &hosts[member.0];
+            if !is_used && world.settings.has_files && host.member_start() == Some(*member) {
+                host.read_store(|state| state.store.release_changes(u64::MAX));
+            }
+            is_used
+        });
     }
 
     /// Checks that each watch gets its remaining events from a member that has applied all entries.
@@ -123,7 +130,12 @@ impl Watchers {
                     self.watchers[index].move_to(Some(member));
                 }
                 self.read_changes(member, checkers, state);
-                while self.watchers[index].has_work() && checkers.violation().is_none() {
+                while checkers.violation().is_none() {
+                    if state.is_damage(&Refusal::Unreadable) {
+                        return;
+                    } else if !self.watchers[index].has_work() {
+                        break;
+                    }
                     self.act(index, member, checkers, state);
                 }
                 if let WatcherState::Watching(watch) = &mut self.watchers[index].state {
@@ -176,6 +188,9 @@ impl Watchers {
             let after = feed.through();
             checkers.probe_if(after < restored_revision, Probe::FeedAfterSnapshot);
             let changes = store.changes(&Keys::prefix(""), after, u64::MAX);
+            if changes.as_ref().is_err_and(|refusal| state.is_damage(refusal)) {
+                return;
+            }
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
                 let WatcherState::Watching(watch) = &mut watcher.state else { continue };
                 let Ok((changes, _)) = &changes else {
@@ -275,17 +290,21 @@ impl Watch {
         feed: &RecentChanges,
         batch_bytes: usize,
         checkers: &mut Checkers,
-        StoreState { store, applied, restored_revision }: StoreState<'_>,
+        state: StoreState<'_>,
     ) -> Result<(), u64> {
+        let StoreState { store, applied, restored_revision, .. } = state;
         let Some(mark) = self.mark.take() else { return Ok(()) };
         self.cursor.advance(mark);
         let after = self.cursor.after();
         let (events, through) = match feed.read(selection, after, batch_bytes) {
             Some(batch) => batch,
             None => {
-                let Ok((changes, through)) =
-                    store.changes(&selection.keys, after, batch_bytes as u64)
-                else {
+                let read = store.changes(&selection.keys, after, batch_bytes as u64);
+                if read.as_ref().is_err_and(|refusal| state.is_damage(refusal)) {
+                    self.mark_unread(mark);
+                    return Ok(());
+                }
+                let Ok((changes, through)) = read else {
                     let compacted = compacted_revision(store);
                     checkers.check_watch_compacted(&self.history, compacted, applied);
                     return Err(compacted);
@@ -332,6 +351,9 @@ fn read_page(
 ) -> WatcherState {
     let query = Query::Range(page.clone());
     let answer = state.store.ask(&query);
+    if matches!(&answer, Answer::Refused(refusal) if state.is_damage(refusal)) {
+        return WatcherState::Listing(page.clone());
+    }
     checkers.check_answer(&query, state.applied, Ok(&answer));
     match answer {
         Answer::Range { revision, found } => {

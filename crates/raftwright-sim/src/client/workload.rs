@@ -213,6 +213,8 @@ impl Cluster {
                 15..21 => self.random_transaction(),
                 21..24 => self.random_range_read(),
                 24..27 => return self.watch_keys(index),
+                // Files need many changes of the map.
+                27..36 if self.world.settings.has_files => self.random_transaction(),
                 _ => Op::Write(self.next_message()),
             }
         };

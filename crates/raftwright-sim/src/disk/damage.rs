@@ -139,17 +139,22 @@ impl SimulatedDisk {
         state.apply_damage(kind, &site, &sites, random)
     }
 
-    /// Flips a random bit of a file that several snapshots share, if there is one.
-    pub(crate) fn flip_bit_in_shared_snapshot_file(
+    /// Flips a random bit of a file that snapshots share, and whose name has this ending, if there is one.
+    pub(crate) fn flip_bit_in_snapshots(
         &self,
+        ending: &str,
         random: &mut Random,
     ) -> Option<DamageRecord> {
         let mut state = lock(&self.0);
         let mut shared = snapshot_files(&state.durable_copy());
-        shared.retain(|(name, _)| name.ends_with(".part"));
+        shared.retain(|(name, _)| name.ends_with(ending));
         let (file, length) = choose(random, &shared)?.clone();
         let site = DamageSite { part: DamagedPart::Snapshot, file, range: 0..length };
-        state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)
+        let record = state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)?;
+        // The next read meets the damage.
+        let id = *state.durable_names.get(&record.file)?;
+        state.files.get_mut(&id)?.evict_page((record.offset / PAGE) as usize);
+        Some(record)
     }
 
     /// Flips a random bit of the newest commit in the log, which the next start then lacks.

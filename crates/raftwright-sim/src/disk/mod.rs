@@ -48,6 +48,18 @@ const CAPACITY_BYTES: u64 = 1 << 30;
 /// Limit to which a slow disk raises the duration of an operation, in milliseconds.
 const SLOW_MAX: u64 = 500;
 
+/// Ending of the names of the store's files.
+pub(crate) const STATE_FILE: &str = ".data";
+
+/// Numbers of some operations on a disk so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskCounters {
+    pub(crate) reads: u64,
+    pub(crate) created_files: u64,
+    /// Writes for which the disk had no room.
+    pub(crate) refused_writes: u64,
+}
+
 /// A simulated disk, whose contents survive processes and power cuts.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk(Arc<Mutex<DiskState>>, DiskRecorder);
@@ -81,6 +93,9 @@ struct DiskState {
     misdirected: Option<DamageRecord>,
     /// Segments whose header was damaged in its present use: it has two copies, not three.
     damaged_headers: BTreeSet<String>,
+    counters: DiskCounters,
+    /// Files whose names were not durable when a snapshot last got its name.
+    unsynced_at_snapshot: Vec<String>,
 }
 
 /// Contents of some files of a simulated disk, as a power cut would leave them or as processes read
@@ -125,6 +140,15 @@ impl SimulatedDisk {
     #[must_use]
     pub const fn recorder(&self) -> &DiskRecorder {
         &self.1
+    }
+
+    pub(crate) fn counters(&self) -> DiskCounters {
+        lock(&self.0).counters
+    }
+
+    /// Returns the files that a power cut could have lost while it kept the name of the last snapshot.
+    pub(crate) fn unsynced_at_snapshot(&self) -> Vec<String> {
+        lock(&self.0).unsynced_at_snapshot.clone()
     }
 
     /// Opens the simulated disk for a new process.
@@ -300,6 +324,11 @@ impl FileContents {
         self.0.get(name).is_some_and(Option::is_some)
     }
 
+    /// Returns the names of the files and directories.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     /// Returns a simulated disk with these files, for one process.
     #[must_use]
     pub fn to_disk(&self) -> Arc<dyn Disk> {
@@ -372,7 +401,7 @@ impl NameChange {
 }
 
 impl DiskState {
-    const fn new(random: Random) -> Self {
+    fn new(random: Random) -> Self {
         Self {
             random,
             start: 0,
@@ -392,6 +421,8 @@ impl DiskState {
             astray: None,
             misdirected: None,
             damaged_headers: BTreeSet::new(),
+            counters: DiskCounters::default(),
+            unsynced_at_snapshot: Vec::new(),
         }
     }
 
@@ -457,6 +488,7 @@ impl DiskState {
     /// Returns an error if a read from the simulated disk is to fail now.
     fn check_read_succeeds(&mut self, start: u64, file: u64) -> io::Result<()> {
         self.check_process_runs(start)?;
+        self.counters.reads += 1;
         if self.snapshot_fails && self.file_name_of(file).is_some_and(|name| is_snapshot(name)) {
             self.snapshot_fails = false;
             return Err(io::Error::other("the simulated disk cannot read a snapshot"));
@@ -476,6 +508,10 @@ impl DiskState {
 
     /// Creates, renames or removes a file; the change is not durable yet.
     fn apply_name_change(&mut self, change: NameChange) {
+        if matches!(&change, NameChange::Moved(_, name, _) if is_snapshot(name)) {
+            let unsynced = self.names.keys().filter(|name| !self.durable_names.contains_key(*name));
+            self.unsynced_at_snapshot = unsynced.cloned().collect();
+        }
         change.apply(&mut self.names);
         self.name_changes.push(change);
     }

@@ -61,6 +61,7 @@ impl Disk for MountedDisk {
         }
         let file = state.next_file;
         state.next_file += 1;
+        state.counters.created_files += 1;
         state.files.insert(file, File::default());
         state.apply_name_change(NameChange::Made(name.into(), file));
         Ok(self.open_file(file))
@@ -157,6 +158,7 @@ impl MountedFile {
             // Only as much as fits is written.
             bytes.truncate(bytes.len().saturating_sub(short as usize));
             passed = Err(io::ErrorKind::StorageFull.into());
+            state.counters.refused_writes += 1;
         }
         if !bytes.is_empty() {
             state.write_to_file(self.file, offset, bytes);

@@ -74,6 +74,10 @@ impl Disk for RecordedDisk {
         self.file("open", name, self.disk.open(name))
     }
 
+    fn open_for_reading(&self, name: &str) -> OpenedFile {
+        self.file("open", name, self.disk.open_for_reading(name))
+    }
+
     fn create(&self, name: &str) -> OpenedFile {
         self.file("create", name, self.disk.create(name))
     }
@@ -131,6 +135,10 @@ impl RecordedFile {
     reason = "a default would run in place of the wrapped method"
 )]
 impl DiskFile for RecordedFile {
+    fn prefetch(&self, offset: u64, length: u64) {
+        self.file.prefetch(offset, length);
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let count =
             self.record(format_args!("read {offset}"), self.file.read_at(buffer, offset))?;

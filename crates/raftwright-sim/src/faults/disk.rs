@@ -6,7 +6,7 @@ use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
 use crate::cluster::Cluster;
-use crate::disk::{DamageKind, DamagedPart, SimulatedDisk, read_u64_at};
+use crate::disk::{DamageKind, DamagedPart, STATE_FILE, SimulatedDisk, read_u64_at};
 use crate::faults::FaultKind;
 use crate::host::{Incoming, address};
 use crate::plan::Storage;
@@ -31,7 +31,15 @@ impl Cluster {
             FaultKind::ReadError => {
                 let reads = random.below(20);
                 sim_disk.fail_read_after(reads);
+                self.world.checkers.read_may_fail(host);
                 Some(format!("{name} after {reads} reads"))
+            }
+            FaultKind::AllReadErrors => {
+                for host in &self.hosts {
+                    host.sim_disk.fail_read_after(0);
+                    self.world.checkers.read_may_fail(host.index);
+                }
+                Some("at the next read".into())
             }
             FaultKind::SlowDisk => {
                 let time = random.below(4 * t);
@@ -67,6 +75,11 @@ impl Cluster {
             FaultKind::Stale => self.damage_random_disk(DamageKind::Stale, random),
             FaultKind::Misdirected => self.damage_random_disk(DamageKind::Misdirected, random),
             FaultKind::SharedRot => self.damage_shared_snapshot_file(random),
+            FaultKind::StateRot => {
+                let host = self.pick_disk_to_damage(random)?;
+                let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(STATE_FILE, random)?;
+                Some(self.world.checkers.disk_damaged(host, record))
+            }
             FaultKind::SnapshotUnread => {
                 sim_disk.fail_next_snapshot_read();
                 Some(name)
@@ -168,7 +181,7 @@ impl Cluster {
     /// Cuts the power of a machine, and damages a file that its snapshots share.
     fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
-        let record = self.hosts[host].sim_disk.flip_bit_in_shared_snapshot_file(random)?;
+        let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(".part", random)?;
         let text = self.world.checkers.disk_damaged(host, record);
         self.stop_server(host, true);
         Some(text)

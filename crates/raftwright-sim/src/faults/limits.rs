@@ -1,11 +1,13 @@
 //! Limits of the simulated servers.
 
-use raftwright_core::{Config, NodeId};
+use raftwright_core::{Config, NodeId, Random};
 use raftwright_log::Options;
 use raftwright_server::replica::Limits;
 use raftwright_server::sessions::{self, Sessions};
+use raftwright_store::StorageOptions;
 
 use super::{RunSettings, SEGMENT_BYTES_MIN};
+use crate::world::random::pick;
 
 impl RunSettings {
     /// Returns the configuration of the Raft core for a member of this simulation run.
@@ -53,6 +55,18 @@ impl RunSettings {
     pub(crate) const fn log_options(&self, seed: u64) -> Options {
         let (bytes, max) = (SEGMENT_BYTES_MIN, self.segment_bytes_max);
         Options { segment_bytes_start: bytes, segment_bytes_max: max, spares: 2, seed: Some(seed) }
+    }
+
+    /// Draws the sizes of the store's files for one start of a server, if the run has files. A few commands fill a page,
+    /// a memtable or a segment, and some maps outgrow their memory during the run.
+    pub(crate) fn draw_storage(&self, random: &mut Random) -> Option<StorageOptions> {
+        self.has_files.then(|| StorageOptions {
+            cache_bytes: pick(random, [0, 0, 2000, 1 << 20]),
+            in_memory_bytes: pick(random, [0, 0, 1500, 5000]),
+            memtable_bytes: pick(random, [150, 300, 800, 3000]),
+            page_bytes: pick(random, [1, 100, 1000]),
+            compresses: random.below(2) == 0,
+        })
     }
 
     /// Returns an empty table of client sessions, whose limits are the same on every replica.

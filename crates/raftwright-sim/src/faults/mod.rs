@@ -61,6 +61,8 @@ pub(crate) enum FaultKind {
     DiskHang,
     /// One read from a disk fails.
     ReadError,
+    /// One read fails on each disk.
+    AllReadErrors,
     /// A disk is slow for a while.
     SlowDisk,
     /// A disk is full for a while.
@@ -77,6 +79,8 @@ pub(crate) enum FaultKind {
     Misdirected,
     /// A machine loses power, and a bit flips in a file that its snapshots share.
     SharedRot,
+    /// A bit flips in a file of the store.
+    StateRot,
     /// A machine loses power, and a segment file of its log is missing afterwards.
     SegmentGone,
     /// A machine loses power, and a segment file of its log is replaced by another one.
@@ -184,6 +188,7 @@ impl FaultKind {
             Self::DiskError => "disk error",
             Self::DiskHang => "disk hang",
             Self::ReadError => "read error",
+            Self::AllReadErrors => "all read errors",
             Self::SlowDisk => "slow disk",
             Self::DiskFull => "disk full",
             Self::AllDisksFull => "all disks full",
@@ -192,6 +197,7 @@ impl FaultKind {
             Self::Stale => "page stale",
             Self::Misdirected => "write misdirected",
             Self::SharedRot => "shared part rots",
+            Self::StateRot => "state file rots",
             Self::SegmentGone => "segment gone",
             Self::SegmentReplaced => "segment replaced",
             Self::Pause => "pause",
@@ -298,6 +304,8 @@ pub(crate) struct RunSettings {
     pub snapshots: Option<SnapshotLimits>,
     /// Milliseconds between two commits, if the store runs as a state machine on disk.
     pub commit_interval: Option<u64>,
+    /// `true` if the stores keep their maps in files, once the format of the cluster allows that.
+    pub has_files: bool,
     /// Size of the pieces in which snapshots are sent, in bytes.
     pub chunk_bytes: usize,
     /// `true` if a snapshot may take longer to restore than a leader waits for progress.
@@ -377,8 +385,10 @@ impl RunSettings {
             settings.shared_rot_one_in = 3;
         }
         settings.draw_database(plan);
+        settings.draw_files(plan.seed);
         settings.draw_machine_delay(plan.seed);
         settings.limit_to_rare_combination(plan.seed);
+        settings.limit_to_file_faults(plan.seed);
         settings.initial_members = plan.members.unwrap_or(settings.initial_members);
         settings.fault_phase = plan.length.unwrap_or(settings.fault_phase);
         settings.storage = plan.storage.unwrap_or_else(|| settings.draw_worst_damage(plan.seed));
@@ -481,6 +491,12 @@ impl RunSettings {
         self.commit_interval = Some(pick(random, [30, 200, 1000]));
         self.snapshots.iter_mut().for_each(|snapshots| snapshots.keep_bytes = 0);
         self.fault_phase += if plan.short { 0 } else { 6 * self.t };
+    }
+
+    /// Draws if the stores use files. Such a store asks for snapshots, so it needs a run that has some.
+    fn draw_files(&mut self, seed: u64) {
+        let is_possible = self.snapshots.is_some() && self.commit_interval.is_none();
+        self.has_files = is_possible && random_stream(seed, "files", 0).below(5) < 3;
     }
 
     /// Draws the limits that decide when servers take snapshots, which some runs never do.

@@ -10,6 +10,7 @@ use raftwright_server::replica::{
     Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica,
 };
 use raftwright_server::server::{Action, ReplicaHooks, Server};
+use raftwright_server::storage::snapshots::SnapshotJob;
 
 use super::database::is_disk_fault;
 use super::{Incoming, Process};
@@ -70,10 +71,14 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             }
         }
         world.checkers.check_verification(index, replica, ready, store_observer);
+        world.checkers.check_file_damage(index, replica, ready);
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
-            Some(why) if is_disk_fault(why) => world.checkers.probe(Probe::DatabaseFails),
+            Some(why) if is_disk_fault(why) => match world.settings.has_files {
+                true => world.checkers.probe(Probe::ApplyFails),
+                false => world.checkers.probe(Probe::DatabaseFails),
+            },
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
         }
@@ -199,6 +204,7 @@ impl Process {
             Action::RecordVote { text, .. } => {
                 world.trace(format_args!("{}: vote: {text}", self.address));
             }
+            Action::Snapshot(SnapshotJob::Maintain(work)) => self.begin_file_work(world, work),
             Action::Snapshot(job) => self.queue_snapshot(world, job),
             Action::Compact(compaction) => self.queue_compaction(world, compaction),
             Action::Fence => unreachable!("no simulated server has the cluster state `new`"),

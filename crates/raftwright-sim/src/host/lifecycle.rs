@@ -21,8 +21,10 @@ use raftwright_server::server::{
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
+use raftwright_store::Storage;
 
 use super::database::is_disk_fault;
+use super::file_work::FileThread;
 use super::local_calls::LocalCalls;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
@@ -43,6 +45,7 @@ pub(super) struct MemberWorkers {
     pub(super) reader: LogReader,
     pub(super) snapshots: SnapshotWorker,
     pub(super) snapshot_jobs: VecDeque<SnapshotJob>,
+    pub(super) files: FileThread,
     spares: SpareMaker,
     /// `true` if the last attempt to make a spare segment failed.
     refused: bool,
@@ -131,6 +134,7 @@ impl ProcessResources {
         let workers = MemberWorkers {
             wal: LogThread::new(log.writer),
             reader: log.reader,
+            files: FileThread::new(SnapshotWorker::new(log.snapshots.clone())),
             snapshots: SnapshotWorker::new(log.snapshots)
                 .with_max_chunk_bytes(world.settings.chunk_bytes),
             snapshot_jobs: VecDeque::new(),
@@ -161,6 +165,10 @@ impl ProcessResources {
         let last = log.recovered.last_index;
         continue_after_state(&self.dir, &mut log, &mut machine).map_err(error_of_start)?;
         world.checkers.probe_if(log.recovered.last_index > last, Probe::RepairKeepsState);
+        if machine.applied() == Index(0) {
+            // A state that was kept is dropped if its files are damaged.
+            world.checkers.machine_emptied(self.index);
+        }
         record_misdirected_write(world, self.index, &self.sim_disk);
         probe_newest_segment(world, &self.sim_disk);
         world.checkers.inspect_database(self.index, &self.sim_disk);
@@ -240,6 +248,9 @@ impl ProcessResources {
         }
         let mut limits = world.store_limits(self.index);
         limits.is_older_program = self.settings.newest_format < NEWEST_FORMAT;
+        let options = world.settings.draw_storage(&mut world.random);
+        options.iter().for_each(|options| world.trace(format_args!("{}: {options:?}", me.address)));
+        limits.storage = options.map(Storage::new);
         let (store, store_observer) = match world.settings.commit_interval {
             Some(_) => {
                 ObservedStore::on_disk(limits, Arc::clone(self.dir.disk())).map_err(error)?
@@ -339,6 +350,7 @@ impl Process {
         self.machine_job = None;
         self.finish_log_writes(world);
         self.finish_snapshot_jobs(world);
+        self.complete_file_work(world);
         self.start = start;
         self.workers = None;
         let (settings, state) = (self.resources.settings.clone(), self.resources.dir.identity());

@@ -3,6 +3,7 @@
 
 mod actions;
 pub(crate) mod database;
+mod file_work;
 mod lifecycle;
 pub(crate) mod local_calls;
 pub(crate) mod observed_store;
@@ -321,6 +322,7 @@ impl Host {
             self.is_upgraded |= process.is_upgraded();
             process.abandon_local_calls(world);
             process.interrupt_snapshot_job(world);
+            process.interrupt_file_work(world);
             process.interrupt_log_write(world);
             record_misdirected_write(world, self.index, &self.sim_disk);
             world.checkers.process_stopped(self.index, dark);

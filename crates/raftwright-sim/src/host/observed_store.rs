@@ -13,11 +13,12 @@ use raftwright_core::LogId;
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
-    Admission, Authorization, Entry, Extensions, Hosted, Index, ListedFile, Maintenance,
-    NotAdmitted, Part, Permissions, Queries, Snapshot, StateFiles, StateMachine, StateView,
+    Admission, Authorization, Entry, Extensions, FileNeeds, FileStorage, Hosted, Index, ListedFile,
+    Maintenance, NotAdmitted, Part, Permissions, Queries, Snapshot, StateFiles, StateMachine,
+    StateView,
 };
 use raftwright_store::{
-    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
+    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
 };
 
 use super::database::Database;
@@ -61,8 +62,34 @@ pub(crate) struct StoreContents {
     pub trail: Arc<Vec<CommandSummary>>,
     /// The whole text log.
     pub messages: Messages,
-    /// All keys with their values and revisions.
-    pub values: Answer,
+    /// `None` if the map was not read, because it is in files.
+    pub map: Option<MapContents>,
+}
+
+/// Everything that can be read of a map.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MapContents {
+    /// All keys at the newest revision and at the oldest one, and all changes in the history.
+    answers: [Answer; 3],
+    /// Checksum of the bytes that a comparison of states hashes.
+    hash: Option<u32>,
+}
+
+impl MapContents {
+    fn of(store: &Store) -> Self {
+        let (keys, oldest) = (Keys::prefix(""), store.oldest_revision());
+        let range = |revision| Query::Range(Range { revision, ..Range::of(keys.clone()) });
+        let events = Query::Events { keys: keys.clone(), after: oldest, skip: 0 };
+        let answers = [range(0), range(oldest + 1), events].map(|query| store.ask(&query));
+        let mut hashed = Vec::new();
+        let hash = store.snapshot().and_then(|state| state.hash(&mut hashed));
+        Self { answers, hash: hash.ok().map(|()| crc32c::crc32c(&hashed)) }
+    }
+
+    /// Returns `true` if no read has failed.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.hash.is_some() && !self.answers.contains(&Answer::Refused(Refusal::Unreadable))
+    }
 }
 
 /// Activity of a server's machine since the last [`StoreObserver::take_activity`].
@@ -82,6 +109,15 @@ pub(crate) struct StoreState<'a> {
     pub(crate) applied: Index,
     /// Revision of the snapshot from which it was restored; 0 if there was none.
     pub(crate) restored_revision: u64,
+    /// Place of its files, if it uses any.
+    pub(crate) files: Option<&'a StateFiles>,
+}
+
+impl StoreState<'_> {
+    /// Returns `true` if a read was refused because of damage that the server knows of.
+    pub(crate) fn is_damage(&self, refusal: &Refusal) -> bool {
+        *refusal == Refusal::Unreadable && self.files.and_then(StateFiles::damage).is_some()
+    }
 }
 
 /// Gives the checkers access to the state machine that a server uses now.
@@ -112,12 +148,20 @@ pub(crate) struct StoreLimits {
     pub(crate) has_small_parts: bool,
     /// History that a leader keeps.
     pub(crate) history: Retention,
+    /// Sizes of the map's files, and their cache. Without them, the store declines to use files.
+    pub(crate) storage: Option<Arc<Storage>>,
 }
 
 impl Default for StoreLimits {
     fn default() -> Self {
         let (size_limits, history) = (Arc::default(), Retention::DEFAULT);
-        Self { is_older_program: false, size_limits, has_small_parts: false, history }
+        Self {
+            is_older_program: false,
+            size_limits,
+            has_small_parts: false,
+            history,
+            storage: None,
+        }
     }
 }
 
@@ -127,7 +171,7 @@ impl StoreLimits {
         let text_bytes_max = settings.text_bytes_max.unwrap_or(Limits::default().text_bytes_max);
         let size_limits = Arc::new(Mutex::new(Limits { text_bytes_max, ..Limits::default() }));
         let has_small_parts = settings.has_small_parts();
-        Self { is_older_program: false, size_limits, has_small_parts, history }
+        Self { is_older_program: false, size_limits, has_small_parts, history, storage: None }
     }
 
     /// Restores the default size limits, also for stores that are in use.
@@ -156,16 +200,17 @@ struct ObservedState {
     wakes: u32,
     /// Revision of the snapshot from which the store was restored; 0 if there was none.
     restored_revision: u64,
+    files: Option<StateFiles>,
     flaw: Flaw,
     activity: MachineActivity,
 }
 
 impl ObservedState {
-    fn contents(&self) -> StoreContents {
+    fn contents(&self, reads_map: bool) -> StoreContents {
         StoreContents {
             trail: Arc::clone(&self.trail),
             messages: self.store.messages().clone(),
-            values: self.store.ask(&Query::Range(Range::of(Keys::prefix("")))),
+            map: reads_map.then(|| MapContents::of(&self.store)),
         }
     }
 
@@ -231,14 +276,14 @@ impl StoreObserver {
         }
         self.read(|state| {
             let applied = state.trail.last().map_or(Index(0), |last| last.at.index);
-            let restored_revision = state.restored_revision;
-            read(StoreState { store: &state.store, applied, restored_revision });
+            let (restored_revision, files) = (state.restored_revision, state.files.as_ref());
+            read(StoreState { store: &state.store, applied, restored_revision, files });
         });
     }
 
-    /// Returns all contents of the state machine.
+    /// Returns all contents of the state machine. This reads its files, as a client does.
     pub(crate) fn contents(&self) -> StoreContents {
-        self.read(|state| state.contents())
+        self.read(|state| state.contents(true))
     }
 }
 
@@ -264,8 +309,16 @@ impl ObservedStore {
 
     fn new(limits: StoreLimits) -> Self {
         let store = Store::new(Limits { history: limits.history, ..Limits::default() });
+        let store = limits.storage.iter().fold(store, Store::with_storage);
         let state = ObservedState { store, ..ObservedState::default() };
         Self { state: Arc::new(Mutex::new(state)), limits, database: None }
+    }
+
+    /// Adds the observer's own state to a snapshot of the store.
+    fn wrap(&self, state: &ObservedState, store: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
+        let (trail, times) = (Arc::clone(&state.trail), (state.alarm, state.wakes));
+        let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
+        Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, part, store })
     }
 
     /// Locks the state, and gives the store the size limits that hold now.
@@ -291,7 +344,7 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
 )]
 impl StateMachine for ObservedStore {
     const NAME: &str = "observed-store";
-    const EXTENSIONS: Extensions<Self> = Extensions::all();
+    const EXTENSIONS: Extensions<Self> = Extensions::all().with_file_storage();
     type Command = Bytes;
     type Response = Bytes;
 
@@ -348,13 +401,43 @@ impl StateMachine for ObservedStore {
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         let state = lock(&self.state);
-        let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
-        let times = (state.alarm, state.wakes);
-        let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
-        Ok(Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, part, store }))
+        Ok(self.wrap(&state, state.store.snapshot()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.restore_checkpoint(from, Vec::new())
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "as above")]
+impl FileStorage for ObservedStore {
+    fn use_files(&mut self, files: StateFiles, at: Index) {
+        if self.limits.storage.is_some() {
+            let mut state = lock(&self.state);
+            state.store.use_files(files.clone(), at);
+            state.files = Some(files);
+        }
+    }
+
+    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        let mut state = lock(&self.state);
+        let store = state.store.checkpoint()?;
+        Ok(self.wrap(&state, store))
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        lock(&self.state).store.file_needs()
+    }
+
+    fn adds_data(command: &Bytes) -> bool {
+        <Store as FileStorage>::adds_data(command)
+    }
+
+    fn restore_checkpoint(
+        &mut self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<()> {
         let mut trail = Vec::new();
         let alarm = u64::from_le_bytes(read_array(from)?);
         let wakes = u32::from_le_bytes(read_array(from)?);
@@ -368,11 +451,13 @@ impl StateMachine for ObservedStore {
             trail.push(CommandSummary { at, checksum: u32::from_le_bytes(read_array(from)?) });
         }
         let state = &mut *lock(&self.state);
-        state.store.restore(from)?;
+        state.store.restore_checkpoint(from, files)?;
         state.restored_revision = state.store.revision();
         state.trail = Arc::new(trail);
         state.flaw = flaw;
-        state.activity = MachineActivity { restored: Some(state.contents()), seen: Vec::new() };
+        // A read of the files would use up faults, fill the cache and find damage. The checkers read a copy of them.
+        let restored = state.contents(state.store.newest_view().is_in_memory());
+        state.activity = MachineActivity { restored: Some(restored), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
         Ok(())
     }

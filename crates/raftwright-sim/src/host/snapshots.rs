@@ -22,6 +22,9 @@ impl Process {
     /// Queues a snapshot job, and begins it if no other job runs.
     pub(super) fn queue_snapshot(&mut self, world: &mut World, job: SnapshotJob) {
         let Some(workers) = &mut self.workers else { return };
+        if let SnapshotJob::Begin { keeps_files: true, .. } = job {
+            world.checkers.check_may_keep_files(self.index);
+        }
         workers.snapshot_jobs.push_back(job);
         if workers.snapshot_jobs.len() == 1 {
             self.schedule_snapshot_job(world);
@@ -60,7 +63,14 @@ impl Process {
         let Some(job) = workers.snapshot_jobs.pop_front() else { return };
         world.trace(format_args!("{} works on {job:?}", self.address));
         let discards = matches!(job, SnapshotJob::Discard(_));
+        let hashed_at = if let SnapshotJob::Hash(frozen) = &job { Some(frozen.at()) } else { None };
+        if let SnapshotJob::Begin { info, .. } = job {
+            world.checkers.snapshot_offered(self.index, info);
+        }
         let result = workers.snapshots.run(job);
+        if let (Some(at), Ok(Some(SnapshotDone::Hashed(hash)))) = (hashed_at, &result) {
+            world.checkers.check_hash(self.index, at, hash);
+        }
         record_misdirected_write(world, self.index, &self.sim_disk);
         match result {
             Ok(None) if discards => world.checkers.files_discarded(self.index, &self.sim_disk),
@@ -79,16 +89,18 @@ impl Process {
             SnapshotDone::Written(Ok(info)) => {
                 world.checkers.probe(Probe::SnapshotTaken);
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
+                world.checkers.check_files_precede_snapshot(self.index, &self.sim_disk);
                 world.checkers.check_written_snapshot(self.index, info.id, &self.sim_disk);
             }
             SnapshotDone::Written(Err(_)) => world.checkers.probe(Probe::SnapshotFull),
             SnapshotDone::Hashed(_) => world.checkers.probe(Probe::StateHashed),
             SnapshotDone::Came(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
+                world.checkers.check_files_precede_snapshot(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);
             }
+            SnapshotDone::Scrubbed { .. } => world.checkers.probe(Probe::Scrubbed),
             SnapshotDone::Maintained { .. }
-            | SnapshotDone::Scrubbed { .. }
             | SnapshotDone::Opened { .. }
             | SnapshotDone::Read { .. }
             | SnapshotDone::Answered(_)

@@ -5,6 +5,7 @@ use raftwright_server::replica::{MachineJob, MachineResult};
 use raftwright_server::server::Member;
 
 use super::{Host, Process};
+use crate::faults::disk::record_misdirected_write;
 use crate::host::observed_store::{StoreObserver, StoreState};
 use crate::probes::Probe;
 use crate::schedule::Schedule;
@@ -13,6 +14,9 @@ use crate::world::clock::Work;
 
 /// Number of disk operations in the commit of a database, at most.
 const COMMIT_OPERATIONS: u64 = 6;
+
+/// Number of disk operations in a flush, at most.
+const FLUSH_OPERATIONS: u64 = 12;
 
 impl Host {
     /// Returns the index of this host and the start of its server, if that runs as a member. Each start has
@@ -84,6 +88,9 @@ impl Process {
                 drop(self.resources.store_observer.take_activity());
             }
             result
+        } else if world.settings.has_files {
+            let Some(result) = self.run_with_files(world, job) else { return };
+            result
         } else {
             job.run()
         };
@@ -102,11 +109,8 @@ impl Process {
         job: MachineJob,
         fills: bool,
     ) -> Option<MachineResult> {
-        // These schedules define what must happen to leaders.
-        let is_exact =
-            matches!(world.settings.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
-        let may_crash = !is_exact && !world.faults_ended;
-        let result = match may_crash && world.random.below(if fills { 2 } else { 100 }) == 0 {
+        let result = match may_crash(world) && world.random.below(if fills { 2 } else { 100 }) == 0
+        {
             true => {
                 self.sim_disk.with_crash_point(world.random.below(COMMIT_OPERATIONS), || job.run())
             }
@@ -123,4 +127,33 @@ impl Process {
         }
         (!has_stopped).then_some(result)
     }
+
+    /// Does the work of a store that reads its files, and may flush. Returns `None` if the process ends meanwhile.
+    fn run_with_files(&self, world: &mut World, job: MachineJob) -> Option<MachineResult> {
+        let before = self.sim_disk.counters();
+        let result = match may_crash(world) && world.random.below(16) == 0 {
+            true => {
+                self.sim_disk.with_crash_point(world.random.below(FLUSH_OPERATIONS), || job.run())
+            }
+            false => job.run(),
+        };
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        let (after, has_stopped) = (self.sim_disk.counters(), self.sim_disk.has_stopped());
+        let has_flushed = after.created_files > before.created_files;
+        world.checkers.probe_if(after.reads > before.reads, Probe::ColdRead);
+        world.checkers.probe_if(has_flushed, Probe::ApplyFlushes);
+        world.checkers.probe_if(has_flushed && has_stopped, Probe::FlushCut);
+        world.checkers.probe_if(after.refused_writes > before.refused_writes, Probe::FlushFull);
+        (!has_stopped).then_some(result)
+    }
+}
+
+/// Returns `true` if a process may end in the work of its state machine or on its files, without a fault of the schedule.
+pub(super) const fn may_crash(world: &World) -> bool {
+    // These schedules define what must happen to leaders.
+    let is_exact = matches!(
+        world.settings.schedule,
+        Schedule::SlowLeaderDisk | Schedule::FullWindow | Schedule::SlowNotDown
+    );
+    !is_exact && !world.faults_ended
 }

@@ -4,6 +4,7 @@ mod forgetful_disk;
 pub(crate) mod recovery;
 pub(crate) mod shrink;
 mod slow_not_down;
+mod state_files;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{any::Any, collections::BTreeMap};
@@ -169,6 +170,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
         cluster.test_last_power_cut();
     }
     cluster.wait_for_end_of_leases();
+    cluster.check_no_file_leaks();
     cluster.inspect_disks();
     cluster.test_forgetful_disk();
     healed_after

@@ -10,6 +10,7 @@ use raftwright_protocol::{Address, Answer, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
 
+use super::state_files::HEALING_TIMEOUTS_MAX;
 use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
 use crate::client::workload::{KEYS, read_of_key};
@@ -147,9 +148,13 @@ impl Cluster {
     /// Returns the time limit.
     pub(crate) fn wait_for_agreement(&mut self, time_limit: u64) -> Time {
         let mut give_up = self.world.time() + time_limit;
+        let healed_by = self.world.time() + HEALING_TIMEOUTS_MAX * self.world.settings.t;
         while let Err(why) =
             self.find_agreeing_members().and_then(|_| self.check_no_pending_change())
         {
+            if self.world.time() < healed_by && self.is_healing() {
+                give_up = self.world.time() + time_limit;
+            }
             if self.world.time() >= give_up {
                 if self.dead.is_empty() || self.has_running_majority() {
                     self.world.checkers.fail("liveness", format!("healed, but {why}"));
@@ -222,6 +227,11 @@ impl Cluster {
                 return Err(format!("the state machine of {id} is still at work"));
             }
             let own = &self.hosts[host];
+            if let Some(damage) = member.replica().machine().damage()
+                && (self.must_heal(own) || own.has_stopped_serving())
+            {
+                return Err(format!("{id} has not healed: {damage}"));
+            }
             if own.moved && own.address != peer.address {
                 return Err(format!("{id} is at {}, and not {}", own.address, peer.address));
             }
@@ -289,6 +299,7 @@ impl Cluster {
     /// repeated.
     fn wait_for_acknowledgements(&mut self, host: usize, client: usize, grace: &mut Time) {
         let give_up = self.world.time() + self.recovery_time_max();
+        let mut healings = self.world.checkers.healing_count();
         for attempt in 1.. {
             while self.clients[client].pending() > 0 {
                 if !self.run_briefly() {
@@ -298,6 +309,12 @@ impl Cluster {
             if !self.dead.is_empty() && !self.has_running_majority() {
                 // A membership change that was in progress has changed the majority.
                 self.restart_stopped_minority();
+                *grace = self.world.time() + self.change_time_max();
+            }
+            if healings < self.world.checkers.healing_count() || self.is_healing() {
+                // A damaged file can be found at any time, also by the leader.
+                healings = self.world.checkers.healing_count();
+                self.wait_for_agreement(self.recovery_time_max());
                 *grace = self.world.time() + self.change_time_max();
             }
             let now = self.world.time();
@@ -383,6 +400,7 @@ impl Cluster {
         // A removed member may have ended a leadership, because it was told to campaign before its
         // removal.
         self.wait_for_agreement(self.recovery_time_max());
+        self.read_all_files();
         match self.find_agreeing_members() {
             Ok(members) => {
                 self.world.checkers.check_final_state(self.world.clock.now(), &members);
@@ -439,7 +457,15 @@ impl Cluster {
             let history = (replica.machine().format(), replica.machine().digest(), flaw);
             Some(((sessions, history), membership, replica.final_membership(), contents))
         };
-        let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
+        let states = members.iter().map(|(host, _)| (*host, state(*host)));
+        // A member keeps its damaged file if the others are no majority without it.
+        let is_damaged = |host: usize| {
+            self.hosts[host].member().is_some_and(|it| it.replica().machine().damage().is_some())
+        };
+        let mut states = states.filter(|(host, state)| {
+            let map = state.as_ref().and_then(|state| state.3.map.as_ref());
+            map.is_none_or(|map| map.is_whole() || !is_damaged(*host))
+        });
         let Some((first, Some(one))) = states.next() else { return };
         if committed != Some(one.2) {
             let what = format!("host {first} knows {:?}, and committed is {committed:?}", one.2);
@@ -451,7 +477,7 @@ impl Cluster {
                 Some(other) if other.0 != one.0 => "its sessions, its format or its flaw",
                 Some(other) if other.1 != one.1 || other.2 != one.2 => "its configuration",
                 Some(other) if !other.3.messages.iter().eq(one.3.messages.iter()) => "its messages",
-                Some(other) if other.3.values != one.3.values => "its values",
+                Some(other) if other.3.map != one.3.map => "its values",
                 Some(_) => return None,
             };
             Some(format!("hosts {first} and {host} have applied the same; {what} differ"))

@@ -3,7 +3,7 @@
 
 use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN};
 use crate::network::Delays;
-use crate::schedule::Schedule;
+use crate::schedule::{PartitionShape, Schedule};
 use crate::world::random::{pick, random_stream};
 
 /// Rare faults to choose from. `LeaverLeads` is there twice, because it seldom has an effect.
@@ -33,6 +33,23 @@ const PAIRS_ONE_IN: u64 = 6;
 
 /// In runs with wrong states, a state becomes wrong once in this many election timeouts.
 const WRONG_STATE_EVERY: u64 = 4;
+
+/// Faults of a run that is about the files of the store.
+const FILE_FAULTS: [FaultKind; 10] = [
+    FaultKind::StateRot,
+    FaultKind::StateRot,
+    FaultKind::StateRot,
+    FaultKind::ReadError,
+    FaultKind::ReadError,
+    FaultKind::AllReadErrors,
+    FaultKind::Rot,
+    FaultKind::DiskFull,
+    FaultKind::PowerCut,
+    FaultKind::Partition(PartitionShape::Alone),
+];
+
+/// One run in this many with files and the schedule `Random` has only those faults.
+const FILE_FAULTS_ONE_IN: u64 = 4;
 
 impl RunSettings {
     /// Draws if states become wrong. That is mostly in runs whose leaders compare them while other faults go on.
@@ -72,6 +89,21 @@ impl RunSettings {
                 (snapshots.keep_bytes, self.segment_bytes_max) = (0, SEGMENT_BYTES_MIN);
             }
         }
+    }
+
+    /// Limits some runs with files to faults that concern those. The cluster then makes enough progress to have files
+    /// that can be damaged, and that are read.
+    pub(crate) fn limit_to_file_faults(&mut self, seed: u64) {
+        let random = &mut random_stream(seed, "file faults", 0);
+        let is_free = self.schedule == Schedule::Random && self.rare_one_in > 0;
+        if !self.has_files || !is_free || random.below(FILE_FAULTS_ONE_IN) > 0 {
+            return;
+        }
+        let t = self.t;
+        self.faults = FILE_FAULTS.to_vec();
+        (self.fault_every, self.fault_phase) = (pick(random, [t / 4, t]), self.fault_phase + 5 * t);
+        (self.overlap_one_in, self.shared_rot_one_in, self.byzantine) = (0, 0, None);
+        (self.clients, self.think_every) = (4, t / 5);
     }
 
     /// Draws the time that the state machine takes for its work. In most runs it takes none.

@@ -106,6 +106,8 @@ pub(crate) enum Work {
     LogRead(LogRead),
     /// A snapshot job is finished.
     Snapshot,
+    /// Background work on the files of the store is finished.
+    Files,
     /// A spare segment is made, if one is needed.
     Spare,
     /// The free space of the disk is measured.
@@ -132,6 +134,7 @@ impl ScheduledEvent {
                 Work::LogRead(read) => (11, read.request),
                 Work::Spare => (12, *host as u64),
                 Work::Machine => (23, *host as u64),
+                Work::Files => (24, *host as u64),
             },
             Self::Start { host } => (13, *host as u64),
             Self::Think { client } => (14, *client as u64),

@@ -1,0 +1,172 @@
+//! **State files**: a durable checkpoint has all files that it lists, and they contain the map of a store that never used
+//! files. A member finds damage only where there is some, and a client's read fails only then. In the end, no file is left
+//! that no snapshot lists.
+//!
+//! These checkers read copies of the disks, so they use up no fault, and show no damage to a server.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftwright_log::{ListedFile, SnapshotError, SnapshotInfo, SnapshotReader};
+use raftwright_server::replica::{Divergence, Ready, Replica};
+use raftwright_server::storage::snapshots::restore_from_reader;
+use raftwright_store::{Query, Storage, StorageOptions};
+
+use super::{CheckResult, Checkers, disks};
+use crate::disk::{FileContents, STATE_FILE, SimulatedDisk};
+use crate::host::observed_store::StoreLimits;
+use crate::probes::Probe;
+
+/// The files of the members' stores, and the damage that was found in them.
+#[derive(Debug, Default)]
+pub(super) struct StateFileChecker {
+    /// The stores of this run may use files.
+    pub(super) are_used: bool,
+    hosts: BTreeMap<usize, HostFiles>,
+    /// Number of times that a member has stopped serving because of damage.
+    healings: u64,
+}
+
+#[derive(Debug, Default)]
+struct HostFiles {
+    /// Files of its last checkpoint by name, each with the end of its span if it is a segment.
+    listed: BTreeMap<u64, Option<u128>>,
+    /// Last snapshot that it has begun to receive.
+    offered: Option<SnapshotInfo>,
+    /// A read error was injected, which a server cannot tell from damage.
+    has_read_fault: bool,
+    is_healing: bool,
+}
+
+impl StateFileChecker {
+    pub(super) fn member_started(&mut self, host: usize) {
+        self.hosts.entry(host).or_default().is_healing = false;
+    }
+}
+
+impl Checkers {
+    /// Records that a read of a host's disk is going to fail.
+    pub(crate) fn read_may_fail(&mut self, host: usize) {
+        self.state_files.hosts.entry(host).or_default().has_read_fault = true;
+    }
+
+    /// Records the snapshot that a member begins to receive.
+    pub(crate) fn snapshot_offered(&mut self, host: usize, info: SnapshotInfo) {
+        self.state_files.hosts.entry(host).or_default().offered = Some(info);
+    }
+
+    /// Returns the number of times that a member has stopped serving because of a damaged file.
+    pub(crate) const fn healing_count(&self) -> u64 {
+        self.state_files.healings
+    }
+
+    /// Returns `true` if a fault may keep a host from reading a file of its store.
+    pub(super) fn may_be_unreadable(&self, host: usize) -> bool {
+        let has_read_fault = self.state_files.hosts.get(&host).is_some_and(|it| it.has_read_fault);
+        self.state_files.are_used && (has_read_fault || self.damage.has_damaged_state_file(host))
+    }
+
+    /// Checks a client's read that was refused because a file cannot be read.
+    pub(super) fn check_unreadable(&mut self, query: &Query) {
+        self.probe(Probe::ReadUnreadable);
+        if !self.state_files.hosts.keys().any(|host| self.may_be_unreadable(*host)) {
+            self.fail("state files", format!("{query:?} is unreadable, and no file has a fault"));
+        }
+    }
+
+    /// Checks the part of a step that concerns damaged files.
+    pub(crate) fn check_file_damage(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+        let stops = matches!(ready.divergence, Some(Divergence::Damage(_)));
+        let damage = replica.machine().damage();
+        if (stops || damage.is_some()) && !self.may_be_unreadable(host) {
+            let what = damage.unwrap_or_default();
+            self.fail("state files", format!("host {host} finds damage without a fault: {what}"));
+        }
+        self.probe_if(ready.damage.is_some(), Probe::FileDamageFound);
+        let is_healing = &mut self.state_files.hosts.entry(host).or_default().is_healing;
+        if stops {
+            *is_healing = true;
+            self.state_files.healings += 1;
+            self.probe(Probe::HealingBegins);
+        } else if *is_healing && replica.status().diverged_at.is_none() {
+            *is_healing = false;
+            self.probe(if ready.installed.is_some() {
+                Probe::Healed
+            } else {
+                Probe::HealingGivenUp
+            });
+        }
+    }
+
+    /// Checks that the files of the snapshot that a member has just stored were durable before its name.
+    pub(crate) fn check_files_precede_snapshot(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+        let mut late = sim_disk.unsynced_at_snapshot();
+        late.retain(|name| name.ends_with(STATE_FILE));
+        if !late.is_empty()
+            && let Some(name) =
+                listed_files(sim_disk).iter().flatten().find(|name| late.contains(name))
+        {
+            self.fail(
+                "state files",
+                format!("host {host} names a snapshot before {name} is durable"),
+            );
+        }
+    }
+
+    /// Compares a new snapshot with the expected state, if it lists files. Returns `true` if it does.
+    pub(super) fn check_checkpoint(
+        &mut self,
+        host: usize,
+        files: &FileContents,
+        info: SnapshotInfo,
+    ) -> CheckResult<bool> {
+        let snapshots = self.state_files.are_used.then(|| disks::open_snapshots(files)).flatten();
+        let reader = snapshots.and_then(|snapshots| snapshots.open(info.id).ok());
+        let Some(reader) = reader.filter(SnapshotReader::lists_files) else { return Ok(false) };
+        let failed = |error: SnapshotError| format!("host {host} cannot use {}: {error}", info.id);
+
+        // Half of the maps are loaded, and the others are read from their files.
+        let in_memory_bytes = if info.id.index.0.is_multiple_of(2) { 0 } else { u64::MAX };
+        let storage =
+            Storage::new(StorageOptions { in_memory_bytes, ..StorageOptions::for_cache(1 << 20) });
+        let limits = StoreLimits { storage: Some(storage), ..StoreLimits::default() };
+        let (mut machine, observer) = self.snapshots.empty_machine(limits);
+        restore_from_reader(&reader, &mut machine).map_err(failed)?;
+        let checked = self.compare_restored_store(&observer.contents(), info.id);
+        checked.map_err(|what| format!("host {host}: {what}"))?;
+        self.probe_changes_of_list(host, info, &reader.state_files().map_err(failed)?);
+        Ok(true)
+    }
+
+    /// Counts the work that lies between a member's last checkpoint and this one.
+    fn probe_changes_of_list(&mut self, host: usize, info: SnapshotInfo, files: &[ListedFile]) {
+        let listed = files.iter().map(|it| (it.file.name(), it.span.map(|span| span.end)));
+        let now = BTreeMap::from_iter(listed);
+        let own = self.state_files.hosts.entry(host).or_default();
+        let before = std::mem::replace(&mut own.listed, now.clone());
+        if let Some(offered) = own.offered.filter(|offered| offered.id == info.id) {
+            return self.probe_if(offered != info, Probe::SegmentsReused);
+        }
+        self.probe_if(now.values().max() > before.values().max(), Probe::Flushed);
+        let gone = || before.iter().filter(|(name, _)| !now.contains_key(name));
+        self.probe_if(gone().any(|(_, end)| end.is_none()), Probe::Merged);
+        self.probe_if(gone().any(|(_, end)| end.is_some()), Probe::Cleaned);
+    }
+}
+
+/// Returns the names of the files that the newest snapshot on a disk lists; `None` if `NODE` is damaged.
+fn listed_files(sim_disk: &SimulatedDisk) -> Option<BTreeSet<String>> {
+    let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
+    let snapshots = disks::open_snapshots(&files)?;
+    let newest = snapshots.list().ok().and_then(|ids| snapshots.open(*ids.first()?).ok());
+    let listed = newest.and_then(|reader| reader.state_files().ok()).unwrap_or_default();
+    let name_of = |listed: &ListedFile| format!("snap/{:016x}{STATE_FILE}", listed.file.name());
+    Some(listed.iter().map(name_of).collect())
+}
+
+/// Returns the files of the store on a disk that its newest snapshot does not list.
+pub(crate) fn unlisted_files(sim_disk: &SimulatedDisk) -> Vec<String> {
+    let Some(listed) = listed_files(sim_disk) else { return Vec::new() };
+    let files =
+        sim_disk.cached_files(|name| name.starts_with("snap/") && name.contains(STATE_FILE));
+    files.names().filter(|name| !listed.contains(*name)).map(str::to_owned).collect()
+}
