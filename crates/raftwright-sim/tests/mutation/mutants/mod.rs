@@ -14,6 +14,7 @@ mod server;
 mod slowness;
 mod snapshots;
 mod standby;
+mod state_files;
 mod state_machine;
 mod store;
 mod users;
@@ -55,6 +56,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         state_machine::ALL,
         database::ALL,
         store::ALL,
+        state_files::ALL,
         users::ALL,
         verification::ALL,
         standby::ALL,

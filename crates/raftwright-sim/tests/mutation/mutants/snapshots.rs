@@ -43,9 +43,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: RECEIVER,
-            find: "        self.store.rename(&self.temporary, &file_name(info.id))?;
+            find: "        self.store.rename(name, &file_name(self.info.id))?;
         self.store.sync_names()?;",
-            replace: "        self.store.rename(&self.temporary, &file_name(info.id))?;
+            replace: "        self.store.rename(name, &file_name(self.info.id))?;
         if !MUTATED {
             self.store.sync_names()?;
         }",

@@ -17,11 +17,11 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "transactions",
         edits: &[Edit {
             file: "raftwright-store/src/map/transaction.rs",
-            find: "                    self.put(key, Some(value), Some(NO_LEASE));
+            find: "                    self.put(key, value, NO_LEASE)?;
                     Done::Put",
-            replace: "                    self.put(key, Some(value), Some(NO_LEASE));
+            replace: "                    self.put(key, value, NO_LEASE)?;
                     if MUTATED {
-                        self.commit_changes();
+                        self.commit_changes()?;
                     }
                     Done::Put",
         }],
@@ -32,9 +32,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "reads",
         edits: &[Edit {
-            file: READ,
-            find: "history.first_after(revision);",
-            replace: "history.first_after(revision + u64::from(MUTATED));",
+            file: "raftwright-store/src/map/memtable.rs",
+            find: "let since = self.history.first_after(revision);",
+            replace: "let since = self.history.first_after(revision.saturating_add(MUTATED.into()));",
         }],
     },
     Mutant {
@@ -66,8 +66,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watches",
         edits: &[Edit {
             file: READ,
-            find: "for change in self.history.changes_between(keys, after, until) {",
-            replace: "for change in self.history.changes_between(keys, after, until) {
+            find: "let mut change = change?;",
+            replace: "let mut change = change?;
             if MUTATED && change.record.is_deleted() {
                 continue;
             }",
@@ -209,8 +209,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watch is_create",
         edits: &[Edit {
             file: "raftwright-store/src/map/transaction.rs",
-            find: "(old.created, old.version + 1)",
-            replace: "if MUTATED { (revision, 1) } else { (old.created, old.version + 1) }",
+            find: "(created, version + 1)",
+            replace: "if MUTATED { (revision, 1) } else { (created, version + 1) }",
         }],
     },
     Mutant {

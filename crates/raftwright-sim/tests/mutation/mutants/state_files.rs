@@ -1,0 +1,81 @@
+//! Mutants of the store's files: checkpoints, background work, and healing.
+
+use super::{Edit, Mutant};
+
+const FLUSHER: &str = "raftwright-store/src/map/flusher.rs";
+const CARE: &str = "raftwright-server/src/replica/state_files.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "horizon-beyond-the-checkpoint",
+        what: "merges and cleanings drop history that is not compacted at their checkpoint",
+        escaped: "invented for this project",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: FLUSHER,
+            find: "horizon: self.released_through,",
+            replace: "horizon: if MUTATED { self.revision } else { self.released_through },",
+        }],
+    },
+    Mutant {
+        name: "checkpoint-lists-later-files",
+        what: "a checkpoint lists the newest files, although apply has flushed later changes",
+        escaped: "invented for this project",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: FLUSHER,
+            find: "let set = run_all(&self.flushes, place)?;",
+            replace: "let set = run_all(&self.flushes, place)?;
+        let set = if MUTATED { self.flushes.last().map(|last| last.files.newest()) } else { set };",
+        }],
+    },
+    Mutant {
+        name: "checkpoint-before-its-files",
+        what: "a checkpoint gets its name before the names of its files are durable",
+        escaped: "invented for this project",
+        caught_by: "state files",
+        edits: &[Edit {
+            file: "raftwright-log/src/snapshot/writer.rs",
+            find: "store.sync_names()?;
+        state_files.iter().for_each(|listed| listed.file.keep());",
+            replace: "if !MUTATED {
+            store.sync_names()?;
+        }
+        state_files.iter().for_each(|listed| listed.file.keep());",
+        }],
+    },
+    Mutant {
+        name: "replaced-files-stay",
+        what: "files that no checkpoint lists are never removed",
+        escaped: "invented for this project",
+        caught_by: "no file leaks",
+        edits: &[Edit {
+            file: "raftwright-log/src/snapshot/mod.rs",
+            find: "|| name.ends_with(STATE_FILE_SUFFIX)",
+            replace: "|| !MUTATED && name.ends_with(STATE_FILE_SUFFIX)",
+        }],
+    },
+    Mutant {
+        name: "damage-never-heals",
+        what: "a member with a damaged file does not ask for a refill",
+        escaped: "invented for this project",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: CARE,
+            find: "self.ask_for_refill();",
+            replace: "if !MUTATED { self.ask_for_refill(); }",
+        }],
+    },
+    Mutant {
+        name: "outvoted-keeps-its-files",
+        what: "an outvoted member uses its own segments in place of the leader's",
+        escaped: "invented for this project",
+        caught_by: "outvoted stops",
+        edits: &[Edit {
+            file: CARE,
+            find: "pub const fn trusts_own_files(&self) -> bool {",
+            replace: "pub fn trusts_own_files(&self) -> bool {
+        MUTATED ||",
+        }],
+    },
+];
