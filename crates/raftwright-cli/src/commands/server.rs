@@ -134,10 +134,8 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     import.run()?;
     let listeners = listen_for_http(config, source.as_ref(), notices)?;
     let storage = Storage::new(storage_options(&config.options));
-    let store = {
-        let storage = Arc::clone(&storage);
-        move || Store::new(limits).with_storage(&storage)
-    };
+    let shared = Arc::clone(&storage);
+    let store = move || Store::new(limits).with_storage(&shared);
     let serves_commands =
         matches!(peers, PeerTrust::Secret) || !secret::cluster_secret().is_empty();
     let mut builder = builder_in(&dir);
@@ -145,16 +143,11 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
         builder = builder.certificates(Arc::clone(certificates));
     }
     let advertised = client_url(&config.options, &listeners, selection.address());
-    if let Some(url) = &advertised {
-        builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
-        if !serves_commands {
-            route::set_own_url(selection.address(), url);
-        }
+    if let Some(url) = advertised.as_ref().filter(|_| !serves_commands) {
+        route::set_own_url(selection.address(), url);
     }
     let volume_bytes = quota::volume_bytes(&dir);
-    if let Some(bytes) = volume_bytes {
-        builder = builder.member_data(quota::MEMBER_DISK_BYTES, bytes.to_string());
-    }
+    let builder = with_member_data(builder, advertised.as_deref(), volume_bytes);
     let start = || with_default(notices.clone(), || builder.start(store)).map_err(problem);
     let node = force_new_cluster::start_node(config, &dir, notices, start)?;
     set_quota(config, &node, storage, volume_bytes, notices)?;
@@ -174,6 +167,17 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Adds what this server tells the other members about itself.
+fn with_member_data(mut builder: Builder, url: Option<&str>, volume_bytes: Option<u64>) -> Builder {
+    if let Some(url) = url {
+        builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
+    }
+    if let Some(bytes) = volume_bytes {
+        builder = builder.member_data(quota::MEMBER_DISK_BYTES, bytes.to_string());
+    }
+    builder
 }
 
 /// Returns the address of this server, and whether it is one of the initial members.

@@ -77,9 +77,6 @@ impl Member {
         ];
         self.actions
             .extend(jobs.into_iter().flatten().chain(file_jobs.drain(..)).map(Action::Snapshot));
-        if let Some(what) = damage.take() {
-            self.report_damaged_file(&what);
-        }
         if let Some(answer) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
@@ -98,10 +95,8 @@ impl Member {
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
 
-        for (peer, what) in alarms.drain(..) {
-            self.cut_off_peer(now, peer, what);
-        }
-        self.handle_stops(removed.take(), divergence.take(), halt.take());
+        alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));
+        self.handle_stops(removed.take(), damage.take(), divergence.take(), halt.take());
     }
 
     /// Tells the log how far it is committed, if that has changed.
@@ -118,11 +113,15 @@ impl Member {
     fn handle_stops(
         &mut self,
         removed: Option<Index>,
+        damage: Option<String>,
         divergence: Option<Divergence>,
         halt: Option<Halt>,
     ) {
         if let Some(at) = removed {
             self.end_with(End::Removed(at));
+        }
+        if let Some(what) = damage {
+            self.report_damaged_file(&what);
         }
         if let Some(divergence) = divergence {
             self.report_divergence(divergence);
