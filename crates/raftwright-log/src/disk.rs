@@ -63,8 +63,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     }
     /// Writes bytes that are not read soon. Bypasses the page cache if the bytes are aligned in
     /// memory and in the file, because copying them into the cache is most of the work and they
-    /// only take up space there.
-    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    /// only take up space there. With `pauses`, it leaves the disk to the log most of the time.
+    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, _pauses: bool) -> io::Result<()> {
         self.write_at(&[bytes], offset)
     }
     /// Writes zeros to the first `bytes` bytes of the file.
@@ -457,11 +457,15 @@ impl DiskFile for RealFile {
         }
     }
 
-    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, pauses: bool) -> io::Result<()> {
         if let Some(direct) = &self.direct {
             let places = (offset..).step_by(SMALL_STEP_BYTES);
             let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(places);
-            match steps.try_for_each(|(step, offset)| write_and_pause(direct, step, offset)) {
+            let written = match pauses {
+                true => steps.try_for_each(|(step, offset)| write_and_pause(direct, step, offset)),
+                false => direct.write_all_at(bytes, offset),
+            };
+            match written {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => return written,
             }

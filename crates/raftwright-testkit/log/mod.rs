@@ -376,7 +376,7 @@ impl DiskFile for MemFile {
         if died_now { Err(died()) } else { Ok(()) }
     }
 
-    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, _: bool) -> io::Result<()> {
         // A real disk would otherwise copy the bytes into the page cache.
         let places = [bytes.as_ptr().addr(), bytes.len(), usize::try_from(offset).unwrap()];
         assert!(places.iter().all(|place| place.is_multiple_of(4096)), "not aligned: {places:?}");

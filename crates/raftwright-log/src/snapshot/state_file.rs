@@ -40,6 +40,8 @@ pub struct StateFiles {
 pub enum Writing {
     /// At full speed, and through the page cache, because it will be read soon.
     Cached,
+    /// At full speed, and past the page cache.
+    Uncached,
     /// Past the page cache, and with pauses that leave the disk to the log.
     Background,
 }

@@ -69,7 +69,8 @@ impl StreamedFile {
             return Ok(());
         }
         match self.writing {
-            Writing::Background => self.file.write_bypassing_cache(whole, self.offset)?,
+            Writing::Uncached => self.file.write_bypassing_cache(whole, self.offset, false)?,
+            Writing::Background => self.file.write_bypassing_cache(whole, self.offset, true)?,
             Writing::Cached => {
                 self.file.write_at(&[whole], self.offset)?;
                 // One large sync at the end would delay the syncs of the log.

@@ -154,8 +154,8 @@ impl DiskFile for RecordedFile {
         self.record_write(parts, offset, self.file.write_pages(parts, offset))
     }
 
-    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.record_write(&[bytes], offset, self.file.write_bypassing_cache(bytes, offset))
+    fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, pauses: bool) -> io::Result<()> {
+        self.record_write(&[bytes], offset, self.file.write_bypassing_cache(bytes, offset, pauses))
     }
 
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {

@@ -39,28 +39,23 @@ struct RunWriters([TableWriter; 2]);
 
 impl Files {
     /// Adds the next changes, which are in the order of their addresses. Returns the files that end at `point`. After an
-    /// error, nothing was added.
+    /// error, nothing was added. `writing` is for the segments.
     pub(crate) fn flush(
         &self,
         place: &StateFiles,
         changes: &[Change<'_>],
         point: FlushPoint,
+        writing: Writing,
     ) -> io::Result<Arc<FileSet>> {
-        let segments = write_segments(place, &self.storage, changes)?;
+        let (segments, entries) = write_segments(place, &self.storage, changes, writing)?;
 
-        let entry_of = |change: &Change<'_>| IndexEntry {
-            address: change.address,
-            meta: change.record.meta(),
-            size: change.record.size() as u32,
-            checksum: checksum_of(change.record),
-        };
-        let mut sorted: Vec<_> =
-            changes.iter().rev().map(|change| (change.record.key(), change)).collect();
+        let keyed = changes.iter().zip(&entries).map(|(it, entry)| (it.record.key(), it, entry));
+        let mut sorted: Vec<_> = keyed.rev().collect();
         // The sort is stable, so the versions of a key stay in their order: the newest first.
-        sorted.sort_by_key(|(key, _)| *key);
+        sorted.sort_by_key(|(key, ..)| *key);
         let mut runs = RunWriters::new(place, &self.storage);
-        for (key, change) in sorted {
-            runs.push(key, entry_of(change), change.existed, change.had_lease)?;
+        for (key, change, entry) in sorted {
+            runs.push(key, *entry, change.existed, change.had_lease)?;
         }
         let runs = runs.finish()?;
 
@@ -97,17 +92,19 @@ impl Files {
     }
 }
 
+/// Also returns the entry of the index for each change, which is made while the record is in the processor's cache.
 fn write_segments(
     place: &StateFiles,
     storage: &Arc<Storage>,
     changes: &[Change<'_>],
-) -> io::Result<Vec<Segment>> {
+    writing: Writing,
+) -> io::Result<(Vec<Segment>, Vec<IndexEntry>)> {
     let segment_bytes = storage.fitted_options().segment_bytes();
     let mut segments = Vec::new();
+    let mut entries = Vec::with_capacity(changes.len());
     let mut changes = changes.iter().peekable();
     while changes.peek().is_some() {
-        // Recent records are the most likely to be read.
-        let mut writer = TableWriter::new(Kind::Segment, place, Writing::Cached, storage);
+        let mut writer = TableWriter::new(Kind::Segment, place, writing, storage);
         while let Some(change) = changes.next_if(|_| writer.value_bytes() < segment_bytes) {
             let weight = change.history_bytes.into();
             writer.push(Entry {
@@ -115,12 +112,18 @@ fn write_segments(
                 weight,
                 value: change.record.as_bytes(),
             })?;
+            entries.push(IndexEntry {
+                address: change.address,
+                meta: change.record.meta(),
+                size: change.record.size() as u32,
+                checksum: checksum_of(change.record),
+            });
         }
         segments.extend(
             writer.finish()?.map(|table| Segment { end: table.label.highest.next(), table }),
         );
     }
-    Ok(segments)
+    Ok((segments, entries))
 }
 
 impl RunWriters {

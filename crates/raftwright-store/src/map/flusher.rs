@@ -8,7 +8,7 @@ use std::mem;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use raftwright_server::{FileNeeds, FileWork, ListedFile, StateFiles, is_full};
+use raftwright_server::{FileNeeds, FileWork, ListedFile, StateFiles, Writing, is_full};
 
 use crate::command::txn::Keys;
 use crate::files::{Address, Change, FileSet, Files, FlushPoint, Storage};
@@ -60,6 +60,7 @@ struct Flush {
     start: Address,
     point: FlushPoint,
     bytes: u64,
+    writing: Writing,
     running: Mutex<()>,
     /// The files that end at `point`.
     result: OnceLock<Arc<FileSet>>,
@@ -120,7 +121,7 @@ impl Flush {
         let base = self.base.as_ref().map(|(memtable, revision)| base_changes(memtable, *revision));
         let mut changes = base.unwrap_or_default();
         changes.extend(self.history.flushed_changes(self.memtable_start, self.start));
-        let set = self.files.flush(place, &changes, self.point)?;
+        let set = self.files.flush(place, &changes, self.point, self.writing)?;
         Ok(self.result.get_or_init(|| set))
     }
 }
@@ -203,6 +204,9 @@ impl VersionedMap {
         let memory_bytes = self.memory_bytes();
         let Some(flusher) = &mut self.flusher else { return };
         let active = &self.layers.active;
+        let stays_in_memory = self.layers.is_in_memory()
+            && memory_bytes <= flusher.files.storage.options.in_memory_bytes;
+        let seals = !stays_in_memory && (self.layers.is_in_memory() || active.start < self.end);
         let needed_bytes = self.bytes + self.history_bytes;
         let flush = Flush {
             files: Arc::clone(&flusher.files),
@@ -212,15 +216,13 @@ impl VersionedMap {
             start: mem::replace(&mut flusher.queued_end, self.end),
             point: FlushPoint { end: self.end, horizon: self.released_through, needed_bytes },
             bytes: mem::take(&mut flusher.new_bytes),
+            // Recent records are the most likely to be read, unless no read uses the files.
+            writing: if stays_in_memory { Writing::Uncached } else { Writing::Cached },
             running: Mutex::default(),
             result: OnceLock::new(),
         };
         flusher.queued.push(Arc::new(flush));
 
-        let seals = match self.layers.is_in_memory() {
-            true => memory_bytes > flusher.files.storage.options.in_memory_bytes,
-            false => active.start < self.end,
-        };
         if seals {
             let sealed = mem::replace(&mut self.layers.active, Memtable::starting_at(self.end));
             self.layers.sealed.push(Arc::new(sealed));
