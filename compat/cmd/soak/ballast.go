@@ -16,6 +16,7 @@ import (
 // The ballast makes the store larger than its memory.
 const (
 	dataPerMemory   = 4
+	memoryPerCache  = 5
 	ballastBytes    = 10 << 10 // of each value
 	ballastBatch    = 16       // keys in a transaction
 	ballastInterval = 100 * time.Millisecond
@@ -86,10 +87,12 @@ func noise(version uint64, n int) string {
 }
 
 // judgeBounds prints a table, and returns an error for each resource that was ever above its bound.
-// The history has up to ten minutes of overwritten ballast, and the files may take twice their data.
-func judgeBounds(out io.Writer, samples []sample, data int64) (err error) {
-	history := float64(10*time.Minute/ballastInterval) * ballastBatch * ballastBytes
-	bounds := [len(resources)]float64{float64(data) / dataPerMemory / mebibyte, 512, 2 * (float64(data) + history) / mebibyte, 256}
+func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Duration) (err error) {
+	history := float64(historyAge/ballastInterval) * ballastBatch * ballastBytes
+	memory, files := float64(data)/dataPerMemory/mebibyte, 2*(float64(data)+history)/mebibyte
+	// The log has four spare segments and a few in use. Each file of the store is open, and has about
+	// a memtable: an eighth of the cache.
+	bounds := [len(resources)]float64{memory, 10 * 64, files, 100 + files/(memory/memoryPerCache/8)}
 	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
 	for kind, r := range resources {
 		most := 0.0

@@ -68,7 +68,7 @@ func run() error {
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
 		// A server chooses this cache if it has that memory.
-		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/5), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
+		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/memoryPerCache), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
 	}
 	s.results = options.Dir
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
@@ -98,7 +98,7 @@ func (s *soak) check(c *cluster.Cluster) (err error) {
 		return err
 	}
 	if s.data > 0 {
-		return judgeBounds(os.Stdout, s.samples, s.data)
+		return judgeBounds(os.Stdout, s.samples, s.data, 10*s.interval)
 	}
 	if s.duration < judgedMin {
 		fmt.Printf("ok, but the curves are NOT judged: that needs --duration %v or more\n", judgedMin)
