@@ -58,7 +58,7 @@ pub use recover::{Log, RecoveredLog};
 pub use snapshot::{
     InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotPart, SnapshotReader,
     SnapshotReceiver, SnapshotWriter, Snapshots, Span, StateFile, StateFileWriter, StateFiles,
-    StateReader, Writing,
+    StateReader, Writing, scratch_files,
 };
 pub use write::spares::{Options, SpareMaker};
 pub use write::{LogWriter, Write, WriteCounters};

@@ -40,7 +40,7 @@ pub use inspect::InspectedSnapshot;
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
 pub use scrub::Scrub;
-pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing};
+pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_files};
 pub use writer::SnapshotWriter;
 
 /// Directory of the snapshots.

@@ -93,14 +93,14 @@ impl RunningChecksum {
     }
 }
 
-impl StateFiles {
-    /// Returns a place for the files of a state that no server runs yet, such as one that is being imported. The
-    /// files take space on `disk`, but leave nothing there. The first snapshot copies them.
-    #[must_use]
-    pub fn scratch(disk: Arc<dyn Disk>) -> Self {
-        Self { store: Arc::new(SnapshotDirectory::new(disk, 0)), is_scratch: true }
-    }
+/// Returns a place for the files of a state that no server runs yet, such as one that is being imported. The
+/// files take space on `disk`, but leave nothing there. The first snapshot copies them.
+#[must_use]
+pub fn scratch_files(disk: Arc<dyn Disk>) -> StateFiles {
+    StateFiles { store: Arc::new(SnapshotDirectory::new(disk, 0)), is_scratch: true }
+}
 
+impl StateFiles {
     /// Begins a new file.
     ///
     /// # Errors

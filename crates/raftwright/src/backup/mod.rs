@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, has_old_layout, member_dir};
-use raftwright_log::{RealDisk, StateFiles};
+use raftwright_log::{RealDisk, StateFiles, scratch_files};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Halt, Machine, Revisions};
@@ -116,7 +116,7 @@ impl Builder {
     pub fn scratch_files(&self) -> io::Result<StateFiles> {
         let dir = std::path::absolute(&self.dir)?;
         let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);
-        Ok(StateFiles::scratch(Arc::new(RealDisk::open(existing)?)))
+        Ok(scratch_files(Arc::new(RealDisk::open(existing)?)))
     }
 }
 

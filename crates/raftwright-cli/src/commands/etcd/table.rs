@@ -92,7 +92,7 @@ pub const OTHERS: &[Row] = &[
     row(Honoured, "force-new-cluster=false", "makes this member the only one of a new cluster, as raft recover does, unless the former \
         cluster is seen to serve; it acts once, and again only after a start without it"),
     row(Honoured, "election-timeout=1000", "in milliseconds"),
-    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history, all in memory; 0 means 2 GiB, or a third of the memory if that is less"),
+    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history; 0 means 2 GiB"),
     row(Honoured, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
     row(Honoured, "max-request-bytes=1572864", "the maximum size of a write at this member; above 16 MiB, the limit is 16 MiB"),
     row(Honoured, "max-txn-ops=128", "the maximum number of operations in a transaction at this member; above 65,536, the limit is 65,536"),
@@ -105,7 +105,7 @@ pub const OTHERS: &[Row] = &[
     row(Ignored, "strict-reconfig-check=true", "a change of members that would lose the quorum is always refused"),
     row(Ignored, "max-learners", "the number of learners has no limit of its own"),
     row(Ignored, "snapshot-count snapshot-catchup-entries max-snapshots max-wals",
-        "a snapshot contains all data, so the size of the log decides when one is taken, and what is kept"),
+        "the bytes of the changes decide when a checkpoint is taken, and what is kept"),
     warned("wal-dir", "only an import reads etcd's WAL there. The log is part of the data directory, so put --data-dir on the fast disk"),
     row(Ignored, "unsafe-no-fsync=false", "the log is always synced"),
     row(Ignored, "backend-batch-interval backend-batch-limit backend-bbolt-freelist-type memory-mlock=false \
