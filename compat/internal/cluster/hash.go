@@ -31,7 +31,10 @@ type Hash struct {
 // CommonHash returns the hash that all members have at a revision, or at the newest one for 0.
 func (c *Cluster) CommonHash(revision int64) (Hash, error) {
 	var hashes [Size]Hash
-	err := c.WaitFor("all members to have the same revisions", func(ctx context.Context) error {
+	err := c.WaitFor("all members to have the same revisions", func(context.Context) error {
+		// The hashes of a large store take longer than an attempt of WaitFor may.
+		ctx, cancel := context.WithTimeout(context.Background(), Timeout/4)
+		defer cancel()
 		for at, m := range c.Members {
 			response, err := m.Probe().HashKV(ctx, m.URL(), revision)
 			if err != nil {
