@@ -51,10 +51,6 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         let revisions = restorable(&mut machine);
         (reader, machine, revisions)
     };
-    if reader.lists_files() {
-        // Loading the state has only opened them.
-        reader.verify().map_err(snapshot_problem)?;
-    }
     let info = reader.info();
     let holding = ItemCounts::of(|query| machine.query(query));
     let cluster = format!("{:032x}", reader.cluster());
