@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use raftwright_testkit::e2e::etcd::{ask, open};
 use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::{start, wait_until};
-use raftwright_testkit::e2e::{Cluster, Ended, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
 
 use crate::etcd_files::save;
 
@@ -256,6 +256,24 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
     assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
     command(&cluster, "snapshot inspect own.snap").exits(7);
     command(&cluster, "snapshot restore own.snap --data-dir other --listen :1").exits(7);
+}
+
+#[test]
+fn offline_commands_open_more_files_than_the_soft_limit_allows() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    // A segment has at most 256 KiB here.
+    put_all(port, &pairs(0..600, "a", 20_000), 0);
+    at_member(&cluster, 0, "snapshot now").exits(0);
+    cluster.servers[0].kill();
+    let dir = cluster.servers[0].dir().display();
+    for line in [
+        format!("log verify {dir}"),
+        format!("snapshot save {dir} {dir}.snap"),
+        format!("recover {dir} --force-new-cluster --yes"),
+    ] {
+        run(&cluster.test_dir, shell(&format!("ulimit -Sn 32 && $RAFT {line}"))).exits(0);
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::machine::raise_open_files_limit;
 use crate::offline::open::{ItemCounts, with_data_dirs};
 use crate::offline::revisions::{RevisionArgs, describe_revisions};
 use crate::offline::storage::offline_store;
@@ -41,6 +42,7 @@ pub(crate) struct RecoverArgs {
 
 impl RecoverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        raise_open_files_limit();
         let output = &context.output;
         let builder = raftwright::node(&self.dir)
             .commands_version(COMMANDS_VERSION)

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
+use crate::host::machine::raise_open_files_limit;
 use crate::offline::open::{no_snapshot_problem, open_snapshots, snapshot_problem, with_data_dirs};
 use crate::offline::snapshots::{snapshot_object, snapshot_table};
 use crate::output::Printer;
@@ -57,6 +58,7 @@ pub(crate) enum SnapshotCommand {
 
 impl SnapshotCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        raise_open_files_limit();
         let output = &context.output;
         match self {
             Self::Now(client) => take_snapshot(&client.load(context)?, output),

@@ -37,7 +37,7 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<
 }
 
 /// Raises the limit on open files to the maximum that is allowed, because each client connection
-/// needs one.
+/// and each file of the store needs one.
 pub(crate) fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this fails, the old limit stays, and the server reports when it is reached.
