@@ -134,6 +134,8 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     import.run()?;
     let listeners = listen_for_http(config, source.as_ref(), notices)?;
     let storage = Storage::new(storage_options(&config.options));
+    // It must be set before the node starts: a leader with a lower one would compact the history.
+    storage.set_quota(quota::own_quota(config, &dir, notices));
     let shared = Arc::clone(&storage);
     let store = move || Store::new(limits).with_storage(&shared);
     let serves_commands =
@@ -146,11 +148,10 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     if let Some(url) = advertised.as_ref().filter(|_| !serves_commands) {
         route::set_own_url(selection.address(), url);
     }
-    let volume_bytes = quota::volume_bytes(&dir);
-    let builder = with_member_data(builder, advertised.as_deref(), volume_bytes);
+    let builder = with_member_data(builder, advertised.as_deref(), quota::volume_bytes(&dir));
     let start = || with_default(notices.clone(), || builder.start(store)).map_err(problem);
     let node = force_new_cluster::start_node(config, &dir, notices, start)?;
-    set_quota(config, &node, storage, volume_bytes, notices)?;
+    quota::follow_smallest_disk(config, &node, storage)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
     let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
@@ -361,27 +362,6 @@ fn node_builder(
 /// the memory holds it.
 fn default_quota(wanted: Option<u64>) -> u64 {
     wanted.unwrap_or(Limits::default().map_bytes_max).min(available_memory() / STATE_SHARE)
-}
-
-/// Sets the quota that counts once the keys are on disk.
-fn set_quota(
-    config: &ServerConfig,
-    node: &Node<Store>,
-    storage: Arc<Storage>,
-    volume_bytes: Option<u64>,
-    notices: &Notices,
-) -> Result<(), Problem> {
-    let bytes_max = quota::quota_for_open_files(&storage_options(&config.options));
-    match (config.options.quota, config.default_quota, volume_bytes) {
-        (Some(quota), ..) => {
-            quota::warn_of_open_files(quota.min(volume_bytes.unwrap_or(quota)), bytes_max, notices);
-            storage.set_quota(quota);
-        }
-        (None, Some(quota), _) => storage.set_quota(quota.min(bytes_max)),
-        (None, None, Some(bytes)) => quota::follow_smallest_disk(node, storage, bytes, bytes_max)?,
-        (None, None, None) => {}
-    }
-    Ok(())
 }
 
 fn storage_options(options: &ServerOptions) -> StorageOptions {

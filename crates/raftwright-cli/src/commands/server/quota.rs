@@ -1,13 +1,15 @@
-//! The quota of a server without `--quota`, once its keys are on disk.
+//! The quota of a server whose keys are on disk.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use raftwright::budget::state_files_max;
 use raftwright::{Membership, Node, block_on};
-use raftwright_store::{Storage, StorageOptions, Store};
+use raftwright_store::{Storage, Store};
 
+use super::config::ServerConfig;
 use super::notices::Notices;
+use super::storage_options;
 use crate::errors::Problem;
 use crate::host::machine::spawn_thread;
 
@@ -26,7 +28,7 @@ pub(crate) fn volume_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Returns the quota for a volume of this size.
-pub(crate) const fn quota_for_volume(bytes: u64) -> u64 {
+const fn quota_for_volume(bytes: u64) -> u64 {
     bytes / DISK_SHARE
 }
 
@@ -36,37 +38,48 @@ pub(crate) fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
 }
 
 /// Returns the quota up to which this process can keep the store's files open.
-pub(super) fn quota_for_open_files(options: &StorageOptions) -> u64 {
-    options.bytes_in_files(state_files_max() as u64)
+fn quota_for_open_files(config: &ServerConfig) -> u64 {
+    storage_options(&config.options).bytes_in_files(state_files_max() as u64)
 }
 
-/// Warns of a `--quota` whose files may need more descriptors than clients leave.
-pub(super) fn warn_of_open_files(quota: u64, bytes_max: u64, notices: &Notices) {
-    if quota > bytes_max {
+/// Returns the quota of this server, whatever the other members have. Warns of a `--quota` whose files may need more
+/// descriptors than clients leave.
+pub(super) fn own_quota(config: &ServerConfig, dir: &Path, notices: &Notices) -> u64 {
+    let bytes_max = quota_for_open_files(config);
+    let Some(quota) = config.options.quota else {
+        return quota_on_disk(config.default_quota, dir).min(bytes_max);
+    };
+    let reachable = quota.min(volume_bytes(dir).unwrap_or(quota));
+    if reachable > bytes_max {
         notices.note(format!(
             "warning: the store may grow to {} MiB, but the limit of open files is only certain to suffice for {} MiB: \
              beyond, the server may run out of them and stop; raise the limit (ulimit -Hn)",
-            quota >> 20,
+            reachable >> 20,
             bytes_max >> 20
         ));
     }
+    quota
 }
 
-/// Keeps the quota at that of the smallest voter's volume, because each voter must be able to store all keys. It does
-/// not exceed `bytes_max`.
+/// Keeps the default quota at that of the smallest voter's volume, because each voter must be able to store all keys.
 pub(super) fn follow_smallest_disk(
+    config: &ServerConfig,
     node: &Node<Store>,
     storage: Arc<Storage>,
-    own_bytes: u64,
-    bytes_max: u64,
 ) -> Result<(), Problem> {
+    if config.options.quota.or(config.default_quota).is_some() {
+        return Ok(());
+    }
+    let bytes_max = quota_for_open_files(config);
     let mut changes = node.membership();
     spawn_thread("quota", move || {
         while let Some(Membership { members, .. }) = block_on(changes.next()) {
             let voters = members.iter().filter(|member| member.voter);
             let sizes =
                 voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
-            storage.set_quota(quota_for_volume(sizes.min().unwrap_or(own_bytes)).min(bytes_max));
+            if let Some(smallest) = sizes.min() {
+                storage.set_quota(quota_for_volume(smallest).min(bytes_max));
+            }
         }
     })
 }
