@@ -104,7 +104,7 @@ impl Admission for Store {
         };
         let staged = Quota {
             what: status::STAGED,
-            bytes: self.staged.bytes,
+            bytes: self.staged.bytes(),
             bytes_max: self.staged_bytes_max(),
         };
         let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
@@ -145,13 +145,11 @@ impl Store {
             }
             (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
             // The old map stays until an import is complete, so the staged bytes have a quota of their own.
-            (Some(&STANDBY_FORMAT), _) if self.staged.bytes > self.staged_bytes_max() => {
+            (Some(&STANDBY_FORMAT), _) if self.staged.bytes() > self.staged_bytes_max() => {
                 match Command::decode(command) {
                     Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
                         let quota = self.staged_bytes_max();
-                        Err(NotAdmitted::Full(format!(
-                            "it is above the quota of {quota} bytes. A standby imports in memory, and may use half of its memory at most"
-                        )))
+                        Err(NotAdmitted::Full(format!("it is above the quota of {quota} bytes")))
                     }
                     _ => Ok(()),
                 }
@@ -161,7 +159,7 @@ impl Store {
     }
 
     fn staged_bytes_max(&self) -> u64 {
-        self.limits.staged_bytes_max.min(self.limits.map_bytes_max)
+        self.map_quota(0).bytes_max
     }
 
     /// Refuses a command that grows the map while a `NOSPACE` alarm is set. As in etcd, all others are admitted.

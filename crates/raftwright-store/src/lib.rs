@@ -60,10 +60,11 @@ use admission::{adds_data, ends_refusal};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::{is_large_txn, parse_single_put};
+use files::Spool;
 use map::VersionedMap;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
-use standby::{Staged, Standby, Step};
+use standby::{Standby, Step};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, LeaseTtl, Query};
 pub use command::compare::{Compare, Is, Test};
@@ -116,7 +117,7 @@ pub struct Store {
     /// `None` if the store never was a standby.
     standby: Option<Standby>,
     /// Records that a standby has received, but not yet added to the map.
-    staged: Staged,
+    staged: Spool,
     /// Index and cluster time of the last command.
     index: Index,
     time_ms: u64,
@@ -142,8 +143,6 @@ pub struct Limits {
     /// Maximum bytes of text log and map together, if the memory of the process is known. Of a map that uses files, only
     /// the leases and their keys count.
     pub memory_bytes_max: Option<u64>,
-    /// Maximum bytes of a snapshot that a standby imports, if `map_bytes_max` allows more. It is staged in memory.
-    pub staged_bytes_max: u64,
     /// History that is kept.
     pub history: Retention,
     /// The member has a source to follow. As the leader, it makes an empty store a [standby].
@@ -157,7 +156,6 @@ impl Default for Limits {
             map_bytes_max: 4 << 30,
             print_bytes_max: u64::MAX,
             memory_bytes_max: None,
-            staged_bytes_max: u64::MAX,
             history: Retention::DEFAULT,
             has_source: false,
         }
@@ -506,7 +504,12 @@ impl FileStorage for Store {
     }
 
     fn file_needs(&self) -> FileNeeds {
-        self.map.file_needs()
+        let mut needs = self.map.file_needs();
+        if self.map.has_files() {
+            // The staged records stay until their segments and their index are complete.
+            needs.reserved_bytes += self.staged.bytes() / 2 * 3;
+        }
+        needs
     }
 
     fn adds_data(command: &Bytes) -> bool {

@@ -8,7 +8,8 @@
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
 //!
-//! In a checkpoint the rest has format 3, and its map has only numbers and leases: the records are in the files.
+//! In a checkpoint the rest has format 3, and its map has only numbers and leases: the records are in the files. So are
+//! the older ones of the staged pieces.
 
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use raftwright_server::{ListedFile, Part, Snapshot, StateFiles};
 use crate::Store;
 use crate::alarms::Alarms;
 use crate::command::codec::Reader;
-use crate::files::Storage;
+use crate::files::{Spool, Storage};
 use crate::map::{CheckpointFiles, MapView, VersionedMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
-use crate::standby::{Staged, Standby};
+use crate::standby::Standby;
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
@@ -46,7 +47,7 @@ pub(crate) struct StoreSnapshot {
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
     pub(crate) standby: Option<Standby>,
-    pub(crate) staged: Staged,
+    pub(crate) staged: Spool,
 }
 
 impl Snapshot for StoreSnapshot {
@@ -56,7 +57,8 @@ impl Snapshot for StoreSnapshot {
     }
 
     fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
-        self.files.as_ref().map_or(Ok(Vec::new()), |files| files.write(place))
+        let Some(files) = &self.files else { return Ok(Vec::new()) };
+        Ok(files.write(place)?.into_iter().chain(self.staged.list()).collect())
     }
 
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
@@ -97,8 +99,12 @@ impl StoreSnapshot {
             state.encode(&mut standby);
         }
         write_piece(to, &standby)?;
-        to.write_all(&(self.staged.pieces.len() as u64).to_le_bytes())?;
-        self.staged.pieces.iter().try_for_each(|piece| write_piece(to, piece))
+        if format == CHECKPOINT_FORMAT {
+            to.write_all(&(self.staged.recent().len() as u64).to_le_bytes())?;
+            return self.staged.recent().iter().try_for_each(|piece| write_piece(to, piece));
+        }
+        to.write_all(&self.staged.count().to_le_bytes())?;
+        self.staged.visit(|piece| write_piece(to, piece))
     }
 }
 
@@ -124,16 +130,17 @@ pub(crate) fn read_snapshot(
     let from = &mut SnapshotReader::new(input);
 
     let (messages, format) = read_messages(from)?;
+    let has_files = !files.is_empty();
+    let (mut staged, files) = Spool::open(files, storage)?;
     let mut map = match format {
         CHECKPOINT_FORMAT => VersionedMap::read_checkpoint(from, files, storage)?,
-        _ if files.is_empty() => VersionedMap::read(from)?,
-        _ => return Err(damage_error("it has the whole map, and files too")),
+        _ if has_files => return Err(damage_error("it has the whole map, and files too")),
+        _ => VersionedMap::read(from)?,
     };
     map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;
     let fences = Alarms::read(from)?;
     let standby = read_standby(from.piece()?)?;
-    let mut staged = Staged::default();
     for _ in 0..from.u64()? {
         staged.push(Bytes::copy_from_slice(from.piece()?));
     }

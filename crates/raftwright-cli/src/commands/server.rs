@@ -380,8 +380,6 @@ fn store_limits(config: &ServerConfig, notices: &Notices, output: &Printer) -> L
     limits.memory_bytes_max = options.quota.is_none().then_some(room);
     limits.text_bytes_max = options.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = options.quota.unwrap_or_else(|| default_quota(config.default_quota));
-    // While a standby builds its map, a checkpoint may still keep the staged bytes.
-    limits.staged_bytes_max = memory / 2;
     limits.history = options.history.unwrap_or(limits.history);
     if options.quota.is_none() && limits.text_bytes_max > room {
         notices.note(format!(

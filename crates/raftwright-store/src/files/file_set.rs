@@ -64,6 +64,7 @@ impl FileSet {
                 (Kind::Segment, _) => return Err(damage_error("the segments are not in order")),
                 (Kind::Keys, _) => set.runs_mut(Index::Keys).push(Run(table)),
                 (Kind::Leased, _) => set.runs_mut(Index::Leased).push(Run(table)),
+                (Kind::Spool, _) => return Err(damage_error("a spool is no file of the map")),
             }
         }
         if set.segments.last().is_some_and(|last| last.end > point.end) {
@@ -74,18 +75,11 @@ impl FileSet {
 
     /// Returns the list for a checkpoint. `sequence` tells these addresses from those of another map.
     pub(crate) fn list(&self, sequence: u64) -> Vec<ListedFile> {
-        let listed = |table: &Table, span| ListedFile {
-            file: Arc::clone(&table.file),
-            span,
-            label: table.label.encode(),
-        };
         let segments = self.spans().map(|(start, segment)| {
-            listed(
-                &segment.table,
-                Some(Span { sequence, start: start.to_number(), end: segment.end.to_number() }),
-            )
+            let span = Span { sequence, start: start.to_number(), end: segment.end.to_number() };
+            segment.table.listed(Some(span))
         });
-        segments.chain(self.runs.iter().flatten().map(|run| listed(&run.0, None))).collect()
+        segments.chain(self.runs.iter().flatten().map(|run| run.0.listed(None))).collect()
     }
 
     /// Returns each segment with the start of its span.

@@ -5,6 +5,7 @@
 //! - `table/` is the format of all files. `run.rs` and `segment.rs` say what their entries mean.
 //! - [`FileSet`] is a list of files that never changes, with the reads that span them.
 //! - [`Files`] has the newest set. A flush (`flush.rs`) adds files to it; `merge.rs` and `clean.rs` replace some.
+//! - A [`Spool`] keeps what a standby has received and not yet added to the map.
 //! - [`Storage`] has the settings and the cache.
 
 mod background;
@@ -15,6 +16,7 @@ mod merge;
 mod merged_runs;
 mod run;
 mod segment;
+mod spool;
 mod storage;
 mod table;
 
@@ -23,6 +25,7 @@ pub(crate) use file_set::{FileSet, Index};
 pub(crate) use flush::{Change, FlushPoint};
 pub(crate) use merged_runs::MergedRuns;
 pub(crate) use run::{IndexEntry, checksum_of};
+pub(crate) use spool::Spool;
 pub use storage::{ReadMode, Storage, StorageOptions};
 
 /// The position of a change: its revision, and its place among the changes of that revision. It is the same on all

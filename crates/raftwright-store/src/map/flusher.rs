@@ -174,6 +174,11 @@ impl VersionedMap {
         self.flusher.iter().for_each(|flusher| flusher.files.set_place(place.clone()));
     }
 
+    /// Returns `true` if the map uses files. That is the same on all members.
+    pub(crate) const fn has_files(&self) -> bool {
+        self.flusher.is_some()
+    }
+
     /// Returns the place for new files, if the map has one.
     pub(crate) fn place(&self) -> Option<StateFiles> {
         self.flusher.as_ref()?.files.place()
@@ -190,6 +195,11 @@ impl VersionedMap {
         let disk_bytes = files.storage.disk_bytes();
         let usable = disk_bytes.saturating_sub(files.status().reserved_bytes(&files.storage));
         (usable / RECORDS_SHARE).saturating_sub(self.bytes).max(usable / HISTORY_SHARE_MIN)
+    }
+
+    /// Returns the memory of the changes that wait for a flush.
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        self.flusher.as_ref().map_or(0, Flusher::waiting_bytes)
     }
 
     /// Returns the memory of a map that has everything in one memtable.
@@ -262,10 +272,13 @@ impl VersionedMap {
         Ok(())
     }
 
-    /// Does all background work that is due, for a map that no server runs.
+    /// Does all background work that is due and has room on the disk, for a map that no server runs.
     pub(super) fn work_until_idle(&mut self) -> io::Result<()> {
         while let Some(work) = self.file_needs().work {
-            work.step()?;
+            match work.step() {
+                Err(error) if is_full(&error) => break,
+                stepped => stepped?,
+            }
         }
         self.adopt_files();
         Ok(())

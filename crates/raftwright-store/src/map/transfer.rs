@@ -22,6 +22,9 @@ const REVISION_MAX: u64 = 1 << 60;
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;
 
+/// Memory in bytes that an import fills while its disk is full, before it fails.
+const UNFLUSHED_BYTES_MAX: u64 = 256 << 20;
+
 /// Builds a store from leases, and then changes in the order of their revisions. It checks them, so that the store
 /// is one that commands could have made. The cluster time is 0.
 ///
@@ -37,9 +40,30 @@ pub struct MapImport {
     quota: u64,
 }
 
+/// The content of an error that lies in the records themselves, so that all members meet it. Any other error is of one
+/// member's files, and must not change the replicated state.
+#[derive(Debug, derive_more::Display)]
+pub(crate) struct Rejection(String);
+
+impl std::error::Error for Rejection {}
+
+impl Rejection {
+    pub(crate) fn error(kind: ErrorKind, why: impl Into<String>) -> io::Error {
+        io::Error::new(kind, Self(why.into()))
+    }
+
+    /// Moves a rejection into the inner result.
+    pub(crate) fn separate<T>(result: io::Result<T>) -> io::Result<Result<T, String>> {
+        match result {
+            Ok(value) => Ok(Ok(value)),
+            Err(error) => error.downcast().map(|Self(why)| Err(why)),
+        }
+    }
+}
+
 fn key_error(kind: ErrorKind, record: &Record, what: &str) -> io::Error {
     let key = record.key().get(..SHOWN_BYTES).unwrap_or(record.key()).escape_ascii();
-    io::Error::new(kind, format!("the key '{key}' at revision {} {what}", record.mod_revision()))
+    Rejection::error(kind, format!("the key '{key}' at revision {} {what}", record.mod_revision()))
 }
 
 impl MapImport {
@@ -49,7 +73,7 @@ impl MapImport {
     /// The revision is too high.
     pub fn new(compacted: u64, keeps_history: bool, quota: u64) -> io::Result<Self> {
         if compacted > REVISION_MAX {
-            return Err(io::Error::new(ErrorKind::InvalidData, "its revision is too high"));
+            return Err(Rejection::error(ErrorKind::InvalidData, "its revision is too high"));
         }
         let mut store = Store::default();
         let compacted = compacted.max(1);
@@ -62,10 +86,22 @@ impl MapImport {
     /// Lets the map grow beyond memory, into files in this place. Call it before the first change. All changes must then
     /// be in the order of their revisions, also the compacted ones.
     #[must_use]
-    pub fn with_files(mut self, place: StateFiles, storage: &Arc<Storage>) -> Self {
+    pub fn with_files(self, place: StateFiles, storage: &Arc<Storage>) -> Self {
         // All members that import this data give its changes the same addresses, and no other map has sequence 0.
-        let flusher = Flusher::new(storage, FileSet::default(), 0);
-        flusher.files.set_place(place);
+        self.with_sequence(Some(place), storage, 0)
+    }
+
+    /// Like [`Self::with_files`], with this number for the addresses. Without a place, the changes wait in memory.
+    pub(crate) fn with_sequence(
+        mut self,
+        place: Option<StateFiles>,
+        storage: &Arc<Storage>,
+        sequence: u64,
+    ) -> Self {
+        let flusher = Flusher::new(storage, FileSet::default(), sequence);
+        if let Some(place) = place {
+            flusher.files.set_place(place);
+        }
         self.store.map.flusher = Some(flusher);
         self.store.storage = Arc::clone(storage);
         self
@@ -77,7 +113,7 @@ impl MapImport {
     /// The id is 0 or is in use.
     pub fn add_lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) -> io::Result<()> {
         if id == 0 || self.store.map.leases.grant(id, ttl_ms, left_ms).is_err() {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a lease has a wrong id"));
+            return Err(Rejection::error(ErrorKind::InvalidData, "a lease has a wrong id"));
         }
         Ok(())
     }
@@ -102,7 +138,7 @@ impl MapImport {
         let revision = record.mod_revision();
         let last = map.layers.last_change(record.key())?;
         check_change(&record, last.filter(|last| last.version > 0), map.revision, self.compacted)?;
-        let has_files = map.flusher.is_some();
+        let has_files = map.has_files();
         if has_files && revision < map.end.revision {
             return Err(key_error(
                 ErrorKind::InvalidData,
@@ -119,7 +155,7 @@ impl MapImport {
         map.copy_change(record, has_files || revision > self.oldest)?;
         if map.limit_memory()? {
             map.work_until_idle()?;
-        } else if !map.layers.sealed.is_empty() {
+        } else if !map.layers.sealed.is_empty() && map.unflushed_bytes() > UNFLUSHED_BYTES_MAX {
             // The flush has found no room, and nothing else would stop the memory from growing.
             return Err(ErrorKind::StorageFull.into());
         }
@@ -127,7 +163,7 @@ impl MapImport {
         let dropped_bytes = if self.oldest == u64::MAX { map.history_bytes } else { 0 };
         if self.store.map_bytes() - dropped_bytes > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
-            return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
+            return Err(Rejection::error(ErrorKind::QuotaExceeded, what));
         }
         Ok(())
     }
@@ -180,8 +216,8 @@ fn check_change(
 }
 
 impl VersionedMap {
-    /// Adds all changes of the next revision, or none if one of them does not fit. The inner error says why it does not.
-    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<io::Result<()>> {
+    /// Adds all changes of the next revision, or none if one of them causes a [`Rejection`].
+    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
         let mut changed = BTreeMap::new();
         for record in records {
             let before = match changed.insert(record.key(), record.meta()) {
@@ -189,15 +225,10 @@ impl VersionedMap {
                 earlier => earlier,
             };
             let before = before.filter(|old| old.version > 0);
-            if let Err(error) = check_change(record, before, self.revision + 1, 0) {
-                return Ok(Err(error));
-            }
+            check_change(record, before, self.revision + 1, 0)?;
             if record.mod_revision() != self.revision + 1 {
-                return Ok(Err(key_error(
-                    ErrorKind::InvalidData,
-                    record,
-                    "is not of the next revision",
-                )));
+                let what = "is not of the next revision";
+                return Err(key_error(ErrorKind::InvalidData, record, what));
             }
         }
 
@@ -209,7 +240,7 @@ impl VersionedMap {
             // As in an import, the history cannot represent a key that changes twice.
             self.compact(self.revision)?;
         }
-        self.limit_memory().map(|_| Ok(()))
+        self.limit_memory().map(drop)
     }
 
     /// Adds a change that was checked.

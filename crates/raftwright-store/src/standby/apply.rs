@@ -7,43 +7,35 @@ use bytes::Bytes;
 use super::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use crate::command::codec::put_piece;
 use crate::command::split_byte_string;
+use crate::files::Spool;
+use crate::map::Rejection;
 use crate::retention::RevisionTimes;
 use crate::{Answer, LeaseTtl, MapImport, ReadMode, Record, Refusal, Store};
-
-/// Bytes of records that are not published yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Staged {
-    pub(crate) pieces: Vec<Bytes>,
-    pub(crate) bytes: u64,
-}
 
 /// Appends a record to the bytes that steps carry in pieces.
 pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
     put_piece(to, record.as_bytes());
 }
 
-impl Staged {
-    pub(crate) fn push(&mut self, piece: Bytes) {
-        self.bytes += piece.len() as u64;
-        self.pieces.push(piece);
-    }
-
-    /// Calls `visit` for each record, and frees the pieces meanwhile.
-    fn visit(self, mut visit: impl FnMut(Record) -> io::Result<()>) -> io::Result<()> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a record is malformed");
-        let mut buffer = Vec::new();
-        for piece in self.pieces {
-            buffer.extend_from_slice(&piece);
-            let mut rest = &*buffer;
-            while let Some((record, after)) = split_byte_string(rest) {
-                visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
-                rest = after;
-            }
-            // The next piece continues a record that is cut off.
-            buffer.drain(..buffer.len() - rest.len());
+/// Calls `visit` for each staged record.
+fn visit_records(
+    staged: &Spool,
+    mut visit: impl FnMut(Record) -> io::Result<()>,
+) -> io::Result<()> {
+    let malformed = || Rejection::error(io::ErrorKind::InvalidData, "a record is malformed");
+    let mut buffer = Vec::new();
+    staged.visit(|piece| {
+        buffer.extend_from_slice(piece);
+        let mut rest = &*buffer;
+        while let Some((record, after)) = split_byte_string(rest) {
+            visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
+            rest = after;
         }
-        if buffer.is_empty() { Ok(()) } else { Err(malformed()) }
-    }
+        // The next piece continues a record that is cut off.
+        buffer.drain(..buffer.len() - rest.len());
+        Ok(())
+    })?;
+    if buffer.is_empty() { Ok(()) } else { Err(malformed()) }
 }
 
 impl Store {
@@ -121,14 +113,17 @@ impl Store {
                     standby.begin_upload(date_ms);
                 }
                 self.staged = self.take_staged(standby, after, bytes);
+                if let Some(place) = self.map.place() {
+                    self.staged.limit_memory(&place, &self.storage)?;
+                }
             }
             Step::Publish { after, bytes } => {
                 let staged = self.take_staged(standby, after, bytes);
-                self.publish(standby, staged)?;
+                self.publish(standby, &staged)?;
             }
             Step::Import { after, source, compacted, bytes } => {
                 let staged = self.take_staged(standby, after, bytes);
-                self.import(standby, staged, source, compacted)?;
+                self.import(standby, &staged, source, compacted)?;
             }
             Step::Compact(revision) => _ = self.compact(revision)?,
             Step::Leases { ttls_ms, .. } => {
@@ -164,49 +159,41 @@ impl Store {
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
         self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
         standby.phase = Phase::Promoted;
-        self.staged = Staged::default();
+        self.staged = Spool::default();
         standby.reimport = Reimport::No;
     }
 
     /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
-    fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Staged {
+    fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Spool {
         let earlier = mem::take(&mut self.staged);
-        let mut staged = if after == 0 { Staged::default() } else { earlier };
+        let mut staged = if after == 0 { Spool::default() } else { earlier };
         staged.push(bytes);
         standby.piece = standby.piece.wrapping_add(1);
         staged
     }
 
     /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
-    fn publish(&mut self, standby: &mut Standby, staged: Staged) -> io::Result<()> {
-        let copied = self.copy_new_revisions(staged)?;
+    fn publish(&mut self, standby: &mut Standby, staged: &Spool) -> io::Result<()> {
+        let copied = Rejection::separate(self.copy_new_revisions(staged))?;
         standby.record_copied_revision(self.revision());
-        if let Err(error) = copied {
-            standby.diverge(error.to_string());
+        if let Err(why) = copied {
+            standby.diverge(why);
         }
         Ok(())
     }
 
-    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already. The inner error is the
-    /// same on all members; the outer one is of this member's files.
-    fn copy_new_revisions(&mut self, staged: Staged) -> io::Result<io::Result<()>> {
+    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    fn copy_new_revisions(&mut self, staged: &Spool) -> io::Result<()> {
         let known = self.revision();
         let mut records = Vec::new();
-        let decoded = staged.visit(|record| {
+        visit_records(staged, |record| {
             if record.mod_revision() > known {
                 records.push(record);
             }
             Ok(())
-        });
-        if decoded.is_err() {
-            return Ok(decoded);
-        }
-        for revision in records.chunk_by(|one, next| one.mod_revision() == next.mod_revision()) {
-            if let Err(error) = self.map.copy_revision(revision)? {
-                return Ok(Err(error));
-            }
-        }
-        Ok(Ok(()))
+        })?;
+        let mut revisions = records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
+        revisions.try_for_each(|revision| self.map.copy_revision(revision))
     }
 
     /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
@@ -214,7 +201,7 @@ impl Store {
     fn import(
         &mut self,
         standby: &mut Standby,
-        staged: Staged,
+        staged: &Spool,
         source: u64,
         compacted: u64,
     ) -> io::Result<()> {
@@ -222,10 +209,10 @@ impl Store {
         // The permission is for one attempt, even if that fails.
         standby.reimport = Reimport::No;
 
-        let new = match self.read_import(staged, compacted, !replaces) {
+        let new = match Rejection::separate(self.read_import(staged, compacted, !replaces))? {
             Ok(new) => new,
-            Err(error) => {
-                standby.problem = format!("in its snapshot, {error}");
+            Err(why) => {
+                standby.problem = format!("in its snapshot, {why}");
                 return Ok(());
             }
         };
@@ -248,23 +235,23 @@ impl Store {
             // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
             return Ok(());
         }
-        let old = mem::replace(&mut self.map, new.map);
-        if let Some(place) = old.place() {
-            self.map.use_files(place, &self.storage, self.index.0 + 1);
-        }
+        self.map = new.map;
         standby.record_copied_revision(self.revision());
         Ok(())
     }
 
     /// Builds the map of a snapshot.
-    fn read_import(&self, staged: Staged, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
+    fn read_import(&self, staged: &Spool, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
+        if self.map.has_files() {
+            import = import.with_sequence(self.map.place(), &self.storage, self.index.0 + 1);
+        }
         if keeps_leases {
             for (id, lease) in self.map.leases.iter() {
                 import.add_lease(id, lease.ttl_ms, 0)?;
             }
         }
-        staged.visit(|record| import.add_copy(record))?;
+        visit_records(staged, |record| import.add_copy(record))?;
         import.finish()
     }
 

@@ -7,7 +7,6 @@ mod apply;
 mod state;
 mod step;
 
-pub(crate) use apply::Staged;
 pub use apply::stage_record;
 pub use state::{
     DIVERGENCE_ADVICE, OldAddress, Phase, REQUEST_MS, Reimport, Standby, UNKNOWN_TTL_MS,

@@ -274,11 +274,6 @@ fn the_quota_limits_staged_and_published_bytes() {
     assert!(!is_full(&[stage(0), stage(2)], stage(0)), "a new attempt frees them");
     assert!(is_full(&[], Step::Publish { after: 0, bytes: vec![0; 1000].into() }));
     assert!(!is_full(&[stage(0), stage(2)], ABORT));
-
-    let mut store = following(&[stage(0), stage(2)]);
-    store.set_limits(Limits { staged_bytes_max: 1000, ..Limits::default() });
-    let admitted = store.admits(&Command::Standby(stage(3)).encode(), 0);
-    assert!(matches!(admitted, Err(NotAdmitted::Full(_))), "the memory limits them, too");
 }
 
 #[test]

@@ -64,7 +64,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: SNAPSHOT,
             find: "    from.end()?;",
-            replace: "    if MUTATED { staged = Staged::default(); }
+            replace: "    if MUTATED { staged = Spool::default(); }
     from.end()?;",
         }],
     },

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use raftwright_server::StateFile;
+use raftwright_server::{ListedFile, Span, StateFile};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::storage::{CacheKey, Cached};
@@ -36,6 +36,7 @@ pub(super) enum Kind {
     Keys = 2,
     /// A run of the keys that have a lease.
     Leased = 3,
+    Spool = 4,
 }
 
 /// The place and the checksum of a page: `offset u64 | stored bytes u32 | bytes u32 | checksum u64`. The page is
@@ -75,6 +76,12 @@ pub(super) struct Table {
     root: Option<Arc<Page>>,
 }
 
+impl Kind {
+    const fn is_run(self) -> bool {
+        matches!(self, Self::Keys | Self::Leased)
+    }
+}
+
 impl Pointer {
     fn encode(self, to: &mut Vec<u8>) {
         to.put_u64_le(self.offset);
@@ -108,7 +115,7 @@ impl Label {
     pub(super) fn decode(mut from: &[u8]) -> Option<Self> {
         let kind = from.try_get_u8().ok()?;
         let label = Self {
-            kind: [Kind::Segment, Kind::Keys, Kind::Leased]
+            kind: [Kind::Segment, Kind::Keys, Kind::Leased, Kind::Spool]
                 .into_iter()
                 .find(|it| *it as u8 == kind)?,
             height: from.try_get_u8().ok()?,
@@ -132,10 +139,15 @@ impl Table {
         storage: &Arc<Storage>,
     ) -> io::Result<Arc<Self>> {
         let mut table = Self { file, label, storage: Arc::clone(storage), root: None };
-        if label.kind != Kind::Segment {
+        if label.kind.is_run() {
             table.root = Some(Arc::new(table.read_page(label.root)?));
         }
         Ok(Arc::new(table))
+    }
+
+    /// Returns its row in the list of a checkpoint.
+    pub(super) fn listed(&self, span: Option<Span>) -> ListedFile {
+        ListedFile { file: Arc::clone(&self.file), span, label: self.label.encode() }
     }
 
     /// Reports that the table has something that no writer puts there.
@@ -165,7 +177,7 @@ impl Table {
     /// Returns a page from the cache or from the disk. `height` is 0 for a leaf.
     fn page(&self, pointer: Pointer, height: u8, mode: ReadMode) -> io::Result<Arc<Page>> {
         // The records of a segment are cached one by one, because their neighbours have other keys.
-        let is_cached = height > 0 || self.label.kind != Kind::Segment;
+        let is_cached = height > 0 || self.label.kind.is_run();
         let key = CacheKey::Page { file: self.file.name(), offset: pointer.offset };
         if is_cached && let Some(Cached::Page(page)) = self.storage.cached(key) {
             return Ok(page);

@@ -71,7 +71,7 @@ impl TableWriter {
         label.weight = label.weight.wrapping_add(entry.weight);
         label.lowest = label.lowest.min(entry.key.address);
         label.highest = label.highest.max(entry.key.address);
-        if label.kind != Kind::Segment {
+        if label.kind.is_run() {
             self.hashes.push(KeyHash::of(entry.key.bytes));
         }
         self.levels[0].push(entry);
@@ -127,7 +127,7 @@ impl TableWriter {
     }
 
     fn write_page(&mut self, height: usize) -> io::Result<Pointer> {
-        let compresses = self.label.kind != Kind::Segment || self.storage.options.compresses;
+        let compresses = self.label.kind.is_run() || self.storage.options.compresses;
         let page = self.levels[height].finish();
         let mut stored = page;
         if compresses {
