@@ -116,9 +116,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate for clients ends in {{ $value | humanizeDuration }}"
-      - alert: RaftBackupOld
-        expr: raft_backup_age_seconds > 3 * 3600
-        for: 5m
+      - alert: RaftBackupBehind
+        expr: raft_backup_lag_seconds > 30
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the newest backup is {{ $value | humanizeDuration }} old"
+          summary: "{{ $labels.instance }}: a restore would lack the last {{ $value | humanizeDuration }}; see raft why"
+      - alert: RaftBackupFails
+        expr: raft_backup_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: cannot write the backup; see raft why"
+      - alert: RaftBackupNotWritten
+        expr: max(raft_backup_configured) == 1 unless count(raft_backup_lag_seconds)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "nobody writes the backup: there is no leader, or it lacks --backup"

@@ -21,7 +21,7 @@ jobs:
         command: >-
           ${{ fromJSON(github.event_name != 'schedule' && '[".ci/run"]' ||
           '[".ci/run --long", ".ci/search --complete --only short",
-          ".ci/search --complete --only mutants,models,standby,seeds",
+          ".ci/search --complete --only mutants,models,standby,backup,seeds",
           ".ci/search --complete --only fuzz,tests,clusters"]') }}
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.
     container:
@@ -34,8 +34,7 @@ jobs:
           go-version-file: compat/go.mod
           cache-dependency-path: compat/go.sum
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: github.event_name == 'schedule'
-        uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2
       - run: ${{ matrix.command }}
 
   advisories:

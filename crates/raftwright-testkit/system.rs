@@ -30,6 +30,9 @@ const PACKAGES: &[(&str, &str)] = &[
     ("unshare", "util-linux"),
 ];
 
+/// Programs that Debian lacks, with their packages of conda-forge.
+const OF_CONDA: &[(&str, &str)] = &[("weed", "seaweedfs")];
+
 /// Programs of the etcd release that `compat/go.mod` pins. Another version on the machine does not count.
 const OF_ETCD: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
@@ -40,7 +43,8 @@ pub fn etcd_folder() -> PathBuf {
 
 /// Returns the `PATH` for the programs that a test starts.
 pub fn search_path() -> String {
-    format!("{}:{}", etcd_folder().display(), env::var("PATH").unwrap_or_default())
+    let (etcd, tools) = (etcd_folder(), target_dir().join("seaweedfs/bin"));
+    format!("{}:{}:{}", etcd.display(), env::var("PATH").unwrap_or_default(), tools.display())
 }
 
 /// Fails unless these programs or files are installed.
@@ -52,13 +56,15 @@ pub fn require(programs: &[&str]) {
             assert!(is_built, "{program} is missing; build it with compat/build, which needs Go");
             continue;
         }
-        let package = PACKAGES.iter().find(|(name, _)| name == program);
-        let (_, package) = package.unwrap_or_else(|| panic!("{program} is not in PACKAGES"));
+        let in_debian = PACKAGES.iter().map(|(name, it)| (name, format!("apt-get install {it}")));
+        let in_conda = OF_CONDA.iter().map(|(name, it)| (name, format!("micromamba install {it}")));
+        let known = in_debian.chain(in_conda).find(|(name, _)| *name == program);
+        let (_, install) = known.unwrap_or_else(|| panic!("{program} is not in PACKAGES"));
         // An absolute path replaces the folder.
         let is_in = |folder: &str| Path::new(folder).join(program).exists();
         assert!(
             search_path().split(':').any(is_in),
-            "{program} is missing; install it with: apt-get install {package}"
+            "{program} is missing; install it with: {install}"
         );
     }
 }

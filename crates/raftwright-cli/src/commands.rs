@@ -2,6 +2,7 @@
 
 mod accept_loss;
 pub(crate) mod append;
+mod backup;
 pub(crate) mod etcd;
 mod init;
 mod join_token;
@@ -68,6 +69,9 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Take, list, save, export, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// List and verify continuous backups; raft snapshot restore restores them
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Start a new single-member cluster from a surviving member after the majority is permanently
     /// lost
     Recover(recover::RecoverArgs),
@@ -148,6 +152,7 @@ impl<More: MoreCommands> Command<More> {
             Self::Member(args) => args.run(context),
             Self::Transfer(args) => args.run(context),
             Self::Snapshot(args) => args.run(context),
+            Self::Backup(args) => args.run(context),
             Self::Recover(args) => args.run(context),
             Self::TakeOver(args) => args.run(context),
             Self::Reimport(args) => args.run(context),

@@ -1,6 +1,7 @@
 //! Work with data directories and snapshot files, without a server: code that `raft log`, `raft snapshot`
 //! and `raft recover` share.
 
+pub(crate) mod backup;
 pub(crate) mod etcd_file;
 pub(crate) mod open;
 pub(crate) mod revisions;

@@ -9,7 +9,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Cluster", &["server", "init", "member", "transfer", "upgrade"]),
     ("From etcd", &["etcd", "take-over", "reimport", "fence"]),
     ("Diagnosis", &["status", "why", "top", "verify", "result", "log"]),
-    ("Backups", &["snapshot", "recover"]),
+    ("Backups", &["backup", "snapshot", "recover"]),
     ("Access", &["user", "role", "audit", "secret", "join-token", "login"]),
     ("Shell", &["completions", "man"]),
 ];

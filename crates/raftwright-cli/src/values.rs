@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use raftwright_protocol::{Address, Consistency, MemberName, NodeId};
 
 use crate::errors::Problem;
@@ -16,14 +19,28 @@ pub type Addresses = Vec<Address>;
 /// time.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
-/// Parses a duration above zero, as in `5s`, `300ms` or `1m30s`.
+/// Parses a duration above zero, as in `5s`, `300ms`, `1m30s` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let parsed = text.parse::<jiff::SignedDuration>().ok();
+    let days = SpanRelativeTo::days_are_24_hours();
+    let parsed = text.parse::<Span>().and_then(|span| span.to_duration(days)).ok();
     match parsed.and_then(|signed| Duration::try_from(signed).ok()) {
         Some(duration) if duration > DURATION_MAX => Err("must be at most a year".into()),
         Some(duration) if !duration.is_zero() => Ok(duration),
         _ => Err("must be a duration above zero, such as 5s, 300ms or 1m30s".into()),
     }
+}
+
+/// Parses a point in time into milliseconds since 1970: with an offset, in the time zone of this machine, or as an age.
+pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    let local = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::system()).ok();
+    let time = match text.strip_suffix(" ago") {
+        Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),
+        None => text.parse().ok().or_else(|| Some(local()?.timestamp())),
+    };
+    let ms = time.and_then(|time| time.as_millisecond().try_into().ok());
+    ms.ok_or_else(|| {
+        "must be a time such as 2027-01-31T14:05:00Z, '2027-01-31 15:05' or '10m ago'".into()
+    })
 }
 
 /// Parses an interval: seconds, as in `2` or `0.5`, or a duration with a unit.

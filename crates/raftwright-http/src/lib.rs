@@ -7,7 +7,6 @@
 //! for the console only while a page is open.
 
 mod access;
-mod backups;
 mod connection;
 mod endpoint;
 mod filter;

@@ -1,7 +1,6 @@
 //! `/metrics`: what the store, etcd's API and this process add to the [metrics of a node](raftwright::metrics).
 
 use std::fs;
-use std::time::Duration;
 
 use raftwright::budget::Budget;
 use raftwright_etcd::{Counts, StandbyLag, metrics_page};
@@ -30,18 +29,6 @@ pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String 
             map.bytes_max,
         );
     }
-    page.into()
-}
-
-/// Returns the metric of a server with a directory of backups.
-pub(crate) fn render_backup_age(newest: Option<Duration>) -> String {
-    let mut page = metrics_page();
-    let age = newest.map_or_else(|| "+Inf".into(), |age| age.as_secs().to_string());
-    page.gauge(
-        "backup_age_seconds",
-        "Time since the newest backup was written; +Inf if there is none.",
-        age,
-    );
     page.into()
 }
 
@@ -88,10 +75,10 @@ mod tests {
         let mut status = NodeStatus::default();
         status.stats.probes.insert(1, Default::default());
         status.stats.certificate_seconds = Some(1);
+        status.stats.backup.get_or_insert_default().lag_ms = Some(1);
         let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false };
         status.stats.usage = vec![usage("text log"), usage("map")];
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
-            + &render_backup_age(None)
             + &render_counts(Counts {
                 keys: 0,
                 leases: 0,
@@ -105,6 +92,7 @@ mod tests {
         for (file, text, least) in [
             ("monitoring.md", include_str!("../../../docs/operate/monitoring.md"), 20),
             ("troubleshooting.md", include_str!("../../../docs/operate/troubleshooting.md"), 3),
+            ("backups.md", include_str!("../../../docs/operate/backups.md"), 1),
             ("tls.md", include_str!("../../../docs/operate/tls.md"), 2),
             ("packaging/alerts.yml", include_str!("../../../packaging/alerts.yml"), 14),
             ("packaging/dashboard.json", include_str!("../../../packaging/dashboard.json"), 15),
@@ -119,12 +107,6 @@ mod tests {
                 assert!(metrics.lines().any(is), "{file} names {name}");
             }
         }
-    }
-
-    #[test]
-    fn the_age_of_a_missing_backup_is_infinite() {
-        assert!(render_backup_age(None).ends_with("\nraft_backup_age_seconds +Inf\n"));
-        assert!(render_backup_age(Some(Duration::from_secs(7_200))).ends_with(" 7200\n"));
     }
 
     #[test]

@@ -19,7 +19,6 @@ use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
 use crate::access::SESSION_PATH;
-use crate::backups::BackupDir;
 use crate::filter::RequestFilter;
 use crate::listen::Content;
 use crate::page::ClusterMonitor;
@@ -37,7 +36,6 @@ pub(crate) fn is_health_path(path: &str) -> bool {
 
 /// State shared by all HTTP requests.
 pub(crate) struct App {
-    backups: Option<BackupDir>,
     watch: Arc<ClusterMonitor>,
     /// etcd's API, if this process runs a server.
     pub(crate) etcd: Option<Arc<Etcd>>,
@@ -53,7 +51,6 @@ impl App {
         budget: Arc<Budget>,
     ) -> io::Result<Self> {
         Ok(Self {
-            backups: source.backup_dir.clone().map(BackupDir::new),
             watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
             etcd,
             filter: source.filter.clone(),
@@ -106,9 +103,6 @@ async fn get_metrics(
             page.extend(metrics::resident_memory().map(metrics::render_memory));
             page += &etcd.call_counts.render();
             page.extend(etcd.counts().await.map(metrics::render_counts));
-            if let Some(backups) = &app.backups {
-                page += &metrics::render_backup_age(backups.newest_age().await);
-            }
             ([(header::CONTENT_TYPE, raftwright::metrics::CONTENT_TYPE)], page).into_response()
         }
         Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &what),

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::num::NonZero;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,8 +25,6 @@ pub struct HttpSource<'a> {
     pub own: Option<OwnServer<'a>>,
     /// Addresses of members that are known at the start.
     pub known: &'a [Address],
-    /// Directory of the backups whose age is a metric.
-    pub backup_dir: Option<PathBuf>,
     /// Settings for clients that use TLS.
     pub tls: Option<Tls>,
     /// Number of threads for the connections of clients; by default one for every two cores, up to eight.
@@ -61,7 +58,6 @@ impl Default for HttpSource<'_> {
         Self {
             own: None,
             known: &[],
-            backup_dir: None,
             tls: None,
             threads: None,
             api: ApiOptions::default(),

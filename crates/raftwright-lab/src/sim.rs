@@ -43,6 +43,7 @@ impl SimArgs {
         let plan = Plan {
             seed: args.seed.unwrap_or_default(),
             standby: args.standby,
+            backup: args.backup,
             schedule: args.schedule,
             members: args.members.map(usize::from),
             storage: args.storage,

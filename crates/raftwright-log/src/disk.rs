@@ -54,6 +54,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Tells the system that these bytes will be read soon.
     fn prefetch(&self, _offset: u64, _bytes: u64) {}
+    /// Tells the system that no byte of the file is needed any more, although it stays open.
+    fn discard(&self) {}
     /// Writes several byte slices to the file, one after another, starting at `offset`.
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()>;
     /// Like `write_at`, for whole pages of a log: they are rarely read soon, so they need not stay
@@ -404,6 +406,11 @@ impl Disk for RealDisk {
 }
 
 impl DiskFile for RealFile {
+    fn discard(&self) {
+        // Best effort: the space also comes back when the file is closed.
+        drop(self.file.set_len(0));
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {

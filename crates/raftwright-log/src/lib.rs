@@ -56,9 +56,9 @@ pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use snapshot::{
-    InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotPart, SnapshotReader,
-    SnapshotReceiver, SnapshotWriter, Snapshots, Span, StateFile, StateFileWriter, StateFiles,
-    StateReader, Writing, scratch_files,
+    ChosenFile, InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotPart,
+    SnapshotReader, SnapshotReceiver, SnapshotWriter, Snapshots, Span, StateFile, StateFileWriter,
+    StateFiles, StateReader, Writing, choose_files, scratch_files,
 };
 pub use write::spares::{Options, SpareMaker};
 pub use write::{LogWriter, Write, WriteCounters};

@@ -6,7 +6,7 @@
 //!
 //! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
 //! ends a session (followed by the session, u64), 3 withdraws a request (followed by session and
-//! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). All numbers are little-endian.
+//! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). The nonce for the backup is one u64. All numbers are little-endian.
 //!
 //! A verification is JSON, like all reports. So is the [data of members](crate::member_data).
 
@@ -95,6 +95,8 @@ pub enum Payload {
     Verification(Box<Verification>),
     /// Replaces the recorded data of these members.
     MemberData(DataByMember),
+    /// Gives the backup of the cluster another id.
+    BackupNonce(u64),
 }
 
 impl Payload {
@@ -133,9 +135,26 @@ impl Payload {
             Kind::MEMBER_DATA => decode_member_data(payload)
                 .map(Self::MemberData)
                 .ok_or_else(|| "data of members of unknown form".into()),
+            Kind::BACKUP_NONCE => <[u8; 8]>::try_from(&payload[..])
+                .map(|bytes| Self::BackupNonce(u64::from_le_bytes(bytes)))
+                .map_err(|_| "a nonce for the backup of unknown form".into()),
             Kind(other) => Err(format!("an entry of kind {other}")),
         }
     }
+}
+
+/// Returns the time of an entry, if it has one. Only such an entry can change the state machine or the users.
+#[must_use]
+pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
+    let [cluster_ms, date_ms] = match kind {
+        Kind::TIME => take_numbers(&mut payload)?,
+        Kind::COMMAND | Kind::USER_COMMAND | Kind::ADMIN => {
+            let [_, _, _, cluster_ms, date_ms] = take_numbers(&mut payload)?;
+            [cluster_ms, date_ms]
+        }
+        _ => return None,
+    };
+    Some(EntryTime { cluster_ms, date_ms })
 }
 
 /// Decodes a command for the state machine, or one for the users and roles. Both have the same header.

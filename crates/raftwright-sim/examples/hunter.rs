@@ -31,7 +31,8 @@ fn main() {
         let runs = seed + 1;
         began.send(seed).expect("the watcher thread never ends");
         let standby = checker.starts_with("standby");
-        let plan = Plan { standby, network: Some(Reach::Local), ..Plan::of_seed(seed) };
+        let backup = checker.starts_with("backup");
+        let plan = Plan { standby, backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
         let Err(failure) = raftwright_sim::run(&plan, false) else { continue };
         let found = failure.violation;
         if checker == "any" || checker == found.checker {

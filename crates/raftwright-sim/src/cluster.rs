@@ -285,6 +285,7 @@ impl Cluster {
             Work::Spare => process.make_spare_segment(world),
             // All such work ended when the faults did.
             Work::Machine => process.complete_machine_job(world),
+            Work::Backup => process.run_uploader(world),
             Work::FreeSpace => process.report_free_space(world),
         }
         self.hosts[host].handle_process_end(world);

@@ -34,6 +34,7 @@ macro_rules! named_enum {
     };
 }
 
+mod backup;
 mod checkers;
 mod client;
 mod cluster;

@@ -12,6 +12,8 @@ pub struct Plan {
     pub seed: u64,
     /// `true` simulates a standby and its source instead of a cluster.
     pub standby: bool,
+    /// `true` lets the cluster write a continuous backup.
+    pub backup: bool,
     /// Fault schedule; drawn from the seed if `None`.
     pub schedule: Option<Schedule>,
     /// Number of servers that create the cluster; drawn from the seed if `None`.
@@ -69,6 +71,9 @@ impl Plan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--seed {}{}", self.seed, if self.standby { " --standby" } else { "" })?;
+        if self.backup {
+            f.write_str(" --backup")?;
+        }
         if let Some(schedule) = self.schedule {
             write!(f, " --schedule {schedule}")?;
         }

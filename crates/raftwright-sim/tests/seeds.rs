@@ -28,6 +28,9 @@ const RUNS: u64 = 150;
 /// Number of runs of a standby that reach all its steps and faults.
 const STANDBY_RUNS: u64 = 200;
 
+/// Number of runs with a backup that reach all its faults.
+const BACKUP_RUNS: u64 = 30;
+
 /// Set in the child process of the test `a_run_depends_only_on_its_plan`.
 const CHILD: &str = "RAFT_SIM_CHILD";
 
@@ -127,6 +130,19 @@ fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
     assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
 }
 
+#[test]
+fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
+    let plan = |seed| Plan { backup: true, ..Plan::of_seed(seed) };
+    let reports = Vec::from_iter((0..BACKUP_RUNS).map(|seed| run_plan(&plan(seed), false)));
+    let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
+    let wanted = "gap in the backup,objects of the backup expire,restore with a hash,restore offers the last good point,\
+        object harmed,target call late,target call lost,target call unanswered,target down,target slow,uploader's view stalls";
+    let names = BTreeSet::from_iter(names.copied());
+    let missed = Vec::from_iter(wanted.split(',').filter(|name| !names.contains(name)));
+    assert!(missed.is_empty(), "no run reached {missed:?}");
+    assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
+}
+
 /// Parses the options of `raft sim`, exactly as a plan prints them.
 fn parse_plan(text: &str) -> Plan {
     let words: Vec<&str> = text.split_whitespace().collect();
@@ -135,6 +151,7 @@ fn parse_plan(text: &str) -> Plan {
     let plan = Plan {
         seed: number("--seed").expect(text),
         standby: words.contains(&"--standby"),
+        backup: words.contains(&"--backup"),
         schedule: Schedule::ALL.into_iter().find(|it| value("--schedule") == Some(it.name())),
         members: number("--members").map(|members| members as usize),
         storage: Storage::ALL.into_iter().find(|it| value("--storage") == Some(it.name())),

@@ -463,6 +463,10 @@ impl StateMachine for Store {
         Ok(())
     }
 
+    fn revision(&self) -> u64 {
+        self.map.revision
+    }
+
     /// A restored standby remains one, with the revisions of its source. But it no longer knows if that is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
         self.fences = Alarms::default();

@@ -3,6 +3,7 @@
 
 mod agreement;
 pub mod as_etcd;
+pub mod backup;
 mod ca;
 mod client;
 mod cluster;

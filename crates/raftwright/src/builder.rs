@@ -63,6 +63,8 @@ pub struct Builder {
     budget: Option<Arc<Budget>>,
     pub(crate) commands_version: u32,
     pub(crate) revisions: Revisions,
+    #[cfg(feature = "backup")]
+    pub(crate) backup: Option<crate::backup::BackupTarget>,
 }
 
 impl std::fmt::Debug for Builder {
@@ -92,6 +94,8 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         budget: None,
         commands_version: 0,
         revisions: Revisions::Bump,
+        #[cfg(feature = "backup")]
+        backup: None,
     }
 }
 
@@ -341,6 +345,8 @@ impl Builder {
         let mut context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         context.flat_dir = layout::has_old_layout(&self.dir).then(|| self.dir.clone());
+        #[cfg(feature = "backup")]
+        context.set_backup(self.backup);
         let events = context.outside_sender.clone();
         let checks = Checks::new(context.handshakes.runtime().clone());
 

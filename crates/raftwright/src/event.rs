@@ -62,6 +62,9 @@ pub(crate) enum ReactorEvent {
     Reported { origin: Origin, reply: Box<Reply> },
     /// Result of a snapshot job.
     Snapshot(SnapshotDone),
+    /// The uploader of the continuous backup has other needs.
+    #[cfg(feature = "backup")]
+    BackupNeeds(raftwright_server::replica::BackupNeeds),
     /// Request of the program that embeds this node.
     NodeRequest(NodeRequest),
     /// A connection has to end, because the node is cut off or a secret was withdrawn.

@@ -55,6 +55,7 @@
 //! - `tls`, on by default: encryption, and with it secrets, join tokens and certificates. It needs a C compiler.
 //!   Without it, a node works on loopback or with [`Builder::insecure`]. It refuses to start with a secret, a join
 //!   token, or a data directory that was created with `tls`. A directory that was created without `tls` works with both.
+//! - `backup`: the continuous [backup] to a directory or to S3, and the restore from it.
 //! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
 //! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
 
@@ -152,6 +153,7 @@ pub mod report {
         AppendResult, Asked, ChangeView, PastRefusal, PeerView, ReadRefused, RefusedItem,
         RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,
     };
+    pub use raftwright_protocol::report::backup::BackupStatus;
     pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
     pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
     pub use raftwright_protocol::{

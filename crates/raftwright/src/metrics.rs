@@ -95,6 +95,25 @@ fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     );
 }
 
+fn add_backup_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let backup = status.stats.backup.as_ref();
+    let help = "Whether this server has a target for the continuous backup: 1 or 0.";
+    page.gauge("backup_configured", help, u8::from(backup.is_some()));
+    let Some(backup) = backup else { return };
+    if let Some(lag_ms) = backup.lag_ms {
+        let help = "A restore would have all changes that are older. Only the leader reports it.";
+        page.gauge("backup_lag_seconds", help, micros_to_seconds(lag_ms * 1000));
+    }
+    let help = "Whether the last attempt to write the backup has failed: 1 or 0.";
+    page.gauge("backup_failing", help, u8::from(!backup.error.is_empty()));
+    let help = "Times that entries left the log before they were uploaded.";
+    page.counter("backup_gaps_total", help, backup.gaps);
+    let help = "Bytes that were uploaded to the backup, after compression.";
+    page.counter("backup_uploaded_bytes_total", help, backup.uploaded_bytes);
+    let help = "Uploads, downloads, listings and removals at the target of the backup.";
+    page.counter("backup_calls_total", help, backup.calls);
+}
+
 fn add_budget_metrics(budget: &Budget, page: &mut MetricsPage) {
     let (clients, unauthenticated) = budget.connection_counts();
     page.gauge("client_memory_bytes", "Memory that clients hold.", budget.bytes());
@@ -231,6 +250,7 @@ impl MetricsPage {
         add_load_metrics(status, &mut self);
         add_peer_metrics(status, &mut self);
         add_server_metrics(status, &mut self);
+        add_backup_metrics(status, &mut self);
         add_budget_metrics(budget, &mut self);
         self
     }

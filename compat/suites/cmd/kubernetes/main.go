@@ -30,14 +30,14 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("kubernetes", flag.ExitOnError)
-	only := flags.String("only", "", "the check to run: grow, move or take-over")
+	only := flags.String("only", "", "the check to run: grow, move, take-over or undo")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
 	}
 	checks := []check{{"grow", growSteps}, {"move", moveSteps}}
 	if !options.IsEtcd {
-		checks = append(checks, check{"take-over", takeOverSteps})
+		checks = append(checks, check{"take-over", takeOverSteps}, check{"undo", undoSteps})
 	}
 	checks = slices.DeleteFunc(checks, func(c check) bool { return *only != "" && *only != c.name })
 	if len(checks) == 0 {
@@ -144,7 +144,9 @@ func moveSteps(c *controlPlane) []step {
 		{"a pod is deleted, and etcdctl saves a snapshot", func() error { return c.saveWithoutOnePod(snapshot) }},
 		// The controllers then know of revisions and of a pod that the restored store never had.
 		{"the controllers replace it with a pod that is not in the snapshot", func() error { return c.waitForPods(c.pods) }},
-		{"the snapshot is restored, and the API server shows its pods", func() error { return c.restore(snapshot) }},
+		{"the snapshot is restored, and the API server shows its pods", func() error {
+			return c.restore(func() error { return c.waitForPods(c.pods - 1) }, snapshot)
+		}},
 		{"the controllers, which were never restarted, replace the lost pod", func() error { return c.waitForPods(c.pods) }},
 		{"they create and schedule another pod", c.addPod},
 		{"they give a new namespace its service account", c.addNamespace},
@@ -166,7 +168,8 @@ func (c *controlPlane) saveWithoutOnePod(snapshot string) error {
 	return c.nodes[0].run(c.etcdctl("snapshot", "save", snapshot)...)
 }
 
-func (c *controlPlane) restore(snapshot string) error {
+// restore replaces the data of the first member. The controllers go on once the API server passes the check.
+func (c *controlPlane) restore(check func() error, source string, options ...string) error {
 	first := c.nodes[0]
 	// Behind a load balancer, they would not reach an API server that is not ready. Its refusals would
 	// make them list everything again, and so hide a revision that went back.
@@ -180,13 +183,13 @@ func (c *controlPlane) restore(snapshot string) error {
 		return err
 	}
 	peer := "https://" + first.IP + ":2380"
-	restore := []string{c.Program, "snapshot", "restore", snapshot, "--data-dir", data, "--listen", strings.TrimPrefix(peer, "https://")}
+	restore := []string{c.Program, "snapshot", "restore", source, "--data-dir", data, "--listen", strings.TrimPrefix(peer, "https://")}
 	if c.IsEtcd {
-		restore = []string{c.reference("etcdutl"), "snapshot", "restore", snapshot, "--data-dir", data, "--name", first.Name,
+		restore = []string{c.reference("etcdutl"), "snapshot", "restore", source, "--data-dir", data, "--name", first.Name,
 			"--initial-cluster", first.Name + "=" + peer, "--initial-advertise-peer-urls", peer,
 			"--bump-revision", "1000000000", "--mark-compacted"}
 	}
-	if err := first.run(restore...); err != nil {
+	if err := first.run(append(restore, options...)...); err != nil {
 		return err
 	}
 	if err := c.startMember(first, c.Program); err != nil {
@@ -195,5 +198,5 @@ func (c *controlPlane) restore(snapshot string) error {
 	if err := c.startAPIServer(); err != nil {
 		return err
 	}
-	return c.waitForPods(c.pods - 1)
+	return check()
 }

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 
 mod advice;
+mod backup;
 mod bench;
 mod budget;
 mod changes;

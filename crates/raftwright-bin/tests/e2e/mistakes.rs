@@ -67,14 +67,15 @@ fn variables_that_a_server_ignores_are_named() {
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     let mut command = server.command();
     command.envs([("RAFT_HTPP", ":2379"), ("RAFT_COLOUR", "red"), ("ETCD_NAME", "a")]);
-    // These are read by the server, by clients, and by the script for backups.
-    command.envs([("RAFT_NAME", "a"), ("RAFT_SECRET", "")]);
-    command.envs([("RAFT_ENDPOINTS", ":1"), ("RAFT_BACKUPS_KEPT", "2")]);
+    command.env("RAFT_BACKUP_DIR", "/mnt");
+    // These are read by the server, and by clients.
+    command.envs([("RAFT_NAME", "a"), ("RAFT_SECRET", ""), ("RAFT_ENDPOINTS", ":1")]);
     let process = server.start_as(command, &test_dir);
     process.wait_err("this server leads");
     let lines = process.seen().err;
     let warnings = [
         "ETCD_NAME is ignored: to use etcd's variables and flags, run raft etcd",
+        "RAFT_BACKUP_DIR is ignored: the hourly backup is gone; set RAFT_BACKUP",
         "RAFT_COLOUR is ignored: raft server -h lists the variables",
         "RAFT_HTPP is ignored: did you mean RAFT_HTTP?",
     ];

@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::time::Instant;
 
+use raftwright::backup::{BackupTarget, Until};
 use raftwright::{Address, Codec, Entry, Snapshot, StateMachine, block_on};
 use raftwright_store::{COMMANDS_VERSION, MapImport};
 use serde_json::Value;
@@ -43,6 +44,37 @@ fn run_until(test_dir: &TestDir, line: &str, is_awaited: impl Fn(&Ended) -> bool
         }
         assert!(Instant::now() < deadline, "{ended:?}");
     }
+}
+
+#[test]
+fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
+    let (test_dir, ports) = (TestDir::new(), free_ports::<3>());
+    let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
+    let target =
+        BackupTarget::new(test_dir.join("target").to_str().expect("text")).expect("a target");
+    let start = |member: usize, number: u64, target: Option<&BackupTarget>| {
+        let builder = raftwright::node(test_dir.join(member.to_string()));
+        let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
+        let builder = target.cloned().into_iter().fold(builder, raftwright::Builder::backup);
+        builder.leader_priority(member as u32).start(move || Number(number)).expect("a node")
+    };
+    let restored = || {
+        let backup = target.backups().ok()?.pop()?;
+        let builder = raftwright::node(test_dir.join("new")).listen(addresses[0].clone());
+        let restored = builder.restore_backup(&backup, Until::Newest, "", || Number(0), &|_| {});
+        restored.ok()?.0.edit(|state: &mut Number| state.0)
+    };
+    let [_first, second, _wrong] =
+        [start(0, 7, None), start(1, 7, None), start(2, 8, Some(&target))];
+    wait_until("the backup has the wrong state", || restored() == Some(8));
+
+    block_on(second.shutdown()).expect("stopped");
+    let _second = start(1, 7, Some(&target));
+    let verify = format!("verify --endpoints {}", addresses[0]);
+    run_until(&test_dir, &verify, |it| {
+        it.err.contains("stopped serving") || it.err.contains("has diverged")
+    });
+    wait_until("the backup has the right state", || restored() == Some(7));
 }
 
 #[test]

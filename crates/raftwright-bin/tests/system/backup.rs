@@ -1,74 +1,156 @@
-//! Tests of the hourly backup: the script that `raft-backup.timer` runs, and what it writes.
+//! Tests of the continuous backup to S3, with SeaweedFS as its server.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-use raftwright_testkit::e2e::health::get;
-use raftwright_testkit::e2e::{Cluster, append, clean, free_ports, raft, run};
+use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::{
+    Cluster, Load, Process, Signal, TestDir, append, clean, free_ports, messages_at_the_end, raft,
+    require, run,
+};
 
-/// The backups in the folder, the oldest first.
-fn list(folder: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(folder).expect("a folder").flatten();
-    let mut files: Vec<PathBuf> = files.map(|file| file.path()).collect();
-    files.sort();
-    files
+const TARGET: &str = "s3://backups/cluster";
+const LOGIN: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "raft"), ("AWS_SECRET_ACCESS_KEY", "beer")];
+
+/// The age of the oldest acknowledged write that a backup may lack.
+const LOSS_MAX: Duration = Duration::from_secs(5);
+
+/// A server of S3 with one bucket.
+struct S3 {
+    process: Process,
+    ports: [u16; 8],
 }
 
-/// The age of the newest backup in the metrics.
-fn age(http: u16) -> f64 {
-    let (_, metrics) = get(http, "/metrics");
-    let line = metrics.lines().find_map(|line| line.strip_prefix("raft_backup_age_seconds "));
-    line.and_then(|age| age.parse().ok()).unwrap_or_else(|| panic!("no age: {metrics}"))
+impl S3 {
+    fn start(test_dir: &TestDir) -> Self {
+        require(&["curl", "weed"]);
+        let (dir, ports) = (test_dir.join("s3"), free_ports());
+        fs::create_dir(&dir).expect("a new folder");
+        let mut weed = clean("weed");
+        weed.args(["server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.port.iceberg=0"]);
+        weed.args(["-master.peers=none", "-master.telemetry=false", "-volume.max=100"]);
+        for (part, ports) in ["s3", "master", "volume", "filer"].iter().zip(ports.chunks(2)) {
+            weed.arg(format!("-{part}.port={}", ports[0]));
+            weed.arg(format!("-{part}.port.grpc={}", ports[1]));
+        }
+        weed.arg("-dir").arg(dir).envs(LOGIN);
+        let process = Process::spawn(weed, "weed", &test_dir.record("weed"));
+
+        wait_until("S3 has the bucket", || {
+            let mut curl = clean("curl");
+            curl.args(["--fail", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer"]);
+            curl.args(["-X", "PUT", &format!("http://127.0.0.1:{}/backups", ports[0])]);
+            curl.output().expect("it starts").status.success()
+        });
+        Self { process, ports }
+    }
+
+    /// Gives a command the endpoint and the login.
+    fn connect(&self, mut command: Command) -> Command {
+        command.envs(LOGIN).env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.ports[0]));
+        command
+    }
+
+    /// Starts a member with its backup here.
+    fn start_member(&self, cluster: &mut Cluster, at: usize, variables: &[(&str, &str)]) {
+        let mut command = self.connect(cluster.servers[at].command());
+        command.env("RAFT_BACKUP", TARGET).envs(variables.iter().copied());
+        cluster.servers[at].start_as(command, &cluster.test_dir);
+    }
+
+    /// Replaces a cluster that does not run by a restored one at other addresses, and returns its messages.
+    fn restore(self, old: Cluster) -> Vec<String> {
+        let mut cluster = Cluster::in_dir(old.test_dir, old.servers.len());
+        for server in &cluster.servers {
+            let mut restore = raft(["snapshot", "restore", TARGET, "--token", "monday"]);
+            restore.args(["--listen", &server.address(), "--cluster", &cluster.list]);
+            restore.arg("--data-dir").arg(server.dir());
+            run(&cluster.test_dir, self.connect(restore)).exits(0);
+        }
+        drop(self);
+        cluster.start_all();
+        cluster.leader();
+        messages_at_the_end(&cluster).into_iter().take_while(|it| it != "so-far").collect()
+    }
+}
+
+impl Drop for S3 {
+    /// SeaweedFS puts a socket for each of its ports there, whatever `TMPDIR` says.
+    fn drop(&mut self) {
+        for file in fs::read_dir("/tmp").into_iter().flatten().flatten() {
+            let name = file.file_name().to_string_lossy().into_owned();
+            let is_own = self.ports.iter().any(|port| name.ends_with(&format!("-{port}.sock")));
+            if is_own && name.starts_with("seaweedfs-") {
+                fs::remove_file(file.path()).ok();
+            }
+        }
+    }
 }
 
 #[test]
-fn the_newest_backup_becomes_a_cluster_of_three() {
+fn the_loss_of_all_members_costs_only_the_last_seconds() {
     let mut cluster = Cluster::new(3);
-    let [http] = free_ports();
-    let folder = cluster.test_dir.join("backups");
-    fs::create_dir(&folder).expect("a new folder");
-    let folder_name = folder.to_str().expect("text");
-    let arguments = ["--http", &format!(":{http}"), "--backup-dir", folder_name];
-    cluster.servers[0].add_arguments(&arguments);
-    cluster.start_all();
-    append(&cluster.test_dir, "I like beer.", cluster.port(0));
-    assert_eq!(age(http), f64::INFINITY);
+    let s3 = S3::start(&cluster.test_dir);
+    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &[]));
+    let leader = cluster.port(cluster.leader());
+    wait_for_index(&cluster, append(&cluster.test_dir, "first", leader).index());
 
-    let yesterday = SystemTime::now() - Duration::from_secs(86_400);
-    for hour in 10..60 {
-        let old = File::create(folder.join(format!("2020-01-01T{hour}-00-00Z.snap")));
-        old.expect("made").set_modified(yesterday).expect("set");
+    let load = Load::start(&cluster.running(), 4);
+    // Messages between those of the load, with the times at which they were acknowledged.
+    let mut marks: Vec<(String, Instant)> = Vec::new();
+    for seconds in [2, 1, 3, 2] {
+        let killed = cluster.leader();
+        cluster.servers[killed].kill();
+        s3.start_member(&mut cluster, killed, &[]);
+        let leader = cluster.port(cluster.leader());
+        let end = Instant::now() + Duration::from_secs(seconds);
+        while Instant::now() < end {
+            let mark = format!("mark-{}", marks.len());
+            append(&cluster.test_dir, &mark, leader).exits(0);
+            marks.push((mark, Instant::now()));
+        }
     }
-    assert!(age(http) >= 86_400.0);
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/backup");
-    let programs = raftwright_testkit::profile_dir().display().to_string();
-    let mut backup = clean(script);
-    backup.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap_or_default()));
-    backup.env("RAFT_DATA_DIR", cluster.servers[0].dir()).env("RAFT_BACKUP_DIR", &folder);
-    backup.env("RAFT_LISTEN", cluster.servers[0].address());
-    run(&cluster.test_dir, backup).exits(0);
-    assert!(age(http) < 3_600.0);
-    let backups = list(&folder);
-    assert_eq!(backups.len(), 48, "{backups:?}");
-    assert!(backups[0].ends_with("2020-01-01T13-00-00Z.snap"), "{backups:?}");
+    let destroyed = Instant::now();
+    cluster.kill_all();
+    cluster.servers.iter().for_each(|it| fs::remove_dir_all(it.dir()).expect("removed"));
 
-    let Cluster { servers, test_dir, .. } = cluster;
-    drop(servers);
-    let mut restored = Cluster::in_dir(test_dir, 3);
-    for server in &restored.servers {
-        let mut restore = raft(["snapshot", "restore"]);
-        restore.arg(&backups[47]).arg("--data-dir").arg(server.dir());
-        restore.args(["--listen", &server.address(), "--cluster", &restored.list]);
-        run(&restored.test_dir, {
-            restore.args(["--token", "monday"]);
-            restore
-        })
-        .exits(0);
-    }
-    restored.start_all();
-    append(&restored.test_dir, "print", restored.port(0));
-    restored.servers.iter().for_each(|server| {
-        server.wait_shown_where("the message", |line| line.contains("I like beer."));
-    });
+    run(&cluster.test_dir, s3.connect(raft(["backup", "verify", TARGET]))).exits(0);
+    let restored = s3.restore(cluster);
+    let report = load.finish();
+    let of_load = restored.iter().filter(|it| it.starts_with('m') && !it.starts_with("mark"));
+    let certain = Vec::from_iter(of_load.filter(|message| !report.unknown.contains(message)));
+    let history = Vec::from_iter(report.acknowledged.values());
+    assert!(!certain.is_empty() && history.starts_with(&certain), "the state is no prefix");
+
+    let kept = Vec::from_iter(restored.iter().filter(|message| message.starts_with("mark")));
+    assert!(marks.iter().map(|(mark, _)| mark).take(kept.len()).eq(kept.iter().copied()));
+    let loss = marks.get(kept.len()).map_or(Duration::ZERO, |(_, time)| destroyed - *time);
+    eprintln!("the backup lacks the last {loss:?}");
+    assert!(loss <= LOSS_MAX, "the backup lacks the last {loss:?}");
+}
+
+#[test]
+fn a_target_that_refuses_the_login_or_hangs_delays_no_write() {
+    let mut cluster = Cluster::new(1);
+    let s3 = S3::start(&cluster.test_dir);
+    let port = cluster.port(0);
+    s3.start_member(&mut cluster, 0, &[("AWS_SECRET_ACCESS_KEY", "water")]);
+    cluster.leader();
+    let index = append(&cluster.test_dir, "refused", port).index();
+    wait_for_error(&cluster, "SignatureDoesNotMatch");
+    assert_eq!(cluster.servers[0].terminate().code(), Some(0));
+    s3.start_member(&mut cluster, 0, &[]);
+    wait_for_index(&cluster, index);
+
+    s3.process.signal(Signal::STOP);
+    let index = append(&cluster.test_dir, "hanging", port).index();
+    wait_for_error(&cluster, "has not answered");
+    assert!(status(&cluster)["index"].as_u64() < Some(index));
+    let index = append(&cluster.test_dir, "failing", port).index();
+    s3.process.signal(Signal::CONT);
+    wait_for_index(&cluster, index);
+    cluster.kill_all();
+    assert_eq!(s3.restore(cluster), ["refused", "hanging", "failing"]);
 }

@@ -1,6 +1,6 @@
 //! Test of `docs/operate/install.md`, and of the sections about the package on other pages: their commands run
 //! on newly installed machines with a network between them. The test does the work of the programs `apt`,
-//! `systemctl` and `scp`, copies the join tokens, and causes the losses that the guide repairs.
+//! `systemctl` and `scp`, copies the join tokens and ids, and causes the losses that the guide repairs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,7 @@ const FIRST_SERVERS: [usize; 3] = [0, 1, 2];
 const CLIENT: usize = 3;
 
 /// The sections that continue the installation guide, in the order in which they run.
-const SECTIONS: [(&str, &str); 6] = [
-    ("docs/operate/backups.md", "### Hourly backups"),
+const SECTIONS: [(&str, &str); 5] = [
     ("docs/operate/members.md", "### A new disk"),
     ("docs/operate/backups.md", "### Recover with the Debian package"),
     ("docs/operate/backups.md", "### Restore with the Debian package"),
@@ -37,6 +36,8 @@ struct Guide<'a> {
     servers: [Option<Process>; NAMES.len()],
     /// The last join token that a command printed.
     join_token: String,
+    /// The id in the last row of `raft backup ls`.
+    backup_id: String,
 }
 
 /// Runs the guide. `system` is a new system, and `package` the package of the program.
@@ -48,6 +49,7 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         package,
         servers: Default::default(),
         join_token: String::new(),
+        backup_id: String::new(),
     };
     for place in 0..NAMES.len() {
         let root = guide.root(place);
@@ -141,9 +143,6 @@ impl Guide<'_> {
             ["systemctl", "enable", "--now", "raft"] | ["systemctl", "start", "raft"] => {
                 self.servers[place] = Some(self.start_server(place));
             }
-            ["systemctl", "start", "raft-backup"] => {
-                run(&self.test_dir, self.unit(place, "raft-backup.service")).exits(0);
-            }
             ["systemctl", "restart", "raft"] => {
                 self.execute(place, "systemctl stop raft");
                 self.execute(place, "systemctl start raft");
@@ -153,7 +152,13 @@ impl Guide<'_> {
                 server.signal(Signal::TERM);
                 assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
             }
+            ["raft", "backup", "ls", _] => {
+                let listed = self.shell(place, command).exits(0).out;
+                let id = listed.lines().last().and_then(|row| row.split_whitespace().next());
+                id.expect("a backup").clone_into(&mut self.backup_id);
+            }
             _ => {
+                let command = command.replace(" ID ", &format!(" {} ", self.backup_id));
                 let shown = self.shell(place, &command.replace("TOKEN", &self.join_token));
                 let shown = shown.exits(0).out;
                 if let Some(token) = shown

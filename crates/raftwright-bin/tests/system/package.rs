@@ -14,8 +14,6 @@ use raftwright_testkit::e2e::{
 };
 use raftwright_testkit::in_project;
 
-const UNITS: [&str; 3] = ["raft.service", "raft-backup.service", "raft-backup.timer"];
-
 /// Runs a command that must succeed, and returns its standard output.
 pub(crate) fn done(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().expect("it starts");
@@ -95,13 +93,13 @@ fn the_package_works_in_a_new_system() {
     }
     let mut verify = Command::new("systemd-analyze");
     verify.args(["verify", "--man=no", "--recursive-errors=no", "--root"]).arg(system.0.path());
-    done(verify.args(UNITS.map(|unit| format!("/usr/lib/systemd/system/{unit}"))));
+    done(verify.arg("/usr/lib/systemd/system/raft.service"));
     serve_and_back_up(&system);
     done(&mut system.command("root", &["dpkg", "--purge", "raft"]));
     assert!(!system.join("usr/bin/raft").exists() && system.join("var/lib/raft/data").exists());
 }
 
-/// Runs the commands of the units as their user, as systemd would.
+/// Runs the command of the unit as its user, as systemd would.
 fn serve_and_back_up(system: &System) {
     let test_dir = TestDir::new();
     let [port] = free_ports();
@@ -125,9 +123,9 @@ fn serve_and_back_up(system: &System) {
     };
     let server = Process::spawn(unit("raft.service"), "the server", &test_dir.record("server"));
     server.wait_err("this server leads in term ");
-    run(&test_dir, unit("raft-backup.service")).exits(0);
-    let backups = fs::read_dir(system.join("var/lib/raft-backup")).expect("a folder").flatten();
-    assert_eq!(backups.count(), 1);
+    server.wait_err(" can be restored up to entry ");
+    let verify = ["raft", "backup", "verify", "/var/lib/raft-backup"];
+    run(&test_dir, system.command("raft", &verify)).exits(0);
     server.signal(Signal::TERM);
     assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
 }

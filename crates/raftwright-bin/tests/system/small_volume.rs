@@ -9,7 +9,8 @@ use std::time::Instant;
 use raftwright::client::{Client, ClientOptions, Reason};
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
-use raftwright_testkit::e2e::{Cluster, TIMEOUT, TestDir, raft, run};
+use raftwright_testkit::e2e::backup::wait_for_error;
+use raftwright_testkit::e2e::{Cluster, Rng, TIMEOUT, TestDir, raft, run};
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
@@ -164,4 +165,22 @@ fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
     volumes.delete_and_compact();
     volumes.wait_until_shrunk(40 * MIB);
     volumes.update(20 * MIB);
+}
+
+#[test]
+fn a_backup_beside_the_data_leaves_room_for_it() {
+    let mut cluster = Cluster::on_images_of(TestDir::new(), 1, 256);
+    let target = cluster.images[0].path().join("backup");
+    cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
+    cluster.start_all();
+    cluster.leader();
+    let volumes = Volumes { client: client_of(&cluster), cluster, value_bytes: BATCH_BYTES };
+    let mut random = Rng::new();
+    let noise = Vec::from_iter((0..4 * MIB).map(|_| random.below(256) as u8));
+    // The same few keys get more bytes than the volume has, which do not compress.
+    for (number, value) in noise.chunks(BATCH_BYTES as usize).cycle().take(5000).enumerate() {
+        let put = Txn::put(format!("{}", number % 16), value.to_vec());
+        assert!(volumes.write(put).is_some(), "refused after {number} puts");
+    }
+    wait_for_error(&volumes.cluster, "move it to another volume");
 }

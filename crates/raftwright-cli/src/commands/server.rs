@@ -2,6 +2,7 @@
 
 pub mod api;
 pub(crate) mod args;
+mod backup;
 pub(crate) mod config;
 mod force_new_cluster;
 pub(crate) mod import;
@@ -115,6 +116,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     stop_on_signal(Arc::clone(&stop), notices.clone(), systemd.clone())?;
     let certificates = load_certificates(config)?;
     let source = config.options.source.clone().load()?;
+    let backup = backup::target(&config.options, &dir, notices)?;
     let known = config.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
@@ -140,10 +142,8 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     let store = move || Store::new(limits).with_storage(&shared);
     let serves_commands =
         matches!(peers, PeerTrust::Secret) || !secret::cluster_secret().is_empty();
-    let mut builder = builder_in(&dir);
-    if let Some(certificates) = &certificates {
-        builder = builder.certificates(Arc::clone(certificates));
-    }
+    let builder = certificates.iter().cloned().fold(builder_in(&dir), Builder::certificates);
+    let builder = backup.into_iter().fold(builder, Builder::backup);
     let advertised = client_url(&config.options, &listeners, selection.address());
     if let Some(url) = advertised.as_ref().filter(|_| !serves_commands) {
         route::set_own_url(selection.address(), url);
@@ -260,7 +260,6 @@ fn serve_http(
     let source = http::HttpSource {
         own: Some(own),
         known: config.cluster.as_deref().unwrap_or_default(),
-        backup_dir: options.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         threads: options.http_threads,
         api: ApiOptions { progress_interval, ..config.api.clone() },

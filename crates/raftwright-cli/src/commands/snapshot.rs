@@ -52,8 +52,8 @@ pub(crate) enum SnapshotCommand {
         #[arg(value_name = "PATH")]
         path: PathBuf,
     },
-    /// Create the data directory of a new cluster from a saved snapshot, also one of etcd
-    Restore(restore::RestoreArgs),
+    /// Create the data directory of a new cluster from a continuous backup or a saved snapshot, also one of etcd
+    Restore(Box<restore::RestoreArgs>),
 }
 
 impl SnapshotCommand {

@@ -11,8 +11,8 @@ use strsim::levenshtein;
 use crate::errors::Problem;
 use crate::values::parse_boolean_variable;
 
-/// Variables that belong to no option: the secret, and a setting of the script for backups.
-const WITHOUT_OPTION: [&str; 2] = ["RAFT_SECRET", "RAFT_BACKUPS_KEPT"];
+/// Variables that belong to no option: the secret.
+const WITHOUT_OPTION: [&str; 1] = ["RAFT_SECRET"];
 
 /// Returns a warning for each variable that looks like a setting, but that `raft server` does not read. `root` is
 /// the definition of the command line.
@@ -25,6 +25,9 @@ pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
         let hint = match known.iter().min_by_key(|known| levenshtein(known, name)) {
             _ if name.starts_with("ETCD_") => {
                 "to use etcd's variables and flags, run raft etcd".into()
+            }
+            _ if ["RAFT_BACKUP_DIR", "RAFT_BACKUPS_KEPT"].contains(&name.as_str()) => {
+                "the hourly backup is gone; set RAFT_BACKUP and RAFT_BACKUP_RETENTION".into()
             }
             Some(near) if levenshtein(near, name) <= 2 => format!("did you mean {near}?"),
             _ => "raft server -h lists the variables".into(),

@@ -106,6 +106,12 @@ pub(crate) fn format_count(number: impl ToString, what: &str) -> String {
     format!("{number} {what}{}", if number == "1" { "" } else { "s" })
 }
 
+/// Formats milliseconds since 1970 as `--to-time` takes them: `2027-01-31T14:05:00.250Z`.
+pub(crate) fn format_date(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| format!("{ms} ms after 1970"), |time| format!("{time:.3}"))
+}
+
 /// Formats a time as Go's `log` package does: `2024/02/23 18:42:30`.
 pub(crate) fn format_timestamp(time: &jiff::Zoned) -> String {
     time.strftime("%Y/%m/%d %H:%M:%S").to_string()

@@ -24,6 +24,9 @@ pub(crate) struct SimArgs {
     /// Simulate a standby, its source and take-overs instead of a cluster
     #[arg(long, conflicts_with_all = ["schedule", "members", "storage", "network", "short", "probes_all"])]
     pub(crate) standby: bool,
+    /// Let the cluster write a continuous backup to a faulty target, and restore each point of it
+    #[arg(long, conflicts_with = "standby")]
+    pub(crate) backup: bool,
     /// Schedule of the faults [default: each seed chooses]
     #[arg(long, value_name = "NAME", value_parser = one_of(&Schedule::ALL, Schedule::name))]
     pub(crate) schedule: Option<Schedule>,

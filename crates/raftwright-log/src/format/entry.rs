@@ -48,6 +48,8 @@ impl Kind {
     pub const VERIFICATION: Self = Self(10);
     /// Data that members have published, such as their names.
     pub const MEMBER_DATA: Self = Self(11);
+    /// Random number from which the id of the cluster's backup follows.
+    pub const BACKUP_NONCE: Self = Self(12);
 }
 
 /// One entry of the log, with its payload.

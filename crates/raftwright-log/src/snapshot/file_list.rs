@@ -87,45 +87,65 @@ impl FileRow {
     }
 }
 
-/// Returns the list of an offered snapshot, with the receiver's own files in place of those that they cover. The spans of
-/// each list are in order, and do not overlap.
-pub(super) fn substitute_own_files(offered: &[FileRow], own: &[FileRow]) -> Vec<FileRow> {
-    let own: Vec<(Span, &FileRow)> = own.iter().filter_map(|row| Some((row.span?, row))).collect();
-    let mut rows: Vec<FileRow> = Vec::new();
-    for row in offered {
-        let Some(pieces) = row.span.and_then(|span| cover(span, &own)) else {
-            rows.push(row.clone());
+/// A file in a list in which a receiver's own files have taken the place of the offered ones that they cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChosenFile {
+    /// The offered file at this position.
+    Offered(usize),
+    /// The own file at this position, for this part of its span.
+    Own(usize, Span),
+}
+
+/// Chooses the files for an offered snapshot, given the span of each offered file and of each own one. The spans of each
+/// list are in order, and do not overlap. The own files must be of a state that is not newer.
+#[must_use]
+pub fn choose_files(offered: &[Option<Span>], own: &[Option<Span>]) -> Vec<ChosenFile> {
+    let own: Vec<(usize, Span)> =
+        own.iter().enumerate().filter_map(|(at, span)| Some((at, (*span)?))).collect();
+    let mut chosen = Vec::new();
+    for (position, span) in offered.iter().enumerate() {
+        let Some(pieces) = span.and_then(|span| cover(span, &own)) else {
+            chosen.push(ChosenFile::Offered(position));
             continue;
         };
-        for piece in pieces {
-            match rows.last_mut().filter(|last| last.id == piece.id).and_then(|it| it.span.as_mut())
-            {
+        for (at, piece) in pieces {
+            match chosen.last_mut() {
                 // One own file covers several offered ones.
-                Some(last) => last.end = piece.span.map_or(last.end, |span| span.end),
-                None => rows.push(piece),
+                Some(ChosenFile::Own(last, span)) if *last == at => span.end = piece.end,
+                _ => chosen.push(ChosenFile::Own(at, piece)),
             }
         }
     }
-    rows
+    chosen
 }
 
 /// Returns the own files that cover a span, cut to it; `None` if they leave a gap.
-fn cover(wanted: Span, own: &[(Span, &FileRow)]) -> Option<Vec<FileRow>> {
-    let first = own.partition_point(|(span, _)| span.end <= wanted.start);
+fn cover(wanted: Span, own: &[(usize, Span)]) -> Option<Vec<(usize, Span)>> {
+    let first = own.partition_point(|(_, span)| span.end <= wanted.start);
     let mut pieces = Vec::new();
     let mut start = wanted.start;
-    for (span, row) in &own[first..] {
+    for (at, span) in &own[first..] {
         if span.sequence != wanted.sequence || !(span.start..span.end).contains(&start) {
             return None;
         }
         let end = span.end.min(wanted.end);
-        pieces.push(FileRow { span: Some(Span { start, end, ..wanted }), ..FileRow::clone(row) });
+        pieces.push((*at, Span { start, end, ..wanted }));
         if end == wanted.end {
             return Some(pieces);
         }
         start = end;
     }
     None
+}
+
+/// Returns the list of an offered snapshot, with the receiver's own files in place of those that they cover.
+pub(super) fn substitute_own_files(offered: &[FileRow], own: &[FileRow]) -> Vec<FileRow> {
+    let spans = |rows: &[FileRow]| Vec::from_iter(rows.iter().map(|row| row.span));
+    let row = |chosen| match chosen {
+        ChosenFile::Offered(at) => offered[at].clone(),
+        ChosenFile::Own(at, span) => FileRow { span: Some(span), ..own[at].clone() },
+    };
+    choose_files(&spans(offered), &spans(own)).into_iter().map(row).collect()
 }
 
 #[cfg(test)]

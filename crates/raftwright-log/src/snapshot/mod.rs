@@ -35,7 +35,7 @@ use file_list::FileRow;
 use section::{EndSection, FileId, FileKind, SectionReader};
 use state_file::{STATE_FILE_SUFFIX, StateFileId};
 
-pub use file_list::{ListedFile, Span};
+pub use file_list::{ChosenFile, ListedFile, Span, choose_files};
 pub use inspect::InspectedSnapshot;
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;

@@ -216,7 +216,7 @@ impl SnapshotReader {
     }
 
     /// Returns the size of each part of the state machine in this snapshot, in bytes.
-    pub(super) fn part_bytes(&self) -> impl Iterator<Item = u64> {
+    pub fn part_bytes(&self) -> impl Iterator<Item = u64> {
         self.rows.iter().map(|row| row.bytes)
     }
 

@@ -4,7 +4,7 @@
 //! Unlike sealed parts, they may differ between members. Each has a random name, `snap/<name>.data`, and keeps that
 //! name when it is copied to another member.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -66,6 +66,8 @@ pub struct StateFile {
     hold: Mutex<Option<FileRemovalGuard>>,
     /// No snapshot can list this file, so it is removed on drop.
     is_temporary: AtomicBool,
+    /// The file has no name: see [`scratch_files`].
+    is_scratch: bool,
 }
 
 /// Compares the bytes of a state file with its checksum, while they are read or received in order.
@@ -73,6 +75,11 @@ pub struct StateFile {
 pub(super) struct RunningChecksum {
     pub(super) offset: u64,
     checksum: u32,
+}
+
+struct StateFileReader<'a> {
+    file: &'a StateFile,
+    checksum: RunningChecksum,
 }
 
 impl StateFileId {
@@ -94,7 +101,8 @@ impl RunningChecksum {
 }
 
 /// Returns a place for the files of a state that no server runs yet, such as one that is being imported. The
-/// files take space on `disk`, but leave nothing there. The first snapshot copies them.
+/// files take space on `disk`, but leave nothing there. The first snapshot copies them, and frees their space as it
+/// goes. The state cannot read them after that.
 #[must_use]
 pub fn scratch_files(disk: Arc<dyn Disk>) -> StateFiles {
     StateFiles { store: Arc::new(SnapshotDirectory::new(disk, 0)), is_scratch: true }
@@ -112,7 +120,9 @@ impl StateFiles {
             let name = format!(".raft-{:016x}.tmp", id.name);
             let file = store.disk.create(&name)?;
             store.disk.remove(&name)?;
-            StateFile::new(store, id, file, 0, store.disk.path(&name))
+            let mut file = StateFile::new(store, id, file, 0, store.disk.path(&name));
+            file.is_scratch = true;
+            file
         } else {
             let name = id.file_name();
             let mut hold = FileRemovalGuard::new(store);
@@ -189,7 +199,16 @@ impl StateFile {
     ) -> Self {
         let store = Arc::clone(store);
         let is_temporary = AtomicBool::new(false);
-        Self { id, file, base, path, store, hold: Mutex::default(), is_temporary }
+        Self {
+            id,
+            file,
+            base,
+            path,
+            store,
+            hold: Mutex::default(),
+            is_temporary,
+            is_scratch: false,
+        }
     }
 
     /// Opens a file of the directory. A missing one is damage, because a snapshot lists it.
@@ -227,6 +246,12 @@ impl StateFile {
     /// The file does not have these bytes, or the disk cannot read them. Both count as [damage](StateFiles::damage).
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         self.read_bytes(offset, length).map_err(SnapshotError::into_io)
+    }
+
+    /// Returns a reader of the whole file. It fails at the last bytes if the file does not match its checksum.
+    #[must_use]
+    pub fn reader(&self) -> impl Read {
+        StateFileReader { file: self, checksum: RunningChecksum::default() }
     }
 
     /// Tells the system that these bytes will be read soon, so that several reads can overlap.
@@ -287,6 +312,13 @@ impl StateFile {
         Ok(())
     }
 
+    /// Frees the space of a scratch file, because a snapshot has a copy of it. So a restore needs its space only once.
+    pub(super) fn discard_if_scratch(&self) {
+        if self.is_scratch {
+            self.file.discard();
+        }
+    }
+
     /// Keeps the file when it is dropped, because a snapshot that lists it may get its name from now on.
     pub(super) fn keep(&self) {
         self.is_temporary.store(false, Ordering::Relaxed);
@@ -295,6 +327,15 @@ impl StateFile {
     /// Leaves the file to the snapshots, because one lists it now.
     pub(super) fn release(&self) {
         locked(&self.hold).take();
+    }
+}
+
+impl Read for StateFileReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.read_next(&mut self.checksum, buffer.len());
+        let bytes = read.map_err(SnapshotError::into_io)?;
+        buffer[..bytes.len()].copy_from_slice(&bytes);
+        Ok(bytes.len())
     }
 }
 

@@ -62,6 +62,7 @@ impl SnapshotWriter {
         for ListedFile { file, .. } in &state_files {
             if present.insert(file.id.file_name()) {
                 copy_into(store, file, &mut hold)?;
+                file.discard_if_scratch();
             }
         }
 

@@ -3,6 +3,7 @@
 //! Each type derives its JSON once. The wire, `raft -o json`, the HTTP routes and the console all use
 //! that form, so the names of the fields are public.
 
+pub mod backup;
 pub mod diagnosis;
 mod json;
 pub mod problem;
@@ -149,6 +150,8 @@ pub enum TailKind {
     Verification,
     /// Data that members have published.
     MemberData,
+    /// Gives the backup another id.
+    BackupNonce,
     /// A kind that only a newer version knows.
     #[serde(other)]
     Other,

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::backup::BackupStatus;
 use crate::stats::{DISK_FREE_LOW, Usage};
 use crate::status::{AddressClaim, NodeStatus};
 
@@ -57,6 +58,8 @@ pub enum ProblemKind {
     Certificate,
     /// Many committed entries are not applied.
     NotApplied,
+    /// The leader cannot write the backup, or that lacks older changes than it should.
+    Backup,
     /// A kind that only a newer version knows.
     #[serde(other)]
     Other,
@@ -136,6 +139,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
     if lag > LAG_HIGH && status.diverged_at.is_none() {
         add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
+    }
+    if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
+        add(ProblemKind::Backup, &summary, &details);
     }
     problems
 }

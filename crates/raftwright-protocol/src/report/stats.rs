@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::backup::BackupStatus;
 use super::problem::{MemberProblem, ProblemKind, find_problems};
 use crate::status::{MemberData, MembershipState, NodeStatus};
 
@@ -159,6 +160,8 @@ pub struct Stats {
     pub insecure: bool,
     /// Seconds until the first certificate of the server expires, negative afterwards; `None` without one.
     pub certificate_seconds: Option<i64>,
+    /// State of the continuous backup; `None` if this server has no target for one.
+    pub backup: Option<BackupStatus>,
     /// Numbers that the program reports by name, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
 }

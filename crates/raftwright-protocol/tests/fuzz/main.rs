@@ -251,6 +251,7 @@ fn entry_payload() {
                 }
                 Payload::Verification(_) => "verification",
                 Payload::MemberData(_) => "data of members",
+                Payload::BackupNonce(_) => "nonce for the backup",
                 Payload::Format(change) => {
                     assert_eq!(payload, change.encode());
                     "format"

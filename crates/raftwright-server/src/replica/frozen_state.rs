@@ -31,6 +31,8 @@ pub struct FrozenState {
     pub(super) users: Arc<Users>,
     pub(super) member_data: Arc<DataByMember>,
     pub(super) awaits_bump: bool,
+    pub(super) backup_nonce: u64,
+    pub(super) outvoted_at: Index,
     /// Hash of the checkpoint from which the cluster was recovered. Only the first snapshot of that cluster has it.
     pub(crate) supersedes: Option<u64>,
 }
@@ -68,6 +70,10 @@ pub(super) struct ReplicaStateBody {
     supersedes: Option<u64>,
     #[prost(bytes = "bytes", tag = "21")]
     pub(super) member_data: Bytes,
+    #[prost(fixed64, tag = "22")]
+    pub(super) backup_nonce: u64,
+    #[prost(uint64, tag = "23")]
+    pub(super) outvoted_at: u64,
 }
 
 /// The field of [`ReplicaStateBody`] that names the state machine. It is decoded and checked before the other fields.
@@ -96,8 +102,9 @@ impl FrozenState {
     /// Any error of the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
-        // Members that different releases have restored from one backup have the same state, but different formats.
-        hasher.write_all(&ReplicaStateBody { format: 0, ..self.body() }.encode_to_vec())?;
+        // Members that different releases have restored from one backup have the same state, but different formats and nonces.
+        let body = ReplicaStateBody { format: 0, backup_nonce: 0, ..self.body() };
+        hasher.write_all(&body.encode_to_vec())?;
         self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
     }
@@ -124,6 +131,8 @@ impl FrozenState {
             awaits_bump: self.awaits_bump,
             member_data: encode_member_data(&self.member_data).into(),
             supersedes: self.supersedes,
+            backup_nonce: self.backup_nonce,
+            outvoted_at: self.outvoted_at.0,
         }
     }
 }

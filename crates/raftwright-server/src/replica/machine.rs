@@ -11,10 +11,12 @@ use raftwright_protocol::format::{
     FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, allows_first_release, commands_version,
 };
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
-use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::payload::{EntryTime, Payload, time_of};
+use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
 
+use super::backup::AWAITED_NONCE;
 use super::checkpoint::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
@@ -38,6 +40,8 @@ pub struct Machine {
     pub(super) apply: Box<dyn DynStateMachine>,
     sessions: Sessions,
     applied: Index,
+    /// No later entry can have changed the state machine or the users.
+    pub(super) changed_at: Index,
     /// Output lines of entries up to this index were already shown.
     pub(super) shown: Index,
     /// Request id of the last membership change that ended.
@@ -71,8 +75,13 @@ pub struct Machine {
     /// The state was restored from another cluster, whose clients may have seen later writes. It answers no read
     /// until the first leader's entry has bumped its revision: see [`crate::storage::recovery`].
     pub(super) awaits_bump: bool,
-    /// Version of the state after the last job.
+    /// With the id of the cluster, it names the backup.
+    pub(super) backup_nonce: u64,
+    /// Last entry that has outvoted a member's state. Earlier checkpoints of the backup may have that state.
+    pub(super) outvoted_at: Index,
+    /// Version and revision of the state after the last job.
     pub(super) version: u64,
+    pub(super) revision: u64,
     /// Cluster time at which the state machine wants to be woken, as of the last job.
     pub(super) next_wake: Option<u64>,
     /// The state machine was full after its last job, or when it last refused a command.
@@ -100,6 +109,7 @@ impl Machine {
             apply,
             sessions: Sessions::default(),
             applied: Index(0),
+            changed_at: Index(0),
             shown,
             last_change: None,
             final_membership: (Index(0), Arc::new(initial_members)),
@@ -116,7 +126,10 @@ impl Machine {
             users: Arc::default(),
             member_data: Arc::default(),
             awaits_bump: false,
+            backup_nonce: 0,
+            outvoted_at: Index(0),
             version: 0,
+            revision: 0,
             next_wake: None,
             was_full: false,
             is_untidy: false,
@@ -208,6 +221,7 @@ impl Machine {
     pub(crate) fn refresh(&mut self) {
         self.is_untidy = self.apply.reclaim();
         self.version = self.apply.version(self.applied);
+        self.revision = self.apply.revision();
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
         self.file_needs = self.apply.file_needs();
@@ -289,6 +303,7 @@ impl Machine {
     /// cluster at that entry, with its users. Its state and its sessions are not copied.
     pub(super) fn copy_position(&mut self, other: &Self) {
         self.applied = other.applied;
+        self.changed_at = other.changed_at;
         self.shown = other.shown;
         self.final_membership = other.final_membership.clone();
         self.base.clone_from(&other.base);
@@ -300,6 +315,9 @@ impl Machine {
         self.member_data = Arc::clone(&other.member_data);
         self.was_full = other.was_full;
         self.awaits_bump = other.awaits_bump;
+        self.backup_nonce = other.backup_nonce;
+        self.outvoted_at = other.outvoted_at;
+        self.revision = other.revision;
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
     }
 
@@ -331,6 +349,8 @@ impl Machine {
             digest: self.digest,
             time: self.time,
             awaits_bump: self.awaits_bump,
+            backup_nonce: self.backup_nonce,
+            outvoted_at: self.outvoted_at,
             users: Arc::clone(&self.users),
             member_data: Arc::clone(&self.member_data),
             supersedes: None,
@@ -368,6 +388,7 @@ impl Machine {
             format: self.newest_format,
             digest: 0,
             awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
+            backup_nonce: AWAITED_NONCE,
             users,
             // The new cluster gives the same ids to other members.
             member_data: Arc::default(),
@@ -428,6 +449,7 @@ impl Machine {
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
 
         self.applied = at.index;
+        self.changed_at = at.index;
         // Lines of entries that the snapshot covers are not produced here.
         self.suppress_output_until(at.index);
         self.last_change = last_change.map(|bytes| RequestId(u128::from_be_bytes(bytes)));
@@ -437,6 +459,8 @@ impl Machine {
         self.time = own.time;
         self.users = Arc::new(Users::new(users));
         self.awaits_bump = own.awaits_bump;
+        self.backup_nonce = own.backup_nonce;
+        self.outvoted_at = Index(own.outvoted_at);
         self.member_data = Arc::new(member_data);
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
         Ok(())
@@ -528,13 +552,29 @@ impl Machine {
                 self.apply_member_data(members);
                 None
             }
-            Payload::Verification(result) => Some(Answer::Verified(result)),
+            Payload::BackupNonce(nonce) => {
+                self.backup_nonce = nonce;
+                None
+            }
+            Payload::Verification(result) => Some(self.apply_verification(at.index, result)),
             Payload::Format(change) => Some(self.apply_format(at, change)?),
         };
 
         self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
+        if time_of(entry.kind, &entry.payload).is_some() {
+            self.changed_at = entry.index;
+        }
         Ok(answer)
+    }
+
+    fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
+        let outvotes = result.members.iter().any(|member| member.verdict == Verdict::Outvoted);
+        // The snapshots of the first release lack the field, and have no files that a backup could reuse.
+        if outvotes && !allows_first_release(self.format()) {
+            self.outvoted_at = index;
+        }
+        Answer::Verified(result)
     }
 
     /// Applies a change of the cluster's format version.

@@ -17,6 +17,7 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::{FormatChange, allows_first_release};
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
+use backup::BackupService;
 use cluster_time::ClusterClock;
 use database_commits::DatabaseCommits;
 use disk_space::DiskSpace;
@@ -32,6 +33,7 @@ use snapshots::ReplicaSnapshots;
 use state_files::FileCare;
 use verification::Verifier;
 
+mod backup;
 mod checkpoint;
 mod clients;
 mod cluster_time;
@@ -54,6 +56,7 @@ mod proposals;
 mod queries;
 mod ready;
 mod repair;
+mod replay;
 mod report;
 mod slow_query;
 mod snapshots;
@@ -61,6 +64,7 @@ mod start;
 mod state_files;
 mod verification;
 
+pub use backup::{BackupNeeds, BackupView};
 pub use checkpoint::Checkpoint;
 pub(crate) use checkpoint::Database;
 pub use digest::Divergence;
@@ -75,6 +79,7 @@ pub use ready::{
     DIRECT, Forward, InstalledSnapshot, LOCAL, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
     URGENT,
 };
+pub use replay::Replay;
 pub(crate) use report::known_members;
 pub use slow_query::{SlowAnswer, SlowQuery};
 pub use snapshots::{Compaction, SnapshotLimits};
@@ -111,6 +116,8 @@ pub struct Replica {
     snapshots: ReplicaSnapshots,
     /// Schedules the work on the files of the state machine.
     file_care: FileCare,
+    /// Serves the uploader of the continuous backup.
+    backup: BackupService,
     /// Compares the hashes of the members' states.
     verifier: Verifier,
     /// `None` if the state is in memory.
@@ -185,6 +192,7 @@ impl Replica {
             space: DiskSpace::new(),
             snapshots,
             file_care,
+            backup: BackupService::default(),
             verifier: Verifier::new(now),
             limits,
             leads_from: Index(0),
@@ -220,6 +228,7 @@ impl Replica {
         self.wake_state_machine();
         self.continue_verification(now);
         self.continue_repair(now);
+        self.serve_backup(now);
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);

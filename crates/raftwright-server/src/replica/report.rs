@@ -217,6 +217,7 @@ fn tail_entry(entry: &Entry) -> TailEntry {
         Kind::TIME => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
         Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
+        Kind::BACKUP_NONCE => (TailKind::BackupNonce, Bytes::new()),
         Kind::MEMBER_DATA => (TailKind::MemberData, entry.payload.clone()),
         _ => (TailKind::Session, session_text(entry).into()),
     };

@@ -113,7 +113,7 @@ pub(super) struct ReplicaSnapshots {
     /// Commit index at the start. A snapshot before it would slow down the replay, and free little of the log.
     replay_end: Index,
     /// Bytes that the log occupies.
-    log_bytes: u64,
+    pub(super) log_bytes: u64,
     /// Size of the log that does not count towards the next snapshot: its size when the last one
     /// was begun, or less if the log has shrunk since.
     log_bytes_then: u64,
@@ -394,7 +394,7 @@ impl Replica {
         });
     }
 
-    /// Returns the last entry up to `through` that no peer and no snapshot file needs from the log.
+    /// Returns the last entry up to `through` that no peer, no snapshot file and no backup needs from the log.
     fn last_unneeded_entry(&self, through: Index) -> LogId {
         // A connected peer needs the log from its next entry on. A peer that is sent a snapshot
         // needs the log after that snapshot.
@@ -409,7 +409,8 @@ impl Replica {
             .database_commits
             .as_ref()
             .and_then(|commits| commits.file.or(self.snapshots.writing));
-        let needed = needed.chain(file.map(|file| file.index)).min();
+        let needed =
+            needed.chain(file.map(|file| file.index)).chain(self.log_held_for_backup()).min();
 
         let index = needed.unwrap_or(through).min(through);
         match self.raft.term_at(index) {

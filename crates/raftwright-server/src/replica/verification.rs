@@ -74,6 +74,12 @@ impl Verifier {
         Self { last: now, ..Self::default() }
     }
 
+    /// Returns `true` if this member neither compares states, nor hashes its own.
+    pub(super) const fn is_idle(&self) -> bool {
+        let is_hashing = self.capturing.is_some() || !self.hashing.is_empty();
+        self.round.is_none() && self.hash_request.is_none() && !is_hashing
+    }
+
     /// Records a member's answer to the present comparison, unless it has given one.
     pub(super) fn note_answer(&mut self, from: NodeId, answer: HashAnswer) {
         if let Some(slot) = self.round.as_mut().and_then(|round| round.answers.get_mut(&from)) {
@@ -157,6 +163,7 @@ impl Replica {
 
     fn answer_hash(&mut self, now: Time, origin: Origin, answer: Answer) {
         if origin.connection == Origin::NOBODY.connection {
+            self.backup.receive_hash(origin.request, &answer);
             self.receive_hash(now, self.raft.id(), origin.request, &answer);
         } else {
             self.ready.reply(origin, answer);

@@ -53,6 +53,9 @@ pub trait DynStateMachine: Send {
     /// Does a slice of [`Maintenance::reclaim`](super::Maintenance::reclaim). Returns `true` if more work is left.
     fn reclaim(&mut self) -> bool;
 
+    /// Returns the revision of the state.
+    fn revision(&self) -> u64;
+
     /// Bumps the revision of a restored state. From then on, the program may read it.
     fn bump_revision(&mut self, date_ms: u64);
 
@@ -313,6 +316,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn reclaim(&mut self) -> bool {
         // This runs after every job, even a job that only lets a read begin. So it must not wait for other readers.
         self.state.try_write().is_none_or(|mut state| M::EXTENSIONS.reclaim(&mut state))
+    }
+
+    fn revision(&self) -> u64 {
+        self.state.read().revision()
     }
 
     fn bump_revision(&mut self, date_ms: u64) {

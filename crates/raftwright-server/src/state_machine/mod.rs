@@ -128,6 +128,12 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the number by which clients name the present state, if there is one. A backup can be restored to it. Must
+    /// be fast.
+    fn revision(&self) -> u64 {
+        0
+    }
+
     /// Raises the numbers that clients keep, such as revisions and fencing tokens, above every value that a client
     /// may have seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
     ///

@@ -3,6 +3,7 @@
 
 mod applied;
 mod authority;
+mod backups;
 mod bootstrap;
 mod changes;
 mod clients;
@@ -82,6 +83,7 @@ pub(crate) struct Checkers {
     monotone: monotone::MonotoneChecker,
     applied: applied::AppliedCommandChecker,
     authority: authority::AuthorityChecker,
+    pub(crate) backups: backups::BackupChecker,
     leases: leases::LeaseChecker,
     printed_lines: printed_lines::PrintedLineChecker,
     snapshots: snapshots::SnapshotChecker,

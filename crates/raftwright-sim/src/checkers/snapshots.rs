@@ -109,7 +109,7 @@ impl SnapshotChecker {
 
 impl Checkers {
     /// Returns the committed entry at an index.
-    fn committed_entry(&self, index: Index) -> CheckResult<&Entry> {
+    pub(super) fn committed_entry(&self, index: Index) -> CheckResult<&Entry> {
         let digest = self.commits.committed.get(position_of(index));
         let id = digest.map(|digest| LogId { term: digest.term, index });
         let entry = id.and_then(|id| self.snapshots.entries.get(&id));
@@ -192,6 +192,18 @@ impl Checkers {
             return Ok(());
         };
         Err(format!("the snapshot of {at} has another {what} than was agreed on"))
+    }
+
+    /// Checks the sessions of a machine that has applied the log up to this entry.
+    pub(super) fn compare_restored_sessions(
+        &mut self,
+        machine: &Machine,
+        at: LogId,
+    ) -> CheckResult {
+        match *machine.sessions() == self.expected_state(at)?.sessions {
+            true => Ok(()),
+            false => Err(format!("the state at {at} has other sessions than were agreed on")),
+        }
     }
 
     /// Checks the contents of the state machine that was restored from a snapshot.

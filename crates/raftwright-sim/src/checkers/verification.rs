@@ -133,6 +133,11 @@ impl Checkers {
 }
 
 impl VerificationChecker {
+    /// Returns `true` if a wrong state was hashed, or written to a snapshot.
+    pub(super) fn had_wrong_state(&self) -> bool {
+        !self.wrong_snapshots.is_empty() || self.flaws.values().any(|flaw| *flaw != Flaw::NONE)
+    }
+
     fn check_hash(&mut self, at: LogId, hash: u64, flaw: Flaw) -> NamedCheckResult {
         if *self.flaws.entry(format!("{hash:016x}")).or_insert(flaw) != flaw {
             return Err(("verdicts", format!("different states at {at} have the same hash")));

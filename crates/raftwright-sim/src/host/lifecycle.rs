@@ -29,6 +29,7 @@ use super::local_calls::LocalCalls;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
 use super::{Host, Incoming, NEWEST_FORMAT, Process};
+use crate::backup::Uploader;
 use crate::checkers::error_of_start;
 use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
@@ -37,6 +38,7 @@ use crate::host::observed_store::{ObservedStore, StoreObserver};
 use crate::probes::Probe;
 use crate::schedule::Schedule;
 use crate::world::World;
+use crate::world::clock::Work;
 
 /// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
 #[derive(Debug)]
@@ -46,6 +48,7 @@ pub(super) struct MemberWorkers {
     pub(super) snapshots: SnapshotWorker,
     pub(super) snapshot_jobs: VecDeque<SnapshotJob>,
     pub(super) files: FileThread,
+    pub(super) uploader: Option<Uploader>,
     spares: SpareMaker,
     /// `true` if the last attempt to make a spare segment failed.
     refused: bool,
@@ -131,7 +134,10 @@ impl ProcessResources {
         };
         // A member can read what it wrote, so this does not fail.
         let member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
+        let upload =
+            |backup| Uploader::new(backup, log.reader.clone(), log.snapshots.clone(), seed);
         let workers = MemberWorkers {
+            uploader: world.backup.as_ref().map(upload),
             wal: LogThread::new(log.writer),
             reader: log.reader,
             files: FileThread::new(SnapshotWorker::new(log.snapshots.clone())),
@@ -324,6 +330,7 @@ impl Process {
         };
         process.end_if_damaged_at_start(world);
         process.carry_out_actions(world);
+        process.run_uploader(world);
         Ok(process)
     }
 
@@ -394,6 +401,7 @@ impl Process {
             self.local.clients.handle_new_server(world.now());
             self.end_if_damaged_at_start(world);
             self.carry_out_actions(world);
+            self.run_uploader(world);
         }
         Ok(())
     }
@@ -460,6 +468,17 @@ impl Process {
             result
         });
         self.queue_own_input(world, Incoming::SegmentMade(result));
+    }
+
+    /// Lets the uploader of the backup go on, if there is one.
+    pub(crate) fn run_uploader(&mut self, world: &mut World) {
+        let Some(uploader) = self.workers.as_mut().and_then(|it| it.uploader.as_mut()) else {
+            return;
+        };
+        let view = self.server.member().and_then(|member| member.replica().backup_view());
+        let (needs, pause_ms) = uploader.run(world, view);
+        needs.into_iter().for_each(|it| self.queue_own_input(world, Incoming::BackupNeeds(it)));
+        self.schedule(world, pause_ms, Work::Backup);
     }
 
     /// Reports the free space of the disk to the server.

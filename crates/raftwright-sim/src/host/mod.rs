@@ -21,7 +21,7 @@ use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
 use raftwright_server::StateMachine;
-use raftwright_server::replica::{Chunk, MachineJob, Origin};
+use raftwright_server::replica::{BackupNeeds, Chunk, MachineJob, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LOCAL, Member, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
@@ -141,6 +141,8 @@ pub(crate) enum Incoming {
     Compacted(LogId),
     /// A snapshot job is finished.
     Snapshot(SnapshotDone),
+    /// The uploader of the backup has other needs.
+    BackupNeeds(BackupNeeds),
     /// A request of the program that embeds the server.
     Request(Box<(Origin, Request)>),
     /// The server is asked to stop.
@@ -204,6 +206,11 @@ impl Host {
     /// Returns the reader of the server's log, if the server runs as a member.
     pub(crate) fn log_reader(&self) -> Option<&LogReader> {
         Some(&self.process.as_ref()?.workers.as_ref()?.reader)
+    }
+
+    /// Returns the state of the backup, if the server writes one.
+    pub(crate) fn backup_progress(&self) -> Option<raftwright_backup::Progress> {
+        self.process.as_ref()?.workers.as_ref()?.uploader.as_ref()?.progress()
     }
 
     /// Returns the contents of the state machine, if the server runs.
@@ -467,6 +474,7 @@ impl Process {
             | Incoming::DiskSeen(_)
             | Incoming::NoSpace(_)
             | Incoming::Compacted(_)
+            | Incoming::BackupNeeds(_)
             | Incoming::Snapshot(_) => self.pass_worker_result(world, incoming),
         }
     }
@@ -490,6 +498,7 @@ impl Process {
             Incoming::DiskSeen(free) => member.handle_free_space(now, free),
             Incoming::NoSpace(what) => member.handle_no_space(what),
             Incoming::Compacted(start) => member.handle_compacted(now, start),
+            Incoming::BackupNeeds(needs) => member.set_backup_needs(now, needs),
             Incoming::Snapshot(done) => member.handle_snapshot_done(now, done),
             _ => {}
         }

@@ -395,6 +395,10 @@ impl StateMachine for ObservedStore {
         }
     }
 
+    fn revision(&self) -> u64 {
+        lock(&self.state).store.revision()
+    }
+
     fn bump_revision(&mut self, date_ms: u64) {
         lock(&self.state).store.bump_revision(date_ms);
     }

@@ -97,7 +97,8 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     let hash = cluster.trace_hash();
     let world = &mut cluster.world;
     let probes = world.checkers.observer.reached.iter().chain(&world.network.counted);
-    let probes = probes.map(|(probe, count)| (probe.name(), *count)).collect();
+    let probes = probes.map(|(probe, count)| (probe.name(), *count));
+    let probes = probes.chain(world.checkers.backups.reached.clone()).collect();
     Ok(RunReport {
         schedule: Some(world.settings.schedule),
         storage: world.settings.storage,
@@ -170,6 +171,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
         cluster.test_last_power_cut();
     }
     cluster.wait_for_end_of_leases();
+    cluster.check_backup();
     cluster.check_no_file_leaks();
     cluster.inspect_disks();
     cluster.test_forgetful_disk();

@@ -114,6 +114,8 @@ pub(crate) enum Work {
     FreeSpace,
     /// The state machine finishes a job.
     Machine,
+    /// The uploader of the backup goes on.
+    Backup,
 }
 
 impl ScheduledEvent {
@@ -134,6 +136,7 @@ impl ScheduledEvent {
                 Work::LogRead(read) => (11, read.request),
                 Work::Spare => (12, *host as u64),
                 Work::Machine => (23, *host as u64),
+                Work::Backup => (25, *host as u64),
                 Work::Files => (24, *host as u64),
             },
             Self::Start { host } => (13, *host as u64),

@@ -12,6 +12,7 @@ use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::wire::EncodedFrame;
 use raftwright_store::Retention;
 
+use crate::backup::Backup;
 use crate::checkers::Checkers;
 use crate::disk::DamagePlan;
 use crate::faults::RunSettings;
@@ -43,6 +44,8 @@ pub(crate) struct World {
     pub plan: Plan,
     /// Settings that were drawn for this run.
     pub settings: RunSettings,
+    /// The continuous backup, if the plan has one.
+    pub(crate) backup: Option<Backup>,
     /// Hosts whose disks may be damaged.
     pub damage_plan: DamagePlan,
     /// Faults of the run.
@@ -114,6 +117,7 @@ impl World {
             network: Network::new(plan.seed, &settings),
             random: random_stream(plan.seed, "world", 0),
             checkers,
+            backup: plan.backup.then(|| Backup::draw(plan.seed, settings.t)),
             settings,
             damage_plan,
             injected_faults: InjectedFaults::default(),

@@ -9,6 +9,7 @@ fn a_plan_is_a_command_line() {
     let plan = Plan {
         seed: 8,
         standby: false,
+        backup: false,
         schedule: Some(Schedule::Random),
         members: Some(3),
         storage: Some(Storage::Exceeded),

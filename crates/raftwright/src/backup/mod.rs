@@ -2,8 +2,9 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | make a backup | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
-//! | start again from a backup | [`Builder::restore`] on each new member |
+//! | lose only the last second | `Builder::backup`, and later `Builder::restore_backup`; they need the feature `backup` |
+//! | make a backup as one file | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
+//! | start again from such a file | [`Builder::restore`] on each new member |
 //! | go on with the last member of a cluster | [`Builder::recover`] |
 //! | move in from another system | [`Builder::import`] |
 //!
@@ -13,6 +14,8 @@
 //!
 //! If root does this in a directory of another user, the process acts as that user meanwhile: see [`AsOwner`].
 
+#[cfg(feature = "backup")]
+pub(crate) mod continuous;
 mod new_dir;
 mod owner;
 mod recover;
@@ -33,7 +36,13 @@ use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 
 use crate::{Builder, Failure, FailureClass};
 
+#[cfg(feature = "backup")]
+pub use continuous::{Backup, BackupError, BackupKey, BackupTarget};
 pub use owner::AsOwner;
+#[cfg(feature = "backup")]
+pub use raftwright_backup::{
+    BackupSummary, HashComparison, Point, RestoreReport, RestoreStep, Until,
+};
 pub use raftwright_log::ReadProgress;
 pub use recover::Recovery;
 pub use restore::{Restore, open_saved};

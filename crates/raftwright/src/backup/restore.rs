@@ -72,14 +72,7 @@ impl Builder {
         token: &str,
         machine: &M,
     ) -> Result<Restore, Failure> {
-        let unreadable = |error| {
-            Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
-        };
-        if machine.committed().map_err(unreadable)?.is_some() {
-            let what =
-                "the database has data, and a restored member needs a new one; nothing was changed";
-            return Err(Failure::new(FailureClass::OtherDatabase, what));
-        }
+        check_new_database(machine)?;
         let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
         let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;
         Ok(Restore { source: Some(source), ..restore })
@@ -118,7 +111,7 @@ impl Builder {
     }
 
     /// Checks all that needs no state, because reading one takes long. Returns the function that adds the state.
-    fn begin_restore(
+    pub(super) fn begin_restore(
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
@@ -200,6 +193,19 @@ pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
         )
     })?;
     Ok(Snapshots::open_saved(Arc::new(disk), name)?)
+}
+
+/// Returns an error if a database has data.
+pub(super) fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
+    let unreadable = |error| {
+        Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
+    };
+    if machine.committed().map_err(unreadable)?.is_some() {
+        let what =
+            "the database has data, and a restored member needs a new one; nothing was changed";
+        return Err(Failure::new(FailureClass::OtherDatabase, what));
+    }
+    Ok(())
 }
 
 /// Returns an error if the directory has the files of a member.

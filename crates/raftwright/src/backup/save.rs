@@ -75,7 +75,7 @@ impl<M: StateMachine> Node<M> {
 
         let (done, result) = oneshot::channel();
         let save = move || done.send(save_at_least(at, &snapshots, &file));
-        let started = thread::Builder::new().name("raft-backup".into()).spawn(save);
+        let started = thread::Builder::new().name("raft-save".into()).spawn(save);
         started.map_err(Failure::cannot("start a thread"))?;
         result.await.unwrap_or_else(|_| Err(Failure::for_panicked_thread()))
     }

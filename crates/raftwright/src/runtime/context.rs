@@ -25,6 +25,8 @@ use crate::notice::{self, Reported};
 use crate::observe::Observed;
 use crate::runtime::faults::FaultState;
 use crate::runtime::node_threads::JobSlot;
+#[cfg(feature = "backup")]
+use crate::{backup::BackupTarget, workers::backup::BackupState};
 
 /// State of a node that outlives its server, which starts anew when the node becomes a member or is
 /// removed.
@@ -56,6 +58,9 @@ pub(crate) struct NodeContext {
     pub(crate) monitor: Option<Arc<dyn Monitor>>,
     /// The data directory, while it has the layout of release 0.3.0.
     pub(crate) flat_dir: Option<PathBuf>,
+    /// The continuous backup, if the node has a target for one.
+    #[cfg(feature = "backup")]
+    pub(crate) backup: Option<Arc<BackupState>>,
     last_connection: u64,
     /// Warnings that were logged already, and are not repeated.
     reported: Reported,
@@ -88,9 +93,16 @@ impl NodeContext {
             faults: FaultState::new(),
             monitor: None,
             flat_dir: None,
+            #[cfg(feature = "backup")]
+            backup: None,
             last_connection: 0,
             reported: Reported::default(),
         }
+    }
+
+    #[cfg(feature = "backup")]
+    pub(crate) fn set_backup(&mut self, target: Option<BackupTarget>) {
+        self.backup = target.map(|target| BackupState::new(target, Arc::clone(&self.observed)));
     }
 
     /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.

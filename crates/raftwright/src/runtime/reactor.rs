@@ -52,6 +52,8 @@ const TURNS_MAX: u32 = 32;
 /// Threads that work for a member: for the log, for snapshots, and for other disk work.
 #[derive(Debug)]
 pub(crate) struct Workers {
+    #[cfg(feature = "backup")]
+    pub(crate) backup: Option<crate::workers::backup::BackupThread>,
     pub(crate) wal: Wal,
     pub(crate) helper: Worker<HelperJob>,
     pub(crate) snapshots: SnapshotThreads,
@@ -282,6 +284,11 @@ impl<'a> Reactor<'a> {
             self.server.member_mut().and_then(|member| member.replica().database_index());
         self.scans.advance(self.context.now(), database);
 
+        #[cfg(feature = "backup")]
+        if let Some(backup) = self.workers.as_ref().and_then(|workers| workers.backup.as_ref()) {
+            backup.show(self.server.member().and_then(|member| member.replica().backup_view()));
+        }
+
         deliver(self.context.clients.take_results());
         if let Some(monitor) = self.context.monitor.as_deref() {
             self.calls.record(monitor);
@@ -366,6 +373,10 @@ impl<'a> Reactor<'a> {
                 if let Some(member) = self.server.member_mut() {
                     member.handle_snapshot_done(now, done);
                 }
+            }
+            #[cfg(feature = "backup")]
+            ReactorEvent::BackupNeeds(needs) => {
+                self.server.member_mut().into_iter().for_each(|it| it.set_backup_needs(now, needs));
             }
             ReactorEvent::Reported { origin, reply } => self.execute(Action::reply(origin, *reply)),
             ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
@@ -638,6 +649,10 @@ impl<'a> Reactor<'a> {
         stats.probes = self.prober.results();
         stats.insecure = self.context.handshakes.security.trusts_everybody();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
+        #[cfg(feature = "backup")]
+        {
+            stats.backup = self.context.backup.as_ref().map(|backup| backup.status());
+        }
         if let Some(workers) = &self.workers {
             stats.free_log_bytes = workers.spares.free_bytes();
         }

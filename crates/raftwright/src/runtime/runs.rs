@@ -311,11 +311,26 @@ fn create_member(
     let spares = log.spares.clone();
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
         .map_err(Failure::cannot("start a thread"))?;
+    #[cfg(feature = "backup")]
+    let backup = context
+        .backup
+        .as_ref()
+        .map(|state| state.start(&log.reader, &log.snapshots, &context.sender));
+    #[cfg(feature = "backup")]
+    let backup = backup.transpose().map_err(Failure::cannot("start a thread"))?;
     let disk = Arc::clone(dir.disk());
     let state_files = log.snapshots.state_files();
     let helper = helper::start(log.reader, log.spares, state_files, disk, context.sender.clone())
         .map_err(Failure::cannot("start a thread"))?;
     let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;
-    Ok((member, Workers { wal, helper, snapshots, spares }))
+    let workers = Workers {
+        #[cfg(feature = "backup")]
+        backup,
+        wal,
+        helper,
+        snapshots,
+        spares,
+    };
+    Ok((member, workers))
 }

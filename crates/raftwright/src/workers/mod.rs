@@ -1,5 +1,7 @@
 //! Threads for work that blocks, so that the event loop never waits for a disk or a terminal.
 
+#[cfg(feature = "backup")]
+pub(crate) mod backup;
 pub(crate) mod helper;
 pub(crate) mod output;
 pub(crate) mod readers;

@@ -3,9 +3,10 @@
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use bytes::Bytes;
-use raftwright::backup::{Recovery, Restore};
+use raftwright::backup::{BackupTarget, Recovery, Restore, Until};
 use raftwright::testing::FreePort;
 use raftwright::{
     Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
@@ -136,9 +137,13 @@ impl Member {
     }
 
     fn start(&self, cluster: &[&Self]) -> Node<Sum> {
+        self.start_with(self.builder(cluster))
+    }
+
+    fn start_with(&self, builder: Builder) -> Node<Sum> {
         let started = match self.state {
-            State::InMemory => self.builder(cluster).start(Sum::default),
-            State::OnDisk => self.builder(cluster).start_on_disk(self.open_database()),
+            State::InMemory => builder.start(Sum::default),
+            State::OnDisk => builder.start_on_disk(self.open_database()),
         };
         started.expect("a node").with_timeout(TIMEOUT)
     }
@@ -209,6 +214,7 @@ macro_rules! for_both {
 
 for_both!(
     three_members_are_restored_from_one_backup,
+    a_continuous_backup_is_restored,
     a_restore_that_could_do_harm_is_refused,
     one_survivor_is_recovered_and_another_member_joins,
     a_recovery_that_could_do_harm_is_refused
@@ -245,6 +251,39 @@ fn three_members_are_restored_from_one_backup(state: State) {
         assert_eq!(add(&nodes[0], 1), expected);
         assert_eq!(nodes.each_ref().map(sum), [expected; 3]);
         stop(nodes);
+    }
+}
+
+fn a_continuous_backup_is_restored(state: State) {
+    let (old, new) = (Member::new(state), Member::new(state));
+    let target = BackupTarget::new(old.path("target").to_str().expect("text")).expect("a target");
+    let node = old.start_with(old.builder(&[&old]).backup(target.clone()));
+    add(&node, 7);
+    let deadline = Instant::now() + TIMEOUT;
+    while block_on(node.status()).expect("a status").stats.backup.is_none_or(|it| it.index == 0) {
+        assert!(Instant::now() < deadline, "there is no checkpoint");
+    }
+    // Only an object with entries has this.
+    add(&node, 20);
+    stop([node]);
+
+    let [backup] = &target.backups().expect("listed")[..] else { panic!("not one backup") };
+    let foreign = new.builder(&[]).restore_backup(backup, Until::Newest, "", || Other, &|_| {});
+    assert!(foreign.is_err(), "it is of another state machine");
+    let (builder, until) = (new.builder(&[]), Until::Newest);
+    let restored = match state {
+        State::InMemory => builder.restore_backup(backup, until, "", Sum::default, &|_| {}),
+        State::OnDisk => {
+            builder.restore_backup_on_disk(backup, until, "", new.open_database(), &|_| {})
+        }
+    };
+    let (restore, report) = restored.expect("restored");
+    assert!(report.hash.is_some_and(|hash| hash.recorded == hash.restored), "{report:?}");
+    restore.create().expect("created");
+    for expected in [BUMP + 28, BUMP + 29] {
+        let node = new.start(&[&new]);
+        assert_eq!(add(&node, 1), expected);
+        stop([node]);
     }
 }
 

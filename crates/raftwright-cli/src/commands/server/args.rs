@@ -143,9 +143,16 @@ pub(crate) struct ServerOptions {
     /// Format of the messages on standard error [default: text, or json with -o json]
     #[arg(long, env = "RAFT_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Directory of the backups (*.snap); the metrics contain the age of the newest one
-    #[arg(long, env = "RAFT_BACKUP_DIR", value_name = "DIR")]
-    pub(crate) backup_dir: Option<PathBuf>,
+    /// Back up each change within seconds, to a directory or to s3://BUCKET/PREFIX (with the variables AWS_*); the
+    /// same for all members
+    #[arg(long, env = "RAFT_BACKUP", value_name = "TARGET")]
+    pub(crate) backup: Option<String>,
+    /// Encrypt the backup with the key in this file, from raft backup keygen
+    #[arg(long, env = "RAFT_BACKUP_KEY", value_name = "FILE")]
+    pub(crate) backup_key: Option<PathBuf>,
+    /// Time for which each state can be restored from the backup, such as 12h or 30d [default: 2d]
+    #[arg(long, env = "RAFT_BACKUP_RETENTION", value_name = "TIME", value_parser = duration)]
+    pub(crate) backup_retention: Option<Duration>,
     /// Take a snapshot after this much log, for example 64MiB [default: 256MiB]
     #[arg(long, env = "RAFT_SNAPSHOT_BYTES", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) snapshot_bytes: Option<u64>,

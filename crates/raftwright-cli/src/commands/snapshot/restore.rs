@@ -1,14 +1,14 @@
-//! `raft snapshot restore`: creates the data directory of a new cluster from a saved snapshot.
+//! `raft snapshot restore`: creates the data directory of a new cluster from a continuous backup or a saved snapshot.
 
 use std::path::PathBuf;
 
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
-use raftwright::backup::{NewCluster, Restore};
+use raftwright::backup::{NewCluster, Restore, RestoreReport};
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
-use raftwright_store::COMMANDS_VERSION;
+use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
 use crate::commands::server::quota::quota_on_disk;
@@ -16,6 +16,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::machine;
 use crate::host::select::{MODERN, Selection, find_own_address};
+use crate::offline::backup::{PointArgs, as_backup_target, describe_report, report_object};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::ItemCounts;
 use crate::offline::revisions::{RevisionArgs, describe_revisions};
@@ -25,8 +26,9 @@ use crate::values::{Addresses, address, addresses, named, parse_byte_size};
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct RestoreArgs {
-    /// Saved snapshot, or etcd's snapshot or member/snap/db
-    #[arg(value_name = "FILE")]
+    /// The --backup of the servers (a directory or s3://BUCKET/PREFIX), a saved snapshot, or etcd's snapshot or
+    /// member/snap/db
+    #[arg(value_name = "SOURCE")]
     file: PathBuf,
     /// Data directory to restore into; it must have no member/
     #[arg(long, value_name = "DIR")]
@@ -45,17 +47,26 @@ pub(crate) struct RestoreArgs {
     quota: Option<u64>,
     #[command(flatten)]
     revisions: RevisionArgs,
+    #[command(flatten)]
+    backup: PointArgs,
 }
 
 pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
-    let mut restore =
+    let (mut restore, report) =
         read(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
             (Exit::Identity, None) => {
                 problem.hint("a restored cluster needs an empty directory: --data-dir DIR")
             }
             _ => problem,
         })?;
-    restore.edit(|store| args.revisions.rewind(store, output)).transpose()?;
+    let rewind = |store: &mut Store| {
+        // A backup has stopped at that revision, unless its entry has made several. Only a rewind ends a standby.
+        let is_needed =
+            |revision: &u64| report.is_none() || store.revision() > *revision || store.is_standby();
+        let to_revision = args.revisions.to_revision.filter(is_needed);
+        RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
+    };
+    restore.edit(rewind).transpose()?;
     let holding = ItemCounts::of(|query| restore.query(query));
     let new = restore.create()?;
     let object = json!({
@@ -68,16 +79,23 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         "term": new.at.term.0,
         "keeps_revisions": new.keeps_revisions,
         "to_revision": args.revisions.to_revision,
+        "backup": report.as_ref().map(report_object),
     });
     let text = format!("restored {} into {}: {holding}, {new}", new.at, new.dir.display());
     output.write_line(&text, object)?;
+    report.iter().flat_map(describe_report).for_each(|line| output.write_note(&line));
     output.write_note(&describe_revisions(&new, holding));
-    write_next_steps(&new, output);
+    let source = match (&report, args.revisions.to_revision) {
+        (None, _) => "the same file".into(),
+        (Some(_), Some(revision)) => format!("the same backup with --to-revision {revision}"),
+        (Some(_), None) => format!("the same backup with --to-index {}", new.at.index),
+    };
+    write_next_steps(&new, &source, output);
     Ok(())
 }
 
-/// Reads and checks the whole file.
-fn read(args: &RestoreArgs, output: &Printer) -> Result<Restore, Problem> {
+/// Reads and checks the whole source. Only a continuous backup gives a report.
+fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<RestoreReport>), Problem> {
     let keep = args.revisions.keep_revisions;
     let builder = raftwright::node(&args.data_dir)
         .listen(own_address(args)?)
@@ -89,10 +107,21 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<Restore, Problem> {
     let token = token(args)?;
     let token =
         &to_revision.map_or_else(|| token.to_owned(), |revision| format!("{token}\0{revision}"));
+    if let Some(target) = as_backup_target(&args.file) {
+        let (restore, report) = args.backup.read(&builder, target, to_revision, token, output)?;
+        if keep && !report.is_newest {
+            return Err(Problem::usage(
+                "--keep-revisions would use the revisions after that point a second time",
+            )
+            .hint("leave it out; nothing was changed"));
+        }
+        return Ok((restore, Some(report)));
+    }
+    args.backup.refuse_for_file(&args.file)?;
     let Some(file) = open_etcd_file(&args.file) else {
-        return Ok(builder.restore(&args.file, token, offline_store)?);
+        return Ok((builder.restore(&args.file, token, offline_store)?, None));
     };
-    builder.import(token, || {
+    let restore = builder.import(token, || {
         let quota = quota_on_disk(args.quota, &args.data_dir);
         let scratch = scratch_files(&args.data_dir)?;
         let Imported { store, users, mut file, .. } = read_etcd_file(
@@ -103,11 +132,13 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<Restore, Problem> {
             scratch,
             output,
         )?;
-        Ok((store, users, file.hash.get_u128()))
-    })
+        Ok::<_, Problem>((store, users, file.hash.get_u128()))
+    });
+    Ok((restore?, None))
 }
 
-fn write_next_steps(NewCluster { dir, address: own, members, .. }: &NewCluster, output: &Printer) {
+fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
+    let NewCluster { dir, address: own, members, .. } = new;
     output
         .write_note(&format!("next: raft server --listen '{own}' --data-dir '{}'", dir.display()));
     output.write_note(&if members.len() == 1 {
@@ -116,7 +147,7 @@ fn write_next_steps(NewCluster { dir, address: own, members, .. }: &NewCluster, 
         )
     } else {
         format!(
-            "restore the same file for each of {}, changing only --listen and --data-dir, and start \
+            "restore {source} for each of {}, changing only --listen and --data-dir, and start \
              them. The cluster works as soon as a majority runs",
             members.join(", ")
         )

@@ -2,6 +2,7 @@
 //! leader, and the next step for an operator. Sends no requests.
 
 use raftwright_protocol::format::allows_first_release;
+use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::{
     KnownMember, LostEntries, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
     SnapshotsView, join_words,
@@ -15,7 +16,7 @@ use crate::errors::{
     refill_command, replace_command,
 };
 use crate::exit::Exit;
-use crate::output::text::format_size_or_dash;
+use crate::output::text::{format_date, format_seconds, format_size_or_dash};
 use crate::route::{endpoints_option, uses_client_urls};
 use crate::values::address;
 
@@ -118,11 +119,39 @@ impl StatusReport {
             row.find_issues(cluster, commit, contact.as_deref());
             row.note_replacement(&members);
         }
+        note_leader_without_backup(&mut rows, leader.as_ref().map(|(id, _)| *id));
         let why = leader.is_none().then(|| {
             explain_missing_majority(&rows, cluster)
                 .unwrap_or_else(|| describe_undecided(&rows, cluster))
         });
         Self { cluster, leader, why, rows, store: StoreState::default() }
+    }
+
+    /// Returns the line about the continuous backup, if the leader writes one.
+    pub(in crate::commands) fn describe_backup(&self) -> Option<String> {
+        let (backup, lag_ms) = self.backup()?;
+        let BackupStatus { target, id, index, .. } = backup;
+        let encrypted = if backup.is_encrypted { ", encrypted" } else { "" };
+        let state = match &*backup.awaits_checkpoint {
+            "" if *index == 0 => "not checked yet".into(),
+            "" => format!(
+                "up to entry {index}, newest checkpoint {}",
+                format_date(backup.checkpoint_date_ms)
+            ),
+            why => format!("needs a checkpoint: {why}"),
+        };
+        Some(format!(
+            "backup {id} in {target}{encrypted}: {} behind, {state}",
+            format_seconds(lag_ms)
+        ))
+    }
+
+    /// Returns the backup that the leader writes, and its lag in milliseconds.
+    pub(in crate::commands) fn backup(&self) -> Option<(&BackupStatus, u64)> {
+        let (leader, _) = self.leader.as_ref()?;
+        let row = self.rows.iter().find(|row| row.id == Some(*leader))?;
+        let backup = row.status()?.stats.backup.as_ref()?;
+        Some((backup, backup.lag_ms?))
     }
 
     pub(in crate::commands) fn has_no_problem(&self) -> bool {
@@ -586,6 +615,20 @@ fn member_for_changes(
     }
     let leads = |row: &&ServerRow| leader.is_some() && row.id == leader;
     answering().find(leads).or_else(|| answering().next()).map(|row| row.address.as_str())
+}
+
+/// Only the leader writes the backup, so it would end in silence when a member without that setting is elected.
+fn note_leader_without_backup(rows: &mut [ServerRow], leader: Option<NodeId>) {
+    let target_of = |row: &ServerRow| Some(row.status()?.stats.backup.as_ref()?.target.clone());
+    let Some(target) = rows.iter().find_map(target_of) else { return };
+    let lacks_it = |row: &&mut ServerRow| row.status().is_some() && target_of(row).is_none();
+    if let Some(row) =
+        rows.iter_mut().find(|row| leader.is_some() && row.id == leader).filter(lacks_it)
+    {
+        let text =
+            format!("no backup: it leads, and lacks the --backup {target} that other members have");
+        row.issues.push(ServerIssue::new(IssueKind::Other, "no backup", text));
+    }
 }
 
 /// Returns the first step to fix the problems that `raft status` reports.

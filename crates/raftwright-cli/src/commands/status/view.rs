@@ -34,7 +34,9 @@ pub(super) fn format_report(report: &StatusReport) -> String {
         text.push('\n');
     }
     lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
-    for paragraph in report.store.describe().into_iter().chain(unfinished_upgrade(report)) {
+    let paragraphs =
+        [report.store.describe(), report.describe_backup(), unfinished_upgrade(report)];
+    for paragraph in paragraphs.into_iter().flatten() {
         text.push_str(&format!("\n{paragraph}\n"));
     }
     text
@@ -131,6 +133,9 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
     });
     if let Some(standby) = report.store.object() {
         object["standby"] = standby;
+    }
+    if let Some((backup, _)) = report.backup() {
+        object["backup"] = json!(backup);
     }
     json_line(object)
 }

@@ -132,6 +132,8 @@ pub(super) fn find_problems(
     findings.extend(case.find_largest_prefix(top));
     findings.extend(busiest);
     findings.extend(store.describe().map(of_store));
+    let of_member = |says| Finding::new(FindingSubject::Member, says, Vec::new());
+    findings.extend(case.report.describe_backup().map(of_member));
     ClusterFindings { findings, problem }
 }
 

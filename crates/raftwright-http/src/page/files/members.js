@@ -22,9 +22,19 @@ export function showMembers(state) {
     }
     fill(row, member, state);
   }
+  showBackup(state.leader?.status.stats.backup);
   const job = byId("job");
   job.hidden = !state.job;
   setText(job, state.job ? `A change of members is under way: ${state.job}` : "");
+}
+
+/** Only the leader writes the backup. Its problems are in its row. */
+function showBackup(backup) {
+  const isWritten = typeof backup?.lag_ms === "number";
+  byId("backup").hidden = !isWritten;
+  if (!isWritten) return;
+  const lag = `${(backup.lag_ms / 1000).toFixed(1)} s behind`;
+  setText(byId("backup"), `The backup in ${backup.target} ${backup.awaits_checkpoint ? `needs a checkpoint, and is ${lag}` : `is ${lag}`}.`);
 }
 
 function newRow(address) {

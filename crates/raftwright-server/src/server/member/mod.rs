@@ -31,8 +31,8 @@ use super::dials::Dials;
 use super::{End, Settings};
 use crate::notice::Notice;
 use crate::replica::{
-    Chunk, Divergence, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica,
-    Unusable, outvoted_at, recovered,
+    BackupNeeds, Chunk, Divergence, Limits, Machine, MachineJob, MachineResult, Origin, Ready,
+    Replica, Unusable, outvoted_at, recovered,
 };
 use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
@@ -373,6 +373,11 @@ impl Member {
     /// Sets the date in milliseconds since 1970, which is written into log entries for display.
     pub const fn set_date(&mut self, date: u64) {
         self.replica.set_date(date);
+    }
+
+    /// Passes on what the uploader of the continuous backup needs.
+    pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
+        self.replica.set_backup_needs(now, needs);
     }
 
     /// For tests: see [`Replica::skip_time_to`].

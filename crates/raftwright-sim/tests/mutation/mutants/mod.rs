@@ -5,6 +5,7 @@
 //! file, so a change of such a line requires a change of the mutant. In the new lines, `MUTATED`
 //! is true if the fault is active.
 
+mod backup;
 mod consensus;
 mod damage;
 mod database;
@@ -60,6 +61,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         users::ALL,
         verification::ALL,
         standby::ALL,
+        backup::ALL,
     ]
     .concat()
 }

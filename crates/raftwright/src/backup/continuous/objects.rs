@@ -1,0 +1,345 @@
+//! The objects of a target, through the crate `object_store`. Each is compressed with zstd, and then encrypted with age.
+
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fs, iter, thread};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+};
+use raftwright_backup::{Error, Target};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::key::{BackupKey, ENCRYPTED_MAGIC};
+use super::{BackupTarget, Location};
+use crate::observe::{Observed, add, count};
+use crate::threads::{DetachedRuntime, lock};
+use crate::{Failure, block_on};
+
+/// The fastest usual level. Higher ones gain little on keys and values, and take the processor from the server.
+const ZSTD_LEVEL: i32 = 1;
+
+/// Upper limit for the bytes of an object. A larger one is damaged, and must not fill the memory.
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
+
+/// An upload may take this long, and a second more for each [`UPLOAD_BYTES_PER_SECOND`]. So a connection that has died
+/// delays the entries only briefly, and a slow link still gets its chunks through.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15);
+const UPLOAD_BYTES_PER_SECOND: u64 = 32 << 10;
+
+/// Time for any other call of S3, which may have many requests.
+const CALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A backup on the volume of the data directory leaves this many times the size of that directory free, and as much as it
+/// takes itself. So the data can still grow.
+const FREE_FACTOR: u64 = 2;
+
+/// Time after which the size of such a backup is counted anew.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A target that is in use. Its calls run as tasks of a runtime, so they go on while their caller computes.
+#[derive(Clone)]
+pub(crate) struct Objects {
+    target: BackupTarget,
+    store: Arc<dyn ObjectStore>,
+    /// The path of the target in `store`.
+    prefix: Path,
+    runtime: Handle,
+    pub(crate) counts: Arc<Counts>,
+    /// The node that writes the backup.
+    pub(crate) writer: Option<Arc<Observed>>,
+    /// For a backup on the volume of that node: when its bytes were counted, and those with all since.
+    size: Arc<Mutex<Option<(Instant, u64)>>>,
+}
+
+/// What a node has asked of its target.
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) calls: AtomicU64,
+    pub(crate) uploaded_bytes: AtomicU64,
+}
+
+/// Returns the client of a bucket, with the settings of the environment. It opens no connection yet.
+pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
+    let builder = AmazonS3Builder::from_env();
+    // Whoever names an endpoint with http:// means it.
+    let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
+    let mut endpoints = endpoints.iter().filter_map(|key| builder.get_config_value(key));
+    let is_plain = endpoints.any(|url| url.starts_with("http://"));
+    // The uploader tries again by itself, and should report a failure soon. A restore gets over a short one.
+    let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() };
+    let retry = RetryConfig { backoff, max_retries: 5, retry_timeout: UPLOAD_TIMEOUT };
+    let call_timeout = format!("{}s", CALL_TIMEOUT.as_secs());
+    let builder = builder
+        .with_bucket_name(bucket)
+        .with_retry(retry)
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), call_timeout);
+    if is_plain { builder.with_allow_http(true) } else { builder }.build()
+}
+
+impl Objects {
+    pub(crate) fn open(target: &BackupTarget, runtime: &Handle) -> io::Result<Self> {
+        let (store, prefix): (Arc<dyn ObjectStore>, _) = match &target.location {
+            Location::S3 { bucket, prefix } => (Arc::new(connect_to_s3(bucket)?), prefix.clone()),
+            // The directory need not exist yet.
+            Location::Directory(dir) => {
+                let path = Path::from_absolute_path(without_dots(dir)).map_err(io::Error::other)?;
+                (Arc::new(LocalFileSystem::new().with_fsync(true)), path)
+            }
+        };
+        let (target, runtime) = (target.clone(), runtime.clone());
+        Ok(Self {
+            target,
+            store,
+            prefix,
+            runtime,
+            counts: Arc::default(),
+            writer: None,
+            size: Arc::default(),
+        })
+    }
+
+    /// Runs `work` on this thread, and its calls on others.
+    pub(super) fn use_blocking<T>(
+        target: &BackupTarget,
+        work: impl AsyncFnOnce(&Self) -> T,
+    ) -> Result<T, Failure> {
+        let runtime = DetachedRuntime::new().map_err(Failure::cannot("start a runtime"))?;
+        let objects = Self::open(target, runtime.get().handle());
+        let objects = objects.map_err(Failure::cannot("open the backup"))?;
+        thread::scope(|scope| {
+            let (_running, ended) = oneshot::channel::<()>();
+            let calls = thread::Builder::new().name("raft-download".into());
+            let started = calls.spawn_scoped(scope, || runtime.get().block_on(ended));
+            started.map_err(Failure::cannot("start a thread"))?;
+            Ok(block_on(work(&objects)))
+        })
+    }
+
+    fn path_of(&self, name: &str) -> Path {
+        name.split('/').fold(self.prefix.clone(), Path::join)
+    }
+
+    /// Runs a call as a task. It goes on if the result is dropped, until its time is over.
+    async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+        &self,
+        limit: Duration,
+        call: impl FnOnce(Self) -> F,
+    ) -> Result<T, Error> {
+        count(&self.counts.calls);
+        let call = call(self.clone());
+        // A call of a file system cannot be ended, so each further attempt would leave another thread behind.
+        let is_of_directory = matches!(self.target.location, Location::Directory(_));
+        let limit = if is_of_directory { Duration::MAX } else { limit };
+        let late = format!("{} has not answered in {} s", self.target, limit.as_secs());
+        match self.runtime.spawn(async move { timeout(limit, call).await }).await {
+            Ok(result) => result.unwrap_or(Err(Error::Target(late))),
+            Err(error) => Err(Error::Local(error.to_string())),
+        }
+    }
+
+    /// Describes a failure of the target, with all its causes.
+    fn failure(&self, error: &(dyn std::error::Error + 'static)) -> Error {
+        let mut text = format!("{}: {error}", self.target);
+        for cause in
+            iter::successors(error.source(), |error| error.source()).map(ToString::to_string)
+        {
+            if !text.contains(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
+        Error::Target(without_details(&text))
+    }
+
+    /// Creates the folder of an object in a directory, which only this user may enter. Refuses to take the space of the
+    /// data directory.
+    fn prepare_directory(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let Location::Directory(dir) = &self.target.location else { return Ok(()) };
+        let folder = dir.join(name.split('/').next().unwrap_or_default());
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        let Some(node) = &self.writer else { return Ok(()) };
+        if folder.metadata()?.dev() != node.dir.metadata()?.dev() {
+            return Ok(());
+        }
+
+        let mut size = lock(&self.size);
+        let known = size.take().filter(|(counted, _)| counted.elapsed() < RECOUNT_INTERVAL);
+        let (_, taken) =
+            size.insert(known.unwrap_or_else(|| (Instant::now(), bytes_below(&folder))));
+        let needed = (FREE_FACTOR * node.disk_used.load(Ordering::Relaxed)).max(*taken);
+        let space = rustix::fs::statvfs(&folder)?;
+        if space.f_bavail.saturating_mul(space.f_frsize) < needed {
+            let why = format!(
+                "it is on the volume of the data directory, and leaves {} MiB free for that; move it to another volume",
+                needed >> 20
+            );
+            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        }
+        *taken += bytes;
+        Ok(())
+    }
+}
+
+/// Returns the space that the files in a folder and its subfolders take.
+fn bytes_below(folder: &std::path::Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(it) if it.is_dir() => bytes_below(&entry.path()),
+        found => found.map_or(0, |it| it.blocks() * 512),
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().map(size).sum()
+}
+
+impl Target for Objects {
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        let name = name.to_owned();
+        let limit =
+            UPLOAD_TIMEOUT + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND);
+        let create = async move |objects: Self| {
+            let (path, own) = (objects.path_of(&name), objects.clone());
+            let packed = spawn_blocking(move || {
+                let packed = pack(&bytes, own.target.key.as_ref())?;
+                own.prepare_directory(&name, packed.len() as u64).map(|()| packed)
+            });
+            let packed = packed.await.map_err(io::Error::other).flatten();
+            let packed = packed.map_err(|error| objects.failure(&error))?;
+            let length = packed.len() as u64;
+            match objects.store.put_opts(&path, packed.into(), PutMode::Create.into()).await {
+                Ok(_) => add(&objects.counts.uploaded_bytes, length),
+                Err(object_store::Error::AlreadyExists { .. }) => {
+                    return objects.confirm(&path).await;
+                }
+                Err(error) => return Err(objects.failure(&error)),
+            }
+            Ok(true)
+        };
+        self.call(limit, create).await
+    }
+
+    async fn read(&self, name: &str) -> Result<Bytes, Error> {
+        let name = name.to_owned();
+        let read = async move |objects: Self| {
+            let packed = async { objects.store.get(&objects.path_of(&name)).await?.bytes().await };
+            let packed = match packed.await {
+                Ok(packed) => packed,
+                Err(object_store::Error::NotFound { .. }) => return Err(Error::Missing(name)),
+                Err(error) => return Err(objects.failure(&error)),
+            };
+            let plain = spawn_blocking(move || unpack(name, &packed, objects.target.key.as_ref()));
+            plain.await.unwrap_or_else(|error| Err(Error::Local(error.to_string())))
+        };
+        self.call(CALL_TIMEOUT, read).await
+    }
+
+    async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Error> {
+        let folder = self.path_of(folder);
+        let listing = match after {
+            "" => self.store.list(Some(&folder)),
+            _ => self.store.list_with_offset(Some(&folder), &folder.clone().join(after)),
+        };
+        let names =
+            listing.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
+        let list = async |objects: Self| {
+            names.try_collect().await.map_err(|error| objects.failure(&error))
+        };
+        self.call(CALL_TIMEOUT, list).await
+    }
+
+    async fn folders(&self) -> Result<Vec<String>, Error> {
+        let list = async |objects: Self| {
+            let listed = objects.store.list_with_delimiter(Some(&objects.prefix)).await;
+            let folders = listed.map_err(|error| objects.failure(&error))?.common_prefixes;
+            Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
+        };
+        self.call(CALL_TIMEOUT, list).await
+    }
+
+    async fn remove(&self, names: Vec<String>) -> Result<(), Error> {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.path_of(name))).collect();
+        let remove = async |objects: Self| {
+            let mut results = objects.store.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(objects.failure(&error)),
+                }
+            }
+            Ok(())
+        };
+        self.call(CALL_TIMEOUT, remove).await
+    }
+}
+
+impl Objects {
+    /// Returns `false` if an object exists. S3 also refuses a write while another one of that name is under way, which may
+    /// still fail.
+    async fn confirm(&self, path: &Path) -> Result<bool, Error> {
+        self.store.head(path).await.map(|_| false).map_err(|error| self.failure(&error))
+    }
+}
+
+/// Reduces the XML of an error of S3 to its code and its message. The rest may repeat the login, and every user can read
+/// the status.
+fn without_details(error: &str) -> String {
+    let Some((before, xml)) = error.split_once('<') else { return error.into() };
+    let field = |name| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    let parts = [Some(before.trim_end_matches([':', ' ', '\n'])), field("Code"), field("Message")];
+    Vec::from_iter(parts.into_iter().flatten()).join(": ")
+}
+
+/// Resolves `..` in an absolute path, as far as the path exists.
+fn without_dots(dir: &std::path::Path) -> std::path::PathBuf {
+    let resolve =
+        |base: &std::path::Path| Some(base.canonicalize().ok()?.join(dir.strip_prefix(base).ok()?));
+    let has_dots = dir.components().any(|part| part == std::path::Component::ParentDir);
+    dir.ancestors().filter(|_| has_dots).find_map(resolve).unwrap_or_else(|| dir.into())
+}
+
+fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>> {
+    let compressed = zstd::bulk::compress(plain, ZSTD_LEVEL)?;
+    match key {
+        Some(key) => key.encrypt(&compressed),
+        None => Ok(compressed),
+    }
+}
+
+/// With a key, an object that is not encrypted is refused: whoever can write to the target could have made it.
+fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes, Error> {
+    let other_key = |why: &str| Error::OtherKey { name: name.clone(), why: why.into() };
+    let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
+        (None, false) => decompress(packed),
+        (None, true) => return Err(other_key("is encrypted, and no key was given")),
+        (Some(_), false) => return Err(other_key("is not encrypted, and a key was given")),
+        (Some(key), true) => match key.decrypt(packed).transpose() {
+            Some(compressed) => compressed.and_then(decompress),
+            None => return Err(other_key("is encrypted with another key")),
+        },
+    };
+    plain.map(Bytes::from).map_err(|error| Error::Damaged { name, why: error.to_string() })
+}
+
+fn decompress(compressed: impl Read) -> io::Result<Vec<u8>> {
+    let mut plain = Vec::new();
+    zstd::Decoder::new(compressed)?.take(OBJECT_BYTES_MAX).read_to_end(&mut plain)?;
+    Ok(plain)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_error_of_s3_does_not_repeat_the_login() {
+        let error = "403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
+            <Message>It has expired.</Message><Token-0>secret</Token-0></Error>";
+        assert_eq!(super::without_details(error), "403 Forbidden: ExpiredToken: It has expired.");
+    }
+}
