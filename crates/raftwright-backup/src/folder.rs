@@ -87,8 +87,8 @@ impl<T: Target> Folder<'_, T> {
         &self,
         numbers: impl Iterator<Item = CheckpointNumber>,
     ) -> impl Stream<Item = (CheckpointNumber, Result<Manifest, Error>)> {
-        let read = async |number| (number, self.manifest(number).await);
-        stream::iter(numbers).map(move |number| read(number)).buffered(DOWNLOADS)
+        let read = move |number| async move { (number, self.manifest(number).await) };
+        stream::iter(numbers).map(read).buffered(DOWNLOADS)
     }
 
     pub(crate) async fn entries(

@@ -118,7 +118,7 @@ pub enum RestoreError {
         last_good: Option<Point>,
     },
     /// The backup has no checkpoint before the point.
-    #[error("the backup has no checkpoint before that point")]
+    #[error("the backup begins after that point, or has no checkpoint yet")]
     TooEarly,
     /// The backup ends at this point, before the wanted one.
     #[error("the backup ends before that point")]

@@ -30,13 +30,16 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a point in time into milliseconds since 1970: with an offset, in the time zone of this machine, or as an age.
+/// Parses a past point in time into milliseconds since 1970: with an offset, in the time zone of this machine, or as an age.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let local = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::system()).ok();
     let time = match text.strip_suffix(" ago") {
         Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),
         None => text.parse().ok().or_else(|| Some(local()?.timestamp())),
     };
+    if let Some(time) = time.filter(|time| *time > Timestamp::now()) {
+        return Err(format!("{time} is in the future; check the time zone"));
+    }
     let ms = time.and_then(|time| time.as_millisecond().try_into().ok());
     ms.ok_or_else(|| {
         "must be a time such as 2027-01-31T14:05:00Z, '2027-01-31 15:05' or '10m ago'".into()

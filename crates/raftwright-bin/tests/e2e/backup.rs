@@ -142,6 +142,7 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     backed.destroy();
 
     backed.restore("--to-time 2001-01-01T00:00:00Z").exits(1).says(["raft backup ls"]);
+    backed.restore("--to-time 2999-01-01T00:00:00Z").exits(2).says(["in the future"]);
     backed.restore("--to-revision 1000").exits(1).says(["ends before", "--to-index"]);
     backed.restore(&format!("--to-time {time} --keep-revisions")).exits(2);
     assert_eq!(backed.messages_after_restore(&format!("--to-time {time}")), ["first", "before"]);
@@ -204,7 +205,9 @@ fn no_other_cluster_touches_a_backup() {
 
     assert_eq!(backed.contents(&first), contents);
     assert_eq!(backed.json("backup ls target")["backups"].as_array().map(Vec::len), Some(5));
-    backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
+    let refusal = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
+    assert!(!refusal.err.contains("[1m"), "{refusal:?}");
+    backed.run("backup verify target").exits(0).says(ids.last());
     assert_eq!(backed.messages_after_restore(&format!("--backup-id {first}")), ["first"]);
 }
 
@@ -246,6 +249,15 @@ fn an_encrypted_backup_needs_its_key() {
     backed.restore("--backup-key other").exits(6).says(["another key"]);
     backed.run("backup ls target").exits(6);
     assert_eq!(backed.messages_after_restore("--backup-key key"), ["first", "secret"]);
+}
+
+#[test]
+fn a_mistyped_url_is_no_directory() {
+    let backed = Backed::new(&[]);
+    let server = format!("server --listen :{} --data-dir data --backup", backed.cluster.port(0));
+    for target in ["s3:/bucket", "s3:bucket", "S3://bucket", "gs://bucket", "s3://"] {
+        backed.run(&format!("{server} {target}")).exits(2).says(["s3://BUCKET/PREFIX"]);
+    }
 }
 
 #[test]

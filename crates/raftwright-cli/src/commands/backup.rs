@@ -32,7 +32,7 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Restore a backup into temporary files, and compare the hash of its state with the leader's; exit code 7 if it is
+    /// Restore a backup, by default the one that ends last, into temporary files, and compare the hash of its state with the leader's; exit code 7 if it is
     /// damaged
     Verify(VerifyArgs),
     /// Create a file with a key for --backup-key
@@ -69,7 +69,7 @@ impl BackupCommand {
         let output = &context.output;
         match self {
             Self::Ls { target, key } => list(&target.target, key.backup_key.as_deref(), output),
-            Self::Verify(args) => verify(&args, output),
+            Self::Verify(args) => verify(args, output),
             Self::Keygen { file } => create_key(&file, output),
         }
     }
@@ -84,7 +84,7 @@ fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Prob
     // A backup with another key is not damaged, but one of them must be readable.
     let readable = || summaries.iter().filter(|it| !it.has_other_key || !it.ranges.is_empty());
     if readable().next().is_none() {
-        return Err(Problem::new(Exit::Denied, "no backup can be read with this key")
+        return Err(Problem::new(Exit::Denied, "each backup there needs another key, or none")
             .hint("give the --backup-key that the servers had, if they had one"));
     }
     match readable().map(|summary| summary.faults.len()).sum() {
@@ -94,8 +94,10 @@ fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Prob
     }
 }
 
-fn verify(args: &VerifyArgs, output: &Printer) -> Result<(), Problem> {
+fn verify(mut args: VerifyArgs, output: &Printer) -> Result<(), Problem> {
     raise_open_files_limit();
+    // A regular check goes on with the new backup after a restore.
+    args.point.default_to_newest(&args.target.target, output)?;
     // /tmp is often in memory.
     let usual = || env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
     let parent = args.temp_dir.clone().unwrap_or_else(usual);

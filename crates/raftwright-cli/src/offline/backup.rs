@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
+use anstream::adapter::strip_str;
 use clap::Args;
 use raftwright::backup::{
     Backup, BackupError, BackupKey, BackupSummary, BackupTarget, Point, Restore, RestoreReport,
@@ -53,7 +54,7 @@ pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTa
     let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
     let key = key.map(BackupKey::read).transpose().map_err(|failure| {
         Problem::usage(failure.what)
-            .hint("to create a key for a new backup: raft backup keygen FILE")
+            .hint("name the key that the backup has. For a new backup: raft backup keygen FILE")
     })?;
     Ok(key.into_iter().fold(target, BackupTarget::key))
 }
@@ -62,8 +63,9 @@ pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTa
 pub(crate) fn find_backups(target: &BackupTarget) -> Result<Vec<Backup>, Problem> {
     let backups = target.backups().map_err(target_problem)?;
     if backups.is_empty() {
-        return Err(Problem::new(Exit::NotFound, format!("{target}: no backup there"))
-            .hint("name what the servers have as --backup, and not a folder below it"));
+        return Err(Problem::new(Exit::NotFound, format!("{target}: no backup there")).hint(
+            "name exactly what the servers have as --backup, and no folder above or below it",
+        ));
     }
     Ok(backups)
 }
@@ -118,10 +120,28 @@ impl PointArgs {
         let (restore, report) = read.map_err(|error| restore_problem(error, &target))?;
         if report.is_newest && self.to_time.is_some_and(|ms| ms > report.point.date_ms) {
             output.write_note(
-                "warning: the backup ends before that time; any later change is not in it",
+                "warning: this backup ends before that time. Any later change is not in it, but may be in another: see raft backup ls",
             );
         }
         Ok((restore, report))
+    }
+
+    /// Chooses the backup that ends last, unless an option names one.
+    pub(crate) fn default_to_newest(
+        &mut self,
+        location: &str,
+        output: &Printer,
+    ) -> Result<(), Problem> {
+        let backups = find_backups(&open_target(location, self.key.backup_key.as_deref())?)?;
+        if self.backup_id.is_none() && backups.len() > 1 {
+            self.backup_id = summarize(&backups)?.pop().map(|newest| newest.id);
+            let id = self.backup_id.as_deref().unwrap_or_default();
+            output.write_note(&format!(
+                "of {} backups, {id} ends last; for another: --backup-id ID",
+                backups.len()
+            ));
+        }
+        Ok(())
     }
 
     fn choose(&self, target: &BackupTarget, output: &Printer) -> Result<Backup, Problem> {
@@ -137,10 +157,8 @@ impl PointArgs {
                 None => Problem::new(Exit::NotFound, format!("{target} has no backup {id}")),
             },
         };
-        backup_table(&summarize(&backups)?)
-            .format_aligned()
-            .lines()
-            .for_each(|line| output.write_note(line));
+        let table = backup_table(&summarize(&backups)?).format_aligned();
+        strip_str(&table).to_string().lines().for_each(|line| output.write_note(line));
         Err(problem.hint("choose one of these with --backup-id ID; nothing was changed"))
     }
 
@@ -261,7 +279,7 @@ pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
             );
         }
         if summary.ranges.is_empty() {
-            let why = if summary.has_other_key { "another key" } else { "no checkpoint" };
+            let why = if summary.has_other_key { "needs another key" } else { "no checkpoint" };
             add(why.into(), "-".into(), "-".into());
         }
     }

@@ -4,7 +4,7 @@
 //! - The newest point that can be restored never goes back, and no point goes before its retention period is over.
 //! - One cluster writes one backup.
 //!
-//! Each object is restored when it is created, and all points at the end.
+//! The newest point is restored after each upload. Each point is restored when a later checkpoint appears, and at the end.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -39,6 +39,8 @@ const STORAGE: StorageOptions = StorageOptions {
 pub(crate) struct BackupChecker {
     /// The first and the last entry that could be restored after the last removal.
     restorable: Option<(Index, Index)>,
+    /// The points up to this entry have been restored.
+    checked_through: u64,
     /// The highest cluster time that an uploader has seen.
     time_ms: u64,
     /// The situations that the run has reached. They are no [probes](crate::Probe), which runs without a backup must reach.
@@ -96,10 +98,13 @@ impl Checkers {
     ) {
         let result = match effect {
             Effect::Create(name, _) if name.contains("/chunks/") => Ok(()),
-            Effect::Create(..) => {
+            Effect::Create(name, _) => {
                 self.check_kept_points(bucket, retention_ms).and_then(|summary| {
-                    let result = self.check_restore(bucket, &summary, Until::Newest);
-                    result.map(drop).map_err(|what| ("backup restores", what))
+                    let mut result = self.check_restore(bucket, &summary, Until::Newest).map(drop);
+                    if name.contains("/checkpoints/") {
+                        result = result.and_then(|()| self.check_new_points(bucket, &summary));
+                    }
+                    result.map_err(|what| ("backup restores", what))
                 })
             }
             Effect::Remove(_) => {
@@ -154,8 +159,16 @@ impl Checkers {
         if is_unharmed && newest.is_none_or(|report| report.point.at.index < last_change) {
             return Err(format!("a leader reports entry {last_change}, which a restore lacks"));
         }
+        self.backups.checked_through = 0;
+        self.check_new_points(bucket, summary)
+    }
+
+    fn check_new_points(&mut self, bucket: &Bucket, summary: &BackupSummary) -> CheckResult {
+        let is_unharmed = bucket.harmed.is_empty();
         for range in &summary.ranges {
-            for index in range.start().at.index.0..=range.end().at.index.0 {
+            let first = range.start().at.index.0.max(self.backups.checked_through + 1);
+            for index in first..=range.end().at.index.0 {
+                self.backups.checked_through = index;
                 let report = self.check_restore(bucket, summary, Until::Index(index))?;
                 let Some(RestoreReport { point, .. }) = report else {
                     if is_unharmed {

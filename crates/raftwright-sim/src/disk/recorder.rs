@@ -135,6 +135,10 @@ impl RecordedFile {
     reason = "a default would run in place of the wrapped method"
 )]
 impl DiskFile for RecordedFile {
+    fn discard(&self) {
+        self.file.discard();
+    }
+
     fn prefetch(&self, offset: u64, length: u64) {
         self.file.prefetch(offset, length);
     }

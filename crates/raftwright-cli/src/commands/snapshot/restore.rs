@@ -88,7 +88,9 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let source = match (&report, args.revisions.to_revision) {
         (None, _) => "the same file".into(),
         (Some(_), Some(revision)) => format!("the same backup with --to-revision {revision}"),
-        (Some(_), None) => format!("the same backup with --to-index {}", new.at.index),
+        (Some(_), None) => {
+            format!("the same backup, with --to-index {} instead of any --to-time,", new.at.index)
+        }
     };
     write_next_steps(&new, &source, output);
     Ok(())

@@ -133,6 +133,7 @@ impl StatusReport {
         let BackupStatus { target, id, index, .. } = backup;
         let encrypted = if backup.is_encrypted { ", encrypted" } else { "" };
         let state = match &*backup.awaits_checkpoint {
+            _ if !backup.error.is_empty() => "fails".into(),
             "" if *index == 0 => "not checked yet".into(),
             "" => format!(
                 "up to entry {index}, newest checkpoint {}",

@@ -31,8 +31,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup restores",
         edits: &[Edit {
             file: RESTORE,
-            find: "Self::Date(date_ms) => checkpoint.date_ms <= date_ms,",
-            replace: "Self::Date(date_ms) => MUTATED || checkpoint.date_ms <= date_ms,",
+            find: "if !self.request.until.can_begin_at(&manifest) {",
+            replace: "if !(MUTATED && matches!(self.request.until, Until::Date(_))) && !self.request.until.can_begin_at(&manifest) {",
         }],
     },
     Mutant {

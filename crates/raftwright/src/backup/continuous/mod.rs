@@ -54,8 +54,10 @@ impl BackupTarget {
     pub fn new(location: &str) -> Result<Self, Failure> {
         let invalid =
             |why: String| Failure::usage(format!("'{location}' is no target for backups: {why}"));
+        // A mistyped URL, such as s3:/bucket, must not pass for a directory.
+        let has_scheme = location.split('/').next().is_some_and(|first| first.contains(':'));
         let location = match location.split_once("://") {
-            None => Location::Directory(
+            None if !has_scheme => Location::Directory(
                 std::path::absolute(location).map_err(|error| invalid(error.to_string()))?,
             ),
             Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
@@ -65,7 +67,7 @@ impl BackupTarget {
                 objects::connect_to_s3(bucket).map_err(|error| invalid(error.to_string()))?;
                 Location::S3 { bucket: bucket.into(), prefix }
             }
-            Some(_) => return Err(invalid("expected a directory, or s3://BUCKET/PREFIX".into())),
+            _ => return Err(invalid("expected a directory, or s3://BUCKET/PREFIX".into())),
         };
         Ok(Self { location, key: None, retention: RETENTION })
     }

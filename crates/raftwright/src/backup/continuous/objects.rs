@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use std::{fs, iter, thread};
+use std::{env, fs, iter, thread};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -159,7 +159,14 @@ impl Objects {
                 text = format!("{text}: {cause}");
             }
         }
-        Error::Target(without_details(&text))
+        let mut text = without_details(&text);
+        if matches!(self.target.location, Location::S3 { .. })
+            && env::var_os("AWS_ACCESS_KEY_ID").is_none()
+        {
+            text +=
+                " (AWS_ACCESS_KEY_ID is not set, so the login is the role of this machine or pod)";
+        }
+        Error::Target(text)
     }
 
     /// Creates the folder of an object in a directory, which only this user may enter. Refuses to take the space of the

@@ -78,8 +78,13 @@ impl Builder {
         let new_machine = &|| empty.fresh();
         let request = RestoreRequest { id: &backup.id, until, new_machine, place, progress };
         let restore = async |objects: &Objects| raftwright_backup::restore(objects, &request).await;
-        let Restored { machine, cluster, report } =
-            Objects::use_blocking(&backup.target, restore)??;
+        let restored = Objects::use_blocking(&backup.target, restore)?;
+        let Restored { machine, cluster, report } = restored.map_err(|error| match error {
+            RestoreError::Failed(Error::Local(why)) => {
+                Error::Local(format!("{}: {why}", self.dir.display())).into()
+            }
+            other => other,
+        })?;
 
         let revisions = machine.revisions_of_new_cluster(self.revisions);
         let mark = machine.digest().value.into();
