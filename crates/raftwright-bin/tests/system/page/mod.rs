@@ -92,3 +92,15 @@ fn append(browser: &Browser, message: &str) {
     // The last character is the Enter key.
     browser.press("#message", &format!("{message}\u{e007}"));
 }
+
+#[test]
+fn the_console_shows_how_far_the_backup_is_behind() {
+    let browser = Browser::open();
+    let mut cluster = Cluster::new(1);
+    let http = cluster.add_http_addresses()[0];
+    let target = cluster.test_dir.join("target");
+    cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
+    cluster.start_with_console(0);
+    browser.go(&format!("http://localhost:{http}/"));
+    browser.until("/target is [0-9.]+ s behind/.test(document.querySelector('#backup:not([hidden])')?.textContent)");
+}
