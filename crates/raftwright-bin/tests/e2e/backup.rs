@@ -208,6 +208,9 @@ fn no_other_cluster_touches_a_backup() {
     let refusal = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
     assert!(!refusal.err.contains("[1m"), "{refusal:?}");
     backed.run("backup verify target").exits(0).says(ids.last());
+    // An older backup must not pass in the place of the newest one.
+    backed.objects(&ids[4], "chunks").iter().for_each(|it| fs::remove_file(it).expect("removed"));
+    backed.run("backup verify target").exits(2).says(["no checkpoint", "--backup-id"]);
     assert_eq!(backed.messages_after_restore(&format!("--backup-id {first}")), ["first"]);
 }
 

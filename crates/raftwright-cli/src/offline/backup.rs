@@ -126,20 +126,25 @@ impl PointArgs {
         Ok((restore, report))
     }
 
-    /// Chooses the backup that ends last, unless an option names one.
+    /// Chooses the backup that ends last, unless an option names one. If the end of any is unknown, it chooses none: that
+    /// one may be the newest, and damaged.
     pub(crate) fn default_to_newest(
         &mut self,
         location: &str,
         output: &Printer,
     ) -> Result<(), Problem> {
         let backups = find_backups(&open_target(location, self.key.backup_key.as_deref())?)?;
-        if self.backup_id.is_none() && backups.len() > 1 {
-            self.backup_id = summarize(&backups)?.pop().map(|newest| newest.id);
-            let id = self.backup_id.as_deref().unwrap_or_default();
+        if self.backup_id.is_some() || backups.len() == 1 {
+            return Ok(());
+        }
+        let summaries = summarize(&backups)?;
+        let are_dated = summaries.iter().all(|summary| !summary.ranges.is_empty());
+        if let Some(BackupSummary { id, .. }) = summaries.last().filter(|_| are_dated) {
             output.write_note(&format!(
                 "of {} backups, {id} ends last; for another: --backup-id ID",
                 backups.len()
             ));
+            self.backup_id = Some(id.clone());
         }
         Ok(())
     }
