@@ -26,8 +26,8 @@ impl<T: Target> Folder<'_, T> {
         format!("{}/{}/{}", self.id, N::FOLDER, name.encode())
     }
 
-    /// Returns `false` if the object exists.
-    pub(crate) async fn create(&self, name: &impl Name, body: &[&[u8]]) -> Result<bool, Error> {
+    /// Creates an object, unless it exists.
+    pub(crate) async fn create(&self, name: &impl Name, body: &[&[u8]]) -> Result<(), Error> {
         let name = self.name_of(name);
         self.target.create(&name, objects::seal(&name, body)).await
     }

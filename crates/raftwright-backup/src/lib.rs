@@ -29,8 +29,8 @@ pub use upload::{Leader, Progress, Settings, upload};
 /// it began. A call that fails or is dropped may still take effect, also much later.
 #[expect(async_fn_in_trait, reason = "the callers run on one thread")]
 pub trait Target {
-    /// Stores an object durably, whole or not at all. Returns `false`, and changes nothing, if the name exists.
-    async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error>;
+    /// Stores an object durably, whole or not at all. If the name exists, it changes nothing, and succeeds.
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), Error>;
 
     /// Returns the bytes of an object.
     async fn read(&self, name: &str) -> Result<Bytes, Error>;

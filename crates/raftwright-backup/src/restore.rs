@@ -240,13 +240,11 @@ impl<T: Target> Restore<'_, T> {
 
     async fn load(&self, number: CheckpointNumber, manifest: &Manifest) -> Result<Replay, Error> {
         // A chunk that has failed in a newer checkpoint would fail again, perhaps after hours.
-        let names = manifest.chunks().map(|chunk| self.folder.name_of(&chunk.id()));
-        for name in names.filter(|_| !self.faults.is_empty()) {
-            self.faults
-                .iter()
-                .find(|it| it.object() == Some(&name))
-                .cloned()
-                .map_or(Ok(()), Err)?;
+        for fault in &self.faults {
+            let mut names = manifest.chunks().map(|chunk| self.folder.name_of(&chunk.id()));
+            if names.any(|name| fault.object() == Some(&name)) {
+                return Err(fault.clone());
+            }
         }
 
         let mut chunks = pin!(self.download(manifest));

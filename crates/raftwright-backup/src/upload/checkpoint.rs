@@ -61,7 +61,9 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             return Err(Error::Local("another leader writes this backup".into()));
         }
         // A snapshot and a hash would be wasted on a target that takes no entries.
-        self.progress.borrow().entries_error.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.progress.borrow().entries_error {
+            return Err(error.clone());
+        }
         let log_bytes = self.log_bytes.get();
         self.change_needs(|needs| needs.snapshot_from = Some(from));
         let result = self.upload_snapshot(inventory, from).await;
@@ -94,7 +96,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             hash,
             ..manifest?
         };
-        self.folder.create(&new.number, &[&manifest.encode_to_vec()]).await.map(drop)
+        self.folder.create(&new.number, &[&manifest.encode_to_vec()]).await
     }
 
     /// Opens a snapshot that has this entry. Also returns a view from soon after it.

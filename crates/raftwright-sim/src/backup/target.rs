@@ -19,8 +19,6 @@ pub(crate) struct Bucket {
     /// Changes by their true time, and their number.
     arriving: BTreeMap<(Time, u64), Effect>,
     last_number: u64,
-    /// The numbers of the changes that have created an object.
-    creations: BTreeSet<u64>,
     /// Number of objects that were ever created.
     pub(crate) created: u64,
     /// Names of the objects that were lost, damaged or swapped.
@@ -68,7 +66,6 @@ impl Bucket {
             objects: BTreeMap::new(),
             arriving: BTreeMap::new(),
             last_number: 0,
-            creations: BTreeSet::new(),
             created: 0,
             harmed: BTreeSet::new(),
             faults: Vec::new(),
@@ -88,12 +85,11 @@ impl Bucket {
         (self.now, self.has_faults) = (now, has_faults);
         loop {
             let next = self.arriving.first_entry().filter(|next| next.key().0 <= now)?;
-            let ((_, number), effect) = next.remove_entry();
+            let effect = next.remove();
             match &effect {
                 Effect::Create(name, _) if self.objects.contains_key(name) => continue,
                 Effect::Create(name, bytes) => {
                     self.objects.insert(name.clone(), bytes.clone());
-                    self.creations.insert(number);
                     self.created += 1;
                 }
                 Effect::Remove(names) => names.iter().for_each(|it| _ = self.objects.remove(it)),
@@ -174,7 +170,7 @@ impl Bucket {
 }
 
 impl Target for Bucket {
-    async fn create(&self, _: &str, _: Bytes) -> Result<bool, Error> {
+    async fn create(&self, _: &str, _: Bytes) -> Result<(), Error> {
         panic!("a restore writes to the target")
     }
 
@@ -216,13 +212,13 @@ impl Remote {
 }
 
 impl Target for Remote {
-    async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let call = self.draw_call();
         let send = |ms| self.bucket.borrow_mut().send(ms, Effect::Create(name.into(), bytes));
         let number = call.effect_ms.map(send).unwrap_or_default();
         self.await_answer(call).await?;
         self.await_effect(number).await;
-        Ok(self.bucket.borrow().creations.contains(&number))
+        Ok(())
     }
 
     async fn read(&self, name: &str) -> Result<Bytes, Error> {

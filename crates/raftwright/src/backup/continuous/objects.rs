@@ -73,7 +73,7 @@ pub(crate) struct Counts {
 /// Returns the client of a bucket, with the settings of the environment. It opens no connection yet.
 pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
     let builder = AmazonS3Builder::from_env();
-    // Whoever names an endpoint with http:// means it.
+    // An endpoint with http:// needs no second variable that allows it.
     let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
     let mut endpoints = endpoints.iter().filter_map(|key| builder.get_config_value(key));
     let is_plain = endpoints.any(|url| url.starts_with("http://"));
@@ -208,7 +208,7 @@ fn bytes_below(folder: &std::path::Path) -> u64 {
 }
 
 impl Target for Objects {
-    async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let name = name.to_owned();
         let limit =
             UPLOAD_TIMEOUT + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND);
@@ -223,12 +223,13 @@ impl Target for Objects {
             let length = packed.len() as u64;
             match objects.store.put_opts(&path, packed.into(), PutMode::Create.into()).await {
                 Ok(_) => add(&objects.counts.uploaded_bytes, length),
+                // S3 also says so while another write of that name is under way, which may still fail.
                 Err(object_store::Error::AlreadyExists { .. }) => {
-                    return objects.confirm(&path).await;
+                    objects.store.head(&path).await.map_err(|error| objects.failure(&error))?;
                 }
                 Err(error) => return Err(objects.failure(&error)),
             }
-            Ok(true)
+            Ok(())
         };
         self.call(limit, create).await
     }
@@ -284,14 +285,6 @@ impl Target for Objects {
             Ok(())
         };
         self.call(CALL_TIMEOUT, remove).await
-    }
-}
-
-impl Objects {
-    /// Returns `false` if an object exists. S3 also refuses a write while another one of that name is under way, which may
-    /// still fail.
-    async fn confirm(&self, path: &Path) -> Result<bool, Error> {
-        self.store.head(path).await.map(|_| false).map_err(|error| self.failure(&error))
     }
 }
 
