@@ -14,7 +14,8 @@ use crate::{Failure, FailureClass};
 /// The first bytes of each encrypted object.
 pub(super) const ENCRYPTED_MAGIC: &[u8] = b"age-encryption.org/";
 
-/// A key that encrypts a backup. Without it, nobody can read or forge the backup, and nobody can restore it.
+/// A key that encrypts a backup. Without it, nobody can read or restore the backup. Keep its public half secret, too:
+/// that suffices to forge objects.
 #[derive(Clone, derive_more::Debug)]
 #[debug("BackupKey")]
 pub struct BackupKey(Arc<Identities>);
