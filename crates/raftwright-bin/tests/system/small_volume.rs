@@ -163,7 +163,8 @@ fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
     volumes.add_until_refused(0..64 * MIB);
     volumes.restart();
     volumes.delete_and_compact();
-    volumes.wait_until_shrunk(40 * MIB);
+    // The newest segment has up to 8 MiB, those below the checkpoint 20, and the spares 16. The log had 50 or more.
+    volumes.wait_until_shrunk(45 * MIB);
     volumes.update(20 * MIB);
 }
 

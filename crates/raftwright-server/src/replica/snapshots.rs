@@ -385,8 +385,8 @@ impl Replica {
             unneeded,
             keep_bytes: keep_bytes.min(space / KEEP_SHARE),
             log_bytes_max: log_bytes_max.min(space / LOG_SHARE),
-            // A state with files asks for its checkpoints much earlier.
-            spare_bytes: if self.has_state_files() {
+            // A state with files asks for its checkpoints much earlier. So does one that was emptied, when it fills again.
+            spare_bytes: if self.file_care.has_had_files {
                 0
             } else {
                 self.log_bytes_between_snapshots()

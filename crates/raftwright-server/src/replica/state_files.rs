@@ -36,6 +36,8 @@ pub(super) struct FileCare {
     election_timeout: u64,
     /// Something has changed the files, so the state machine must be asked for its needs again.
     pub(super) needs_refresh: bool,
+    /// The state has had files since the start, even if all its data was deleted since.
+    pub(super) has_had_files: bool,
     /// Earliest times for a checkpoint that the state machine wants, for a step of its work, and for one of the scrub.
     checkpoint_at: Time,
     work_at: Option<Time>,
@@ -115,6 +117,7 @@ impl Replica {
     /// Orders the work on the state machine's files that is due.
     pub(super) fn care_for_files(&mut self, now: Time) {
         self.file_care.last_step = now;
+        self.file_care.has_had_files |= self.has_state_files();
         self.continue_healing(now);
         if self.has_stopped_applying() {
             return;

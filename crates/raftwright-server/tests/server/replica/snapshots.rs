@@ -1,14 +1,19 @@
 //! Tests of snapshots in a replica: when they are written, which entries may be removed, and
 //! snapshots from a leader.
 
+use std::io;
+
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Term};
-use raftwright_log::{Kind, SnapshotInfo};
+use raftwright_log::{Kind, ListedFile, SnapshotInfo, StateFiles};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
+use raftwright_server::{
+    Entry, Extensions, FileNeeds, FileStorage, Hosted, Snapshot, StateMachine,
+};
 
-use super::fixture::{Call, Fixture, N2, N3, call, link, persisted, told};
+use super::fixture::{Call, Fixture, N2, N3, call, initial_members, link, persisted, told, write};
 
 const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
 const PAGE: u64 = 4096;
@@ -270,6 +275,66 @@ fn a_failed_snapshot_is_tried_again_later() {
 }
 
 // ---- compaction of the log --------------------------------------------------------------------
+
+/// A state machine whose files have as many bytes as its last command.
+#[derive(Default)]
+struct InFiles(u64);
+
+impl StateMachine for InFiles {
+    const NAME: &str = "in-files";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_file_storage();
+    type Command = Bytes;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        self.0 = entry.command.len() as u64;
+        Ok(Bytes::new())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl FileStorage for InFiles {
+    fn use_files(&mut self, _: StateFiles, _: Index) {}
+
+    fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.snapshot()
+    }
+
+    fn restore_checkpoint(&mut self, _: &mut dyn io::Read, _: Vec<ListedFile>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn file_needs(&self) -> FileNeeds {
+        FileNeeds { reserved_bytes: self.0, ..FileNeeds::default() }
+    }
+
+    fn adds_data(_: &Bytes) -> bool {
+        false
+    }
+}
+
+#[test]
+fn the_log_keeps_no_spares_for_a_state_whose_files_were_all_deleted() {
+    let state = Box::new(Hosted::new(InFiles::default));
+    let machine = Machine::new(state, Index(0), initial_members());
+    let mut fixture = Fixture::of(machine, Limits::default());
+    fixture.lead();
+    let session = fixture.session();
+    for (sequence, command) in [(1, &b"data"[..]), (2, b"")] {
+        fixture.ask(write(session, sequence, command));
+        fixture.persisted();
+        fixture.matched(N2, fixture.replica.raft().last_log_id().index.0);
+        fixture.snapshot();
+        assert_eq!(fixture.compaction().map(|done| done.spare_bytes), Some(0));
+    }
+}
 
 #[test]
 fn entries_that_a_peer_still_needs_are_not_compacted() {
