@@ -1,6 +1,8 @@
 //! The interface between the log and a file system. The log accesses the disk only through it, so
 //! that a simulator can record, lose, tear and damage writes.
 
+mod trash;
+
 use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IoSlice};
@@ -9,18 +11,20 @@ use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustix::fs::{Advice, AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
+
+use trash::{RemovedFile, Trash};
 
 /// File access within one directory, which a simulator can replace. Names are relative: `NODE`,
 /// `wal/00.seg`; `.` is the directory itself.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens an existing file that is only read.
+    /// Opens an existing file that is only read. It stays readable if it is removed.
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open(name)
     }
@@ -32,6 +36,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
+    /// Like `remove`, but the space may come back a moment later. Only a handle from `open_for_reading` may still be used.
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        self.remove(name)
+    }
     /// Returns the names in a directory, sorted; none if the directory does not exist.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
     /// Syncs a directory: makes the creation, renaming and removal of its files durable.
@@ -104,6 +112,7 @@ pub struct RealDisk {
     /// User and group that get the new files, instead of root.
     owner: Option<(Uid, Gid)>,
     staging: Arc<Mutex<AlignedBuffer>>,
+    trash: OnceLock<Trash>,
 }
 
 #[derive(Debug)]
@@ -127,7 +136,7 @@ const ZERO_STEP_BYTES: usize = 1024 * 1024;
 /// earlier writes, and steps of `ZERO_STEP_BYTES` make it three times as long.
 const SMALL_STEP_BYTES: usize = 128 * 1024;
 
-/// Longest pause after such a step of a snapshot, which must finish on a slow disk, too.
+/// Longest pause after a step of background work, which must finish on a slow disk, too.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
 /// Alignment of writes that bypass the page cache, in bytes; no disk needs more.
@@ -144,12 +153,12 @@ static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
 /// Highest number of parts that the kernel takes in one call.
 const PARTS_MAX: usize = 1024;
 
-/// Writes a step of a snapshot, and leaves the disk to the log for twice as long: a sync also flushes what a snapshot
-/// has written since the last one. So the busier the disk is, the less a snapshot takes of it.
+/// Does a step of background work, and leaves the disk to the log for twice as long: a sync also flushes what was
+/// written since the last one. So the busier the disk is, the less the background takes of it.
 #[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "only the real disk waits")]
-fn write_and_pause(file: &File, step: &[u8], offset: u64) -> io::Result<()> {
+fn with_pause(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let begun = std::time::Instant::now();
-    file.write_all_at(step, offset)?;
+    step()?;
     std::thread::sleep(PAUSE_MAX.min(2 * begun.elapsed()));
     Ok(())
 }
@@ -178,7 +187,8 @@ impl RealDisk {
     fn open_existing(root: PathBuf, read_only: bool) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(&root, flags, Mode::empty())?;
-        Ok(Self { root, directory, read_only, owner: None, staging: Arc::default() })
+        let (staging, trash) = (Arc::default(), OnceLock::new());
+        Ok(Self { root, directory, read_only, owner: None, staging, trash })
     }
 
     /// Makes root give new files to the owner of the directory. Otherwise one start by root would lock that user out.
@@ -203,12 +213,7 @@ impl RealDisk {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
 
-    fn open_file(
-        &self,
-        name: &str,
-        extra: OFlags,
-        read_only: bool,
-    ) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_file(&self, name: &str, extra: OFlags, read_only: bool) -> io::Result<RealFile> {
         let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
         let flags = access | OFlags::CLOEXEC | OFlags::NOFOLLOW | extra;
         let mode = Mode::RUSR | Mode::WUSR;
@@ -222,7 +227,14 @@ impl RealDisk {
         }
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
         let direct = if read_only { None } else { self.open_direct(name) };
-        Ok(Arc::new(RealFile { file, direct, staging, read_only }))
+        Ok(RealFile { file, direct, staging, read_only })
+    }
+
+    fn remove_and_keep_open(&self, name: &str) -> io::Result<RemovedFile> {
+        let file = self.open_file(name, OFlags::empty(), false)?.file;
+        let directory = self.open_dir(name.rsplit_once('/').map_or(".", |(dir, _)| dir))?.into();
+        self.remove(name)?;
+        Ok(RemovedFile { file, directory })
     }
 
     fn open_direct(&self, name: &str) -> Option<File> {
@@ -331,16 +343,22 @@ fn write_zeros(
 
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_file(name, OFlags::empty(), self.read_only)
+        Ok(Arc::new(self.open_file(name, OFlags::empty(), self.read_only)?))
     }
 
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_file(name, OFlags::empty(), true)
+        let opened = self.open_file(name, OFlags::empty(), true)?;
+        // The lock keeps the trash from cutting the file. If the trash was first, the file has just been removed.
+        match opened.file.try_lock_shared() {
+            Err(TryLockError::WouldBlock) => Err(io::ErrorKind::NotFound.into()),
+            // Without locks, the trash cuts nothing.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Arc::new(opened)),
+        }
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.check_writable()?;
-        self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)
+        Ok(Arc::new(self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)?))
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
@@ -360,6 +378,17 @@ impl Disk for RealDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
         Ok(rustix::fs::unlinkat(&self.directory, name, AtFlags::empty())?)
+    }
+
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        self.check_writable()?;
+        if Trash::suits(self.file_bytes(name)?, self.free_bytes().unwrap_or(0))
+            && let Ok(file) = self.remove_and_keep_open(name)
+        {
+            self.trash.get_or_init(Trash::start).add(file);
+            return Ok(());
+        }
+        self.remove(name)
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
@@ -469,7 +498,9 @@ impl DiskFile for RealFile {
             let places = (offset..).step_by(SMALL_STEP_BYTES);
             let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(places);
             let written = match pauses {
-                true => steps.try_for_each(|(step, offset)| write_and_pause(direct, step, offset)),
+                true => {
+                    steps.try_for_each(|(step, at)| with_pause(|| direct.write_all_at(step, at)))
+                }
                 false => direct.write_all_at(bytes, offset),
             };
             match written {

@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
 
-use crate::disk::{Disk, remove_file_if_exists};
+use crate::disk::Disk;
 use crate::error::{SnapshotError, is_full};
 use crate::format::le;
 use crate::nonces::NonceGenerator;
@@ -381,8 +381,16 @@ impl SnapshotDirectory {
 
     /// Removes a snapshot file if it exists.
     fn remove(&self, name: &str) -> Result<(), SnapshotError> {
-        let removed = remove_file_if_exists(&*self.disk, name);
-        removed.map_err(|source| self.error(name, "remove", source))
+        let removed = match name.ends_with(STATE_FILE_SUFFIX) {
+            true => self.disk.remove_gradually(name),
+            false => self.disk.remove(name),
+        };
+        match removed {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(self.error(name, "remove", source))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), SnapshotError> {
