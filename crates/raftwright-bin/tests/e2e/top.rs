@@ -50,6 +50,7 @@ fn start_with(test_dir: &TestDir, arguments: &[&str]) -> (Server, u16) {
 fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
+    cluster.servers[2].add_arguments(&["--name", "third"]);
     cluster.start_all();
     cluster.leader();
     let (test_dir, address) = (&cluster.test_dir, &cluster.servers[2].address());
@@ -115,6 +116,7 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
             .exits(0)
             .out;
     assert!(text.starts_with("3 members, last ") && text.contains("root 127.0.0.1 raft"), "{text}");
+    assert!(text.contains("third") && !text.contains(address), "{text}");
 
     cluster.servers[0].kill();
     let rest = top(&cluster.test_dir, address, &[]);

@@ -3,9 +3,12 @@
 
 mod view;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use raftwright::KnownMember;
+use raftwright_etcd::MEMBER_NAME;
 use raftwright_etcd::top::{DEPTH_MAX, Report, SECONDS_MAX};
 use raftwright_protocol::{MembershipState, Sections, ServerReport, fill};
 use raftwright_server::StateMachine;
@@ -81,6 +84,8 @@ pub(super) struct ClusterTop {
     members: Vec<String>,
     /// The other servers, each with the reason.
     missing: Vec<(String, String)>,
+    /// Names of the members that have one, by their addresses.
+    names: BTreeMap<String, String>,
 }
 
 pub(super) fn parse_seconds(text: &str) -> Result<u32, String> {
@@ -111,6 +116,11 @@ fn explain_no_report(said: &ServerReport) -> &'static str {
         true => NEEDS_SECRET,
         false => "its program does not measure the load",
     }
+}
+
+fn address_and_name(member: &KnownMember) -> Option<(String, String)> {
+    let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty())?;
+    Some((member.address.clone(), name.clone()))
 }
 
 impl TopArgs {
@@ -158,12 +168,13 @@ impl ClusterTop {
                 // One server may have answered under two addresses.
                 Ok(said) if top.members.contains(&said.status.address) => continue,
                 Ok(said) => (said.top.as_ref().and_then(|json| Report::deserialize(json).ok()))
-                    .map(|report| (said.status.address.clone(), report))
+                    .map(|report| (&said.status, report))
                     .ok_or_else(|| explain_no_report(said).into()),
             };
             match report {
-                Ok((address, report)) => {
-                    top.members.push(address);
+                Ok((status, report)) => {
+                    top.members.push(status.address.clone());
+                    top.names.extend(status.members.iter().filter_map(address_and_name));
                     top.report.merge(report);
                 }
                 Err(why) => top.missing.push((address.to_string(), why)),
@@ -213,7 +224,14 @@ impl ClusterTop {
 
     /// Returns a line for each server that has not reported.
     fn missing_lines(&self) -> impl Iterator<Item = String> {
-        self.missing.iter().map(|(address, why)| format!("without {address}: {}", escaped(why)))
+        let line =
+            |(address, why): &(String, _)| format!("without {}: {why}", self.name_of(address));
+        self.missing.iter().map(line).map(|line| escaped(&line).to_string())
+    }
+
+    /// Returns the name of a server, or its address if it has none.
+    fn name_of<'a>(&'a self, address: &'a str) -> &'a str {
+        self.names.get(address).map_or(address, String::as_str)
     }
 
     /// Returns the document of `-o json`.
@@ -223,6 +241,7 @@ impl ClusterTop {
         let mut object = json!(self.report);
         object["total"] = json!(self.report.calls.calls.total());
         object["members"] = json!(self.members);
+        object["names"] = json!(self.names);
         object["missing"] = missing.collect();
         object
     }

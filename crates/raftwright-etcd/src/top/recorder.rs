@@ -20,6 +20,10 @@ use crate::status::Status;
 /// Number of seconds for which calls are kept.
 pub const SECONDS_MAX: u32 = 60;
 
+/// Weight of the console's reads that a thread leaves out in a second. Any client can claim to be the console, so more
+/// than this counts.
+const CONSOLE_WEIGHT_MAX: u64 = 256 * 1024;
+
 /// The calls of one thread, by the second in which they ended.
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -32,6 +36,8 @@ pub(crate) struct Recorder {
 struct Seconds {
     number: u64,
     current: Calls,
+    /// Weight of the console's reads in this second.
+    console_weight: u64,
     /// The latest calls, which `current` does not have by client and by kind yet.
     run: Option<Run>,
     /// A report shares these, and adds them up without the lock.
@@ -52,6 +58,7 @@ pub(crate) struct Recording<'a> {
     call: Call,
     count: Load,
     ended: Option<Instant>,
+    is_of_console: bool,
 }
 
 /// Number and size of some messages within a stream.
@@ -93,6 +100,7 @@ impl Recorder {
         let number = now.saturating_duration_since(self.epoch).as_secs();
         if number > seconds.number {
             seconds.end_run();
+            seconds.console_weight = 0;
             let mut calls = std::mem::take(&mut seconds.current);
             calls.shrink();
             let ended = std::mem::replace(&mut seconds.number, number);
@@ -128,6 +136,15 @@ impl Recorder {
         }
     }
 
+    /// Returns `true` if a read of the console is too little load to be recorded.
+    fn leaves_out(&self, now: Instant, call: &Call) -> bool {
+        let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
+        let mut seconds = self.lock_and_rotate(now);
+        seconds.console_weight +=
+            Load { calls: 1, received_bytes, sent_bytes, ..Load::default() }.weight();
+        seconds.console_weight <= CONSOLE_WEIGHT_MAX
+    }
+
     pub(super) fn record_delays(&self, requests: u64) {
         self.lock_and_rotate(Instant::now()).current.delayed += requests;
     }
@@ -159,7 +176,8 @@ impl Etcd {
     }
 
     fn recording_of(&self, call: Call) -> Recording<'_> {
-        Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() }, ended: None }
+        let count = Load { calls: 1, ..Load::default() };
+        Recording { etcd: self, call, count, ended: None, is_of_console: false }
     }
 
     /// Records a response within a stream, without counting a request.
@@ -193,6 +211,11 @@ impl Recording<'_> {
         *self.ended.get_or_insert_with(Instant::now)
     }
 
+    /// Notes that the call is a read with which the console refreshes its page.
+    pub(crate) const fn set_console(&mut self) {
+        self.is_of_console = true;
+    }
+
     /// Notes the encoded request of a call with one request.
     pub(crate) fn set_request(&mut self, method: Method, request: &[u8]) {
         self.call.received = request.len();
@@ -213,6 +236,9 @@ impl Recording<'_> {
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
         let ended = self.end();
+        if self.is_of_console && self.etcd.recorder.leaves_out(ended, &self.call) {
+            return;
+        }
         let calls = std::slice::from_ref(&self.call);
         self.etcd.recorder.record_at(ended, &self.etcd.client, calls, self.count);
     }
@@ -246,5 +272,15 @@ mod tests {
         };
         assert_eq!(since(0), ["a 3", "b 2", "Txn 3", "Put 2"]);
         assert_eq!(since(1), ["b 1", "Txn 1"]);
+    }
+
+    #[test]
+    fn a_client_cannot_hide_much_load_as_the_console() {
+        let epoch = Instant::now() + Duration::from_secs(3600);
+        let (recorder, call) = (Recorder::new(epoch), Call::new("Range", None));
+        for second in [0, 1] {
+            let now = epoch + Duration::from_secs(second);
+            assert_eq!((0..1000).filter(|_| recorder.leaves_out(now, &call)).count(), 64);
+        }
     }
 }

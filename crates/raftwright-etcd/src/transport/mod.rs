@@ -232,6 +232,14 @@ impl Api {
             None if head.uri.path() == "/version" => etcd.begin_recording_other("Version"),
             None => etcd.begin_recording_other("(unknown)"),
         };
+        let is_console_read =
+            |it| matches!(it, Method::Range | Method::KeyList | Method::LeaseList);
+        if call.protocol != Protocol::Grpc
+            && is(is_console_read)
+            && head.headers.contains_key("raft-console")
+        {
+            recording.set_console();
+        }
         if !call.method.is_none_or(Method::is_served_by_learners)
             && let Err(status) = etcd.check_not_learner().await
         {

@@ -73,7 +73,9 @@ async fn call(
     let login =
         token.and_then(|token| Some(format!("authorization: {}\r\n", token.to_str().ok()?)));
     let (login, bytes) = (login.unwrap_or_default(), body.len());
-    let head = format!("POST {path} HTTP/1.0\r\n{login}content-length: {bytes}\r\n\r\n");
+    let head = format!(
+        "POST {path} HTTP/1.0\r\nraft-console: true\r\n{login}content-length: {bytes}\r\n\r\n"
+    );
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     stream.write_all(&[head.as_bytes(), body].concat()).await?;
     let mut answer = String::new();

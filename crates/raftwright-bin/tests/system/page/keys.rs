@@ -108,6 +108,41 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     check_looks(&browser, "keys-phone");
 }
 
+#[test]
+fn the_page_reads_the_objects_of_kubernetes() {
+    /// A pod, as the serializer of Kubernetes has written it.
+    const POD: &str = "azhzAAoJCgJ2MRIDUG9kEp8BCjoKA3dlYhIAGgRzaG9wIgAqADIAOABCCAiApKfaBhAAWgoKA2FwcBIDd2ViWg0KBHRpZXISBWZy\
+        b250EkUSJwoFbmdpbngSCm5naW54OjEuMjcqAEIAagByAIABAIgBAJABAKIBABoAMgBCAEoAUgBYAGAAaACCAQCKAQCaAQDCAQAa\
+        GgoHUnVubmluZxoAIgAqADIASgBaAHIAiAEAGgAiAA==";
+    let (browser, test_dir) = (Browser::open(), TestDir::new());
+    let (_server, port) = start_raft(&test_dir);
+    // The keys are `pod` and `cut`. The second version has another image.
+    for (key, value) in
+        [("cG9k", POD), ("cG9k", &POD.replace("MjcqAEI", "MjgqAEI")), ("Y3V0", &POD[..80])]
+    {
+        let body = json!({ "key": key, "value": value }).to_string();
+        assert_eq!(http::send(port, "POST /v3/kv/put HTTP/1.1\r\n", &body).status, 200);
+    }
+    browser.go(&format!("http://localhost:{port}/#keys/pod"));
+    let texts = r#""v1"|"Pod"|"web"|"shop"|"2027-01-15T08:00:00Z"|"web"|"front"|"nginx"|"nginx:1.28"|"Running""#;
+    wait_for(&browser, "#value .json-text", texts);
+    wait_for(
+        &browser,
+        "#changes :is(del, ins)",
+        r#"      "2": "nginx:1.27",|      "2": "nginx:1.28","#,
+    );
+    check_looks(&browser, "kubernetes");
+    browser.use_phone();
+    check_looks(&browser, "kubernetes-phone");
+    browser.run("location.hash = 'keys/cut'");
+    browser.until("document.querySelector('#value').dataset.format === 'hex'");
+
+    // The console has read all that, but is no part of the load.
+    open_top(&browser);
+    wait_for(&browser, "#top-calls b", "Put");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
 /// Opens the view of `raft top` for the last minute.
 fn open_top(browser: &Browser) {
     click(browser, "#tab-top");

@@ -215,7 +215,8 @@ fn summary(top: &ClusterTop) -> Vec<String> {
         0 => "no calls".into(),
         _ => format!("{calls} calls/s, {received}/s in, {sent}/s out").replace("-/s", "nothing"),
     };
-    let mut lines = vec![format!("{first} ({})", escaped(&top.members.join(", ")))];
+    let names = Vec::from_iter(top.members.iter().map(|address| top.name_of(address)));
+    let mut lines = vec![format!("{first} ({})", escaped(&names.join(", ")))];
     if report.calls.delayed > 0 {
         lines.push(format!(
             "busy clients had to wait for their turn {} times",

@@ -41,6 +41,8 @@ export function takeNote() {
 export function request(path, options = {}) {
   // A form of another site cannot send this type.
   const headers = options.body ? { "content-type": "application/octet-stream" } : {};
+  // `raft top` leaves out the reads of the console.
+  headers["raft-console"] = "true";
   if (hasToken()) headers.authorization = sessionStorage.getItem(TOKEN);
   // The server wants to know the origin of a POST.
   const fixed = { headers, cache: "no-store", referrerPolicy: "same-origin" };

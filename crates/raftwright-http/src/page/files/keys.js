@@ -146,6 +146,7 @@ class ShownKey {
     const format = formats.includes(this.format) ? this.format : formats[0];
     for (const button of byId("formats").children) {
       button.disabled = !formats.includes(button.value);
+      button.hidden = button.disabled && button.value === "kubernetes";
       setAttribute(button, "aria-pressed", button.value === format);
     }
     const say = (id, text) => byId(id).replaceChildren(make("div", "remark", text));

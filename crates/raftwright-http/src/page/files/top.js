@@ -54,9 +54,11 @@ export const topView = {
 
 function summary(report) {
   const [calls, received, sent] = rates(report.total, report);
-  const parts = [`${calls} calls/s, ${received}/s in, ${sent}/s out at ${counted(report.members.length, "member")}`];
+  const nameOf = (address) => report.names[address] ?? address;
+  const members = `${counted(report.members.length, "member")} (${report.members.map(nameOf).join(", ")})`;
+  const parts = [`${calls} calls/s, ${received}/s in, ${sent}/s out at ${members}`];
   if (report.delayed) parts.push(`busy clients had to wait ${counted(report.delayed, "time")}`);
-  return [...parts, ...report.missing.map(({ address, error }) => `without ${address}: ${error}`)].join(" · ");
+  return [...parts, ...report.missing.map(({ address, error }) => `without ${nameOf(address)}: ${error}`)].join(" · ");
 }
 
 function rates(load, report) {

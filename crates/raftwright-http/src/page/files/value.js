@@ -1,8 +1,9 @@
-// A value as text, as JSON or in hex, and its differences from another. Values only ever become text nodes.
+// A value as text, as JSON, as an object of Kubernetes or in hex, and its differences from another. Values only ever become text nodes.
 
 import { escaped, fromText, toHex, toText } from "./bytes.js";
 import { differences } from "./diff.js";
 import { make } from "./dom.js";
+import { kubernetesJson } from "./kubernetes.js";
 
 /** So much of a value is shown. More would make the page slow. */
 const BYTES_MAX = 64 << 10;
@@ -17,6 +18,7 @@ const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[{}[\],:]|[^\s{}[\]
 
 /** The formats that suit a value, the best first. */
 export function formatsOf(value) {
+  if (value.length <= JSON_BYTES_MAX && kubernetesJson(value)) return ["kubernetes", "hex", "text"];
   const text = toText(value);
   if (text === null || /[\0-\x08\x0e-\x1f]/.test(text)) return ["hex", "text"];
   try {
@@ -27,10 +29,12 @@ export function formatsOf(value) {
   return ["text", "hex"];
 }
 
+const isJson = (format) => format === "json" || format === "kubernetes";
+
 /** The first lines of a value, and whether there are more. */
 function linesOf(value, format) {
-  if (format === "json" && !formatsOf(value).includes("json")) format = "text";
-  const data = format === "json" ? indented(value) : value;
+  if (isJson(format) && !formatsOf(value).includes(format)) format = "text";
+  const data = isJson(format) ? indented(format === "json" ? toText(value) : kubernetesJson(value)) : value;
   const shown = data.slice(0, BYTES_MAX);
   const lines = format === "hex" ? hexLines(shown) : escaped(shown, "\n\t").split("\n");
   return { lines: lines.slice(0, LINES_MAX), isCut: data.length > BYTES_MAX || lines.length > LINES_MAX };
@@ -40,7 +44,7 @@ function linesOf(value, format) {
 function indented(json) {
   let [result, depth] = ["", 0];
   const newLine = (step) => `\n${"  ".repeat(Math.min((depth += step), DEPTH_MAX))}`;
-  for (const [token] of toText(json).matchAll(JSON_TOKEN)) {
+  for (const [token] of json.matchAll(JSON_TOKEN)) {
     if (result.length > BYTES_MAX) break;
     if (token === "{" || token === "[") result += token + newLine(1);
     else if (token === "}" || token === "]") result += newLine(-1) + token;
@@ -62,7 +66,7 @@ function hexLines(data) {
 /** A line in colours. */
 function coloured(line, format) {
   if (format === "hex") return [make("span", "offset", line.slice(0, 4)), line.slice(4)];
-  const parts = format === "json" && line.match(/^( *)("[^"\\]*(?:\\.[^"\\]*)*"(?=: ))?(: )?(.*?)(,?)$/s);
+  const parts = isJson(format) && line.match(/^( *)("[^"\\]*(?:\\.[^"\\]*)*"(?=: ))?(: )?(.*?)(,?)$/s);
   if (!parts) return [line];
   const [, indent, name = "", colon = "", value, comma] = parts;
   const kind = value.startsWith('"') ? "json-text" : /^[\w-]/.test(value) ? "json-word" : "";
