@@ -22,14 +22,26 @@ type upgrade struct {
 	oldFormat int
 }
 
-// checkUpgrade creates a cluster with the previous program. Under load, it replaces the members one
-// by one, goes back, replaces them again, and finishes the upgrade.
+// checkUpgrade checks the upgrade with the classic flags, and with those of etcd.
 func checkUpgrade(s settings, options cluster.Options, previous string) error {
-	u := upgrade{previous: previous, current: options.Program}
 	// With frequent snapshots, each program also reads those of the other one.
+	classic, asEtcd := options, options
+	classic.IsNative, classic.Flags = true, []string{"--snapshot-entries", "300"}
 	// The previous release takes no commands at a client URL.
-	options.IsNative = true
-	options.Program, options.Access, options.Flags = previous, cluster.Password, []string{"--snapshot-entries", "300"}
+	asEtcd.HasSecret, asEtcd.Variables = true, []string{"RAFT_SNAPSHOT_ENTRIES=300"}
+	fmt.Println("== with the classic flags")
+	if err := checkUpgradeWith(s, classic, previous); err != nil {
+		return err
+	}
+	fmt.Println("== with etcd's flags")
+	return checkUpgradeWith(s, asEtcd, previous)
+}
+
+// checkUpgradeWith creates a cluster with the previous program. Under load, it replaces the members one
+// by one, goes back, replaces them again, and finishes the upgrade.
+func checkUpgradeWith(s settings, options cluster.Options, previous string) error {
+	u := upgrade{previous: previous, current: options.Program}
+	options.Program, options.Access = previous, cluster.Password
 	return cluster.With(options, func(c *cluster.Cluster) error {
 		u.Cluster = c
 		_, known, err := u.formats(previous)

@@ -58,6 +58,8 @@ type Options struct {
 	Variables []string
 	// Whether raft gets its own flags and a secret. Otherwise it gets those of etcd.
 	IsNative bool
+	// Whether raft gets a secret beside etcd's flags.
+	HasSecret bool
 }
 
 // Cluster is a running cluster. Only one goroutine at a time may use it and its members.
@@ -195,7 +197,7 @@ func (c *Cluster) start() (err error) {
 			return err
 		}
 	}
-	if c.options.IsNative {
+	if c.options.IsNative || c.options.HasSecret {
 		if err := run(c.options.Program, "secret", "--secret-file", c.path("secret")); err != nil {
 			return err
 		}
@@ -263,7 +265,7 @@ func (c *Cluster) createUser() error {
 	return c.Run(c.options.Program, "user", "set", clientName, "--role", "root")
 }
 
-// Run runs a command of a program raft as a client of this cluster, which must be native.
+// Run runs a command of a program raft as a client of this cluster, which must have a secret.
 func (c *Cluster) Run(command ...string) error {
 	return run(c.withAccess(command)...)
 }
@@ -292,6 +294,9 @@ func (c *Cluster) command(m *Member) []string {
 	}
 	for _, other := range c.Members {
 		server.InitialCluster = append(server.InitialCluster, other.Name+"="+c.scheme()+other.peerAddress())
+	}
+	if c.options.HasSecret {
+		server.Variables = append(slices.Clone(server.Variables), "RAFT_SECRET_FILE="+c.path("secret"))
 	}
 	if c.source != nil {
 		server.Variables = append(c.standbyVariables(), "RAFT_HTTP="+m.ClientAddress())

@@ -1,4 +1,4 @@
-//! Today's program reads the data directory and the backup of each release. They are in
+//! Today's program reads the data directory and the backups of each release. They are in
 //! `tests/released/`, where the script `record` has written them. No test writes them.
 
 use std::fs::{self, DirBuilder};
@@ -16,7 +16,8 @@ fn releases() -> Vec<PathBuf> {
     let entries = fs::read_dir(in_project("crates/raftwright-bin/tests/released"));
     let paths = entries.expect("a folder").map(|entry| entry.expect("an entry").path());
     let folders: Vec<_> = paths.filter(|path| path.is_dir()).collect();
-    assert!(folders.iter().any(|folder| folder.ends_with("0.3.0")), "{folders:?}");
+    let has = |version: &str| folders.iter().any(|folder| folder.ends_with(version));
+    assert!(has("0.3.0") && has("0.4.0"), "{folders:?}");
     folders
 }
 
@@ -138,6 +139,21 @@ fn the_backup_of_each_release_is_restored() {
         let mut restore = raft(["snapshot", "restore", "--keep-revisions", "--listen"]);
         restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
         restore.arg(release.join("backup.snap"));
+        run(&test_dir, restore).exits(0);
+        Started::new(&test_dir, ports, &dir, &[]).has_everything();
+    }
+}
+
+#[test]
+fn the_continuous_backup_of_each_release_is_restored() {
+    // The first release had none.
+    for release in releases().iter().filter(|release| !release.ends_with("0.3.0")) {
+        let test_dir = TestDir::new();
+        let (dir, key, ports) = (test_dir.join("data"), test_dir.join("key"), free_ports());
+        copy(&release.join("backup.key"), &key);
+        let mut restore = raft(["snapshot", "restore", "--keep-revisions", "--listen"]);
+        restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
+        restore.arg("--backup-key").arg(key).arg(release.join("continuous"));
         run(&test_dir, restore).exits(0);
         Started::new(&test_dir, ports, &dir, &[]).has_everything();
     }

@@ -22,7 +22,7 @@ use raftwright_protocol::wire::{
 use samples::{ENTRY, all_frames, bytes_of, decode, decoder, demoting, membership, replacing};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wire_golden.txt");
-const RELEASED: &[&str] = &[include_str!("released/0.3.0.txt")];
+const RELEASED: &[&str] = &[include_str!("released/0.3.0.txt"), include_str!("released/0.4.0.txt")];
 
 /// Returns a line with the name and the bytes of each sample.
 fn encoded_samples() -> String {
