@@ -68,7 +68,7 @@ def install_conda(name, *packages):
     install_once(name, " ".join(packages), lambda folder: run(*create, "-p", folder / "env"))
 
 
-def isolate(install=lambda: None):
+def isolate(install=lambda: None, needs_raft=True):
     """Builds etcd and calls `install`. Then starts this program again with its own network and process ids.
 
     All ports are free there, a test can signal no other process, and all processes end with this one.
@@ -76,7 +76,7 @@ def isolate(install=lambda: None):
     if os.environ.get("RAFT_COMPAT_ISOLATED"):
         run("ip", "link", "set", "lo", "up")
         return
-    if not RAFT.is_file() and "--etcd" not in sys.argv:
+    if needs_raft and not RAFT.is_file() and "--etcd" not in sys.argv:
         sys.exit(f"error: {RAFT} does not exist; the first argument is the path of the program raft")
     install_debian("iproute2")
     run(ROOT / "compat/build", env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)})

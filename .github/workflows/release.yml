@@ -10,15 +10,27 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
-    # The program needs at least the C library with which it was built: that of Debian 12.
-    container: rust:bookworm
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: compat/go.mod
+          cache-dependency-path: compat/go.sum
+      - run: sudo apt-get update && sudo apt-get install --yes qemu-user
       - run: packaging/build-release
       - name: The tag names the version of the program
-        run: test "$(target/production/raft --version)" = "raft ${GITHUB_REF_NAME#v}"
+        run: test -d "target/dist/${GITHUB_REF_NAME#v}"
+      - name: Build the images
+        env:
+          ENGINE: docker
+        run: |
+          cd "target/dist/${GITHUB_REF_NAME#v}"
+          for processor in x86_64 aarch64; do
+            image=$("$GITHUB_WORKSPACE/packaging/build-image" "../../$processor-unknown-linux-musl/production/raft")
+            docker save "$image" | gzip >"raft-${GITHUB_REF_NAME#v}-$processor-image.tar.gz"
+          done
+          sha256sum -- *-image.tar.gz >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
           name: release

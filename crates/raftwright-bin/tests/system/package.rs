@@ -3,14 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Instant;
 
 use tempfile::TempDir;
 
 use crate::install::follow_the_guide;
 use raftwright_testkit::e2e::{
-    Machines, Process, Signal, TIMEOUT, TestDir, binary, clean, free_ports, require, require_root,
-    run,
+    Process, Signal, TestDir, binary, clean, free_ports, require, require_root, run,
 };
 use raftwright_testkit::in_project;
 
@@ -29,7 +27,7 @@ fn build(folder: &Path) -> PathBuf {
 
 /// Builds the files of a release in a new folder, and checks the archive and the checksums.
 fn build_release(folder: &Path) {
-    done(Command::new(in_project("packaging/build-release")).arg(binary()).arg(folder));
+    done(Command::new(in_project("packaging/build-release")).arg(folder).arg(binary()));
     let shell = |line| done(Command::new("sh").args(["-c", line]).current_dir(folder));
     assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 2);
     let version = shell("tar -xf raft-*.tar.gz && raft-*/raft --version");
@@ -128,69 +126,4 @@ fn serve_and_back_up(system: &System) {
     run(&test_dir, system.command("raft", &verify)).exits(0);
     server.signal(Signal::TERM);
     assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
-}
-
-/// Runs the commands that collect the files of the container image, then the program with only these
-/// files.
-#[test]
-fn the_image_has_all_libraries() {
-    require_root();
-    require(&["dpkg-shlibdeps", "mmdebstrap", "systemd-analyze"]);
-    let text = fs::read_to_string(in_project("packaging/Containerfile")).expect("the file");
-    let collect = text.split("\nRUN ").find(|command| command.starts_with("mkdir "));
-    let collect = collect.and_then(|command| command.split("\n\n").next()).expect("the commands");
-    let image = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let folder = image.path().to_str().expect("text");
-    let collect = collect.replace("/image", folder).replace("target/production/raft", binary());
-    done(Command::new("sh").args(["-ec", &collect]));
-    let mut command = clean("chroot");
-    command.args(["--userspec=9990:9990", folder, "/usr/bin/raft"]);
-    done(command.args(["man", "/data/manual"]));
-    assert!(image.path().join("data/manual/raft.1").exists());
-}
-
-/// Each pod is a machine with its host name. The fourth machine is a client.
-#[test]
-fn the_example_for_kubernetes_serves_etcd_clients() {
-    require(&["curl", "etcdctl", "mount", "unshare"]);
-    let text = fs::read_to_string(in_project("packaging/kubernetes.yml")).expect("the example");
-    let arguments = text.lines().map(str::trim).skip_while(|line| *line != "args:").skip(1);
-    let arguments: Vec<&str> = arguments.map_while(|line| line.strip_prefix("- ")).collect();
-    let (test_dir, machines) = (TestDir::new(), Machines::new(4));
-    let hosts = test_dir.join("hosts");
-    let names = ["raft-0.raft", "raft-1.raft", "raft-2.raft raft-client"];
-    fs::write(&hosts, Machines::hosts(&names)).expect("written");
-    let shell = |pod: usize, line: &str| {
-        let mut command = machines.command_with_hosts(pod + 1, &hosts, "sh");
-        command.args(["-c", line]).env("RAFT", binary()).env("RAFT_TIMEOUT", "40s");
-        command.env("RAFT_SECRET", "the secret of this cluster");
-        command.env("RAFT_DATA_DIR", test_dir.join(format!("data-{pod}")));
-        command
-    };
-    let servers = [0, 1, 2].map(|pod| {
-        let arguments = arguments.join(" ").replace("$(POD_NAME)", &format!("raft-{pod}"));
-        let command = shell(pod, &format!("exec \"$RAFT\" {arguments}"));
-        Process::spawn(command, &format!("raft-{pod}"), &test_dir.record("server"))
-    });
-    servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
-    let comments = text.lines().filter_map(|line| line.strip_prefix("#   "));
-    for line in comments.filter(|line| line.contains("kubectl exec")) {
-        let line = line.replace(" -i ", " ").replace("kubectl exec raft-0 -- raft", "\"$RAFT\"");
-        run(&test_dir, shell(0, &line)).exits(0);
-    }
-    // This waits until the server has applied those commands.
-    run(&test_dir, shell(2, "\"$RAFT\" get beer")).exits(3);
-    let put = "etcdctl --endpoints http://raft-client:2379 --dial-timeout 40s --command-timeout 40s put beer cold";
-    run(&test_dir, shell(3, &format!("{put} --user admin:PASSWORD"))).exits(0);
-    run(&test_dir, shell(3, put)).exits(1).says(["user name is empty"]);
-    for line in text.lines().filter(|line| line.contains("httpGet")) {
-        let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/')).expect("a path");
-        for pod in 0..3 {
-            let probe = format!("curl --fail raft-{pod}.raft:9991{path}");
-            let deadline = Instant::now() + TIMEOUT;
-            while run(&test_dir, shell(3, &probe)).code != Some(0) {
-                assert!(Instant::now() < deadline, "{probe} does not succeed");
-            }
-        }
-    }
 }
