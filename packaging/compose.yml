@@ -1,0 +1,64 @@
+# Three members on one machine, with etcd's settings and a continuous backup. docs/operate/containers.md explains it.
+#
+#   packaging/build-image
+#   docker compose -f packaging/compose.yml up -d
+#
+# The console is http://localhost:2379. As in etcd, whoever reaches a port may use it until `etcdctl auth enable`.
+name: raft
+
+x-member: &member
+  image: raft:0.4.0
+  restart: unless-stopped
+  user: "65532:65532"
+  read_only: true
+  # For `raft backup verify`. A large backup needs a disk instead: see --temp-dir.
+  tmpfs: [/tmp, /var/tmp]
+  cap_drop: [ALL]
+  healthcheck:
+    test: [CMD, etcdctl, endpoint, health]
+    interval: 10s
+
+x-settings: &settings
+  ETCD_DATA_DIR: /var/lib/etcd
+  ETCD_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
+  ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
+  ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
+  # This volume is lost with the machine. For real data, use s3://BUCKET/PREFIX and the variables AWS_*.
+  RAFT_BACKUP: /var/backups/raft
+  # If your shell has this variable, the console of each member shows the load of all.
+  RAFT_SECRET:
+
+services:
+  a:
+    <<: *member
+    environment:
+      <<: *settings
+      ETCD_NAME: a
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://a:2380
+      ETCD_ADVERTISE_CLIENT_URLS: http://a:2379
+    ports: ["127.0.0.1:2379:2379"]
+    volumes: ["data-a:/var/lib/etcd", "backup:/var/backups/raft"]
+  b:
+    <<: *member
+    environment:
+      <<: *settings
+      ETCD_NAME: b
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://b:2380
+      ETCD_ADVERTISE_CLIENT_URLS: http://b:2379
+    ports: ["127.0.0.1:22379:2379"]
+    volumes: ["data-b:/var/lib/etcd", "backup:/var/backups/raft"]
+  c:
+    <<: *member
+    environment:
+      <<: *settings
+      ETCD_NAME: c
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://c:2380
+      ETCD_ADVERTISE_CLIENT_URLS: http://c:2379
+    ports: ["127.0.0.1:32379:2379"]
+    volumes: ["data-c:/var/lib/etcd", "backup:/var/backups/raft"]
+
+volumes:
+  data-a:
+  data-b:
+  data-c:
+  backup:
