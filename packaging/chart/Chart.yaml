@@ -1,0 +1,6 @@
+apiVersion: v2
+name: raft
+description: A replicated key-value store with etcd's API
+version: 0.4.0
+appVersion: 0.4.0
+kubeVersion: ">=1.27.0-0"

@@ -1,0 +1,83 @@
+{{- define "raft.labels" -}}
+app.kubernetes.io/name: raft
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
+{{/* The pod of a restore lacks the last label, so that no service leads to it. */}}
+{{- define "raft.memberLabels" -}}
+{{ include "raft.labels" . }}
+app.kubernetes.io/component: member
+{{- end }}
+
+{{- define "raft.initialMembers" -}}
+{{- range $pod := until (int .Values.initialReplicas) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
+{{- end }}
+
+{{- define "raft.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.storage.className }}
+storageClassName: {{ . }}
+{{- end }}
+resources:
+  requests: {storage: {{ .Values.storage.size }}}
+{{- end }}
+
+{{/* What the pods of the members share with that of a restore. It ends in their list of volumes. */}}
+{{- define "raft.pod" -}}
+# Variables such as RAFT_CLIENT_PORT would look like misspelt settings.
+enableServiceLinks: false
+automountServiceAccountToken: false
+serviceAccountName: {{ .Values.serviceAccountName | default "default" }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+volumes:
+  - {name: tmp, emptyDir: {}}
+  - name: secrets
+    projected:
+      defaultMode: 0440
+      sources:
+        - secret: {name: {{ .Values.secretName | default .Release.Name }}}
+        - secret: {name: {{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}}
+        {{- with .Values.backup.keySecretName }}
+        - secret: {name: {{ . }}}
+        {{- end }}
+{{- end }}
+
+{{/* The same for their containers. */}}
+{{- define "raft.container" -}}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+command: [raft]
+resources: {{ toJson .Values.resources }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/raft}
+  - {name: tmp, mountPath: /var/tmp}
+  - {name: secrets, mountPath: /etc/raft, readOnly: true}
+{{- with .Values.backup.variablesSecretName }}
+envFrom:
+  - secretRef: {name: {{ . }}}
+{{- end }}
+env:
+  - name: POD_NAME
+    valueFrom:
+      fieldRef: {fieldPath: metadata.name}
+  - {name: RAFT_SECRET_FILE, value: /etc/raft/secret}
+  - {name: TMPDIR, value: /var/tmp}
+  {{- if .Values.backup.keySecretName }}
+  - {name: RAFT_BACKUP_KEY, value: /etc/raft/backup.key}
+  {{- end }}
+  {{- range $name, $value := .Values.env }}
+  - {name: {{ $name }}, value: {{ quote $value }}}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,21 @@
+{{- if .Values.monitoring.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ include "raft.labels" . | fromYaml | merge (dict) .Values.monitoring.labels | toJson }}
+spec:
+  # The alerts expect the job `raft`.
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels: {{- include "raft.memberLabels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: health
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ include "raft.labels" . | fromYaml | merge (dict) .Values.monitoring.labels | toJson }}
+spec: {{- .Files.Get "alerts.yml" | nindent 2 }}
+{{- end }}
