@@ -37,6 +37,13 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: ${{ matrix.command }}
 
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo test --workspace --no-fail-fast
+
   advisories:
     runs-on: ubuntu-latest
     steps:

@@ -5,3 +5,4 @@ pub(crate) mod environment;
 pub mod machine;
 pub(crate) mod select;
 pub mod signals;
+pub mod system;

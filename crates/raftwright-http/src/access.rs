@@ -145,6 +145,9 @@ impl AccessPolicy {
         match self {
             Self::Open => Ok(Client::Trusted),
             Self::LocalUsers(_) => Ok(match &proof.local_refusal {
+                Some(why) if !LocalUsers::are_identified() => Client::Untrusted(format!(
+                    "{why}; use a password or a unix socket, or admit every user of this machine with --local-users all"
+                )),
                 Some(why) => {
                     Client::Untrusted(format!("{why}; see --local-users, or use a password"))
                 }
@@ -279,7 +282,7 @@ mod tests {
             let options = AccessOptions {
                 has_client_ca: true,
                 insecure: true,
-                local_users: LocalUsers::parse("all").expect("no names"),
+                local_users: LocalUsers::all(),
                 ..AccessOptions::default()
             };
             assert_eq!(choose(address, options.clone()).ok(), Some(AccessPolicy::Certificate));

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 use std::{fs, io};
 
+use raftwright::frontend::set_user_timeout;
 use raftwright_protocol::Address;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
@@ -289,7 +290,7 @@ impl Listener {
                 // These fail only if the connection has ended, which its first read shows.
                 let _ = socket.set_tcp_nodelay(true);
                 let _ = socket.set_tcp_keepalive(&probes);
-                let _ = socket.set_tcp_user_timeout(Some(DEAD_AFTER));
+                let _ = set_user_timeout(&socket, DEAD_AFTER);
                 Ok(Accepted::Tcp(stream.into_std()?, peer))
             }
         }

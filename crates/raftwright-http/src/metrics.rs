@@ -1,7 +1,5 @@
 //! `/metrics`: what the store, etcd's API and this process add to the [metrics of a node](raftwright::metrics).
 
-use std::fs;
-
 use raftwright::budget::Budget;
 use raftwright_etcd::{Counts, StandbyLag, metrics_page};
 use raftwright_protocol::NodeStatus;
@@ -50,9 +48,7 @@ pub(crate) fn render_counts(counts: Counts) -> String {
 
 /// Returns the memory that this process has in RAM, in bytes.
 pub(crate) fn resident_memory() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
-    size.trim().parse::<u64>().ok()?.checked_mul(1024)
+    memory_stats::memory_stats().map(|stats| stats.physical_mem as u64)
 }
 
 /// Returns the metric of the process's memory. It has the usual name without the prefix, which `etcdctl check

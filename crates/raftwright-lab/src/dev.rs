@@ -28,6 +28,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use clap::Args;
+use raftwright::LocalUsers;
 use raftwright_cli::Context;
 use raftwright_cli::api;
 use raftwright_cli::errors::Problem;
@@ -87,8 +88,19 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
     let mut cluster_dir =
         ClusterDir::open_or_create(args.dir.as_deref(), args.nodes.into(), output)?;
     let (sender, events) = mpsc::channel();
-    cluster_dir.page = serve_live_page(&cluster_dir.addresses, sender.clone(), output);
+    cluster_dir.page = serve_live_page(&cluster_dir, sender.clone(), output);
     cluster_dir.reserve_etcd_ports();
+    if !LocalUsers::are_identified() {
+        let result = match cluster_dir.is_open_to_all() {
+            true => "every user of this machine can use this cluster",
+            false => {
+                "the console and etcd's clients are refused; to admit every user of this machine, set RAFT_LOCAL_USERS=all"
+            }
+        };
+        output.write_note(&format!(
+            "warning: this system does not tell which user connects, so {result}"
+        ));
+    }
     if datadir::is_in_memory(&cluster_dir.dir) {
         output.write_note(&format!(
             "warning: {} is in memory (tmpfs): a power cut deletes the data; to use a disk: --dir \
@@ -122,13 +134,17 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
 
 /// Serves the console of the local cluster from this process, which outlives every server.
 fn serve_live_page(
-    servers: &[Address],
+    cluster_dir: &ClusterDir,
     events: Sender<DevEvent>,
     output: &Printer,
 ) -> Option<String> {
+    let servers = &cluster_dir.addresses;
     let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
     let mut ports = (first..=u16::MAX).take(PAGE_PORTS).map(Address::local);
-    let listeners = ports.find_map(|at| http::bind(at, http::AccessOptions::default()).ok());
+    let local_users =
+        if cluster_dir.is_open_to_all() { LocalUsers::all() } else { LocalUsers::default() };
+    let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
+    let listeners = ports.find_map(|at| http::bind(at, access.clone()).ok());
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();

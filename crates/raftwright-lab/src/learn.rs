@@ -4,15 +4,17 @@ mod data;
 mod page;
 mod source;
 
+use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fs};
 
 use clap::Args;
+use raftwright::LocalUsers;
 use raftwright_cli::Context;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
+use raftwright_cli::host::system;
 use raftwright_cli::output::Printer;
 use raftwright_http as http;
 use raftwright_protocol::Address;
@@ -57,8 +59,11 @@ fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> 
 
 fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
     let mut ports = FIRST_PORT..FIRST_PORT + PORTS;
-    let listeners = ports
-        .find_map(|port| http::bind(Address::local(port), http::AccessOptions::default()).ok());
+    // The lessons have no data to protect, so they also open where users are not identified.
+    let local_users =
+        if LocalUsers::are_identified() { LocalUsers::default() } else { LocalUsers::all() };
+    let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
+    let listeners = ports.find_map(|port| http::bind(Address::local(port), access.clone()).ok());
     let listeners = listeners.ok_or_else(|| {
         Problem::new(Exit::Io, format!("no free port from {FIRST_PORT} on"))
             .hint("to write the page to a file: raft learn --write FILE")
@@ -75,9 +80,8 @@ fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
 
 /// Opens the page, if a person sits at a desktop.
 fn open_in_browser(url: &str) {
-    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| env::var_os(name).is_some());
-    if has_desktop && io::stdout().is_terminal() {
-        let mut command = Command::new("xdg-open");
+    if let Some(opener) = system::browser_opener().filter(|_| io::stdout().is_terminal()) {
+        let mut command = Command::new(opener);
         command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // The address is printed anyway.
         drop(command.spawn());

@@ -15,7 +15,7 @@
 //! - [`inspect`] reads a directory without changing it, even while a server uses it.
 //!
 //! **Invariants.** A synced page is not written again while its segment is in use. Durable data
-//! that is missing is an error, never a shorter log. This crate has no threads and no clock, and
+//! that is missing is an error, never a shorter log. Only [`RealDisk`] has a thread and a clock, and
 //! the same calls with the same seed write the same bytes.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]

@@ -5,14 +5,15 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::ports::free_port;
-use super::{Image, Server, TIMEOUT, TestDir, raft, run};
+use super::{Server, TIMEOUT, TestDir, raft, run};
 
 /// The servers of a test. Most of them are members of one cluster.
 pub struct Cluster {
     pub servers: Vec<Server>,
     pub list: String,
     /// The disks of the servers, if each has its own.
-    pub images: Vec<Image>,
+    #[cfg(target_os = "linux")]
+    pub images: Vec<super::Image>,
     // This is the last field, so that the servers end before their folder is removed.
     pub test_dir: TestDir,
 }
@@ -28,20 +29,28 @@ impl Cluster {
         let ports: Vec<u16> = (0..size).map(|_| free_port()).collect();
         let list = address_list(&ports);
         let servers = ports.iter().map(|&port| Server::new(&test_dir, &list, port)).collect();
-        Self { servers, list, images: Vec::new(), test_dir }
+        Self {
+            servers,
+            list,
+            #[cfg(target_os = "linux")]
+            images: Vec::new(),
+            test_dir,
+        }
     }
 
     /// Creates servers with separate disks whose power can be cut, without starting them.
+    #[cfg(target_os = "linux")]
     pub fn on_images(test_dir: TestDir, size: usize) -> Self {
         Self::on_images_of(test_dir, size, 512)
     }
 
     /// Like [`Self::on_images`], with disks of this size.
+    #[cfg(target_os = "linux")]
     pub fn on_images_of(test_dir: TestDir, size: usize, mebibytes: u64) -> Self {
         let mut cluster = Self::in_dir(test_dir, size);
         for at in 0..size {
             let port = cluster.port(at);
-            let image = Image::new(&cluster.test_dir, &format!("disk-{port}"), mebibytes);
+            let image = super::Image::new(&cluster.test_dir, &format!("disk-{port}"), mebibytes);
             let dir = image.path().join("data");
             cluster.servers[at] = Server::with_dir(&cluster.list, port, &dir);
             cluster.images.push(image);

@@ -13,12 +13,14 @@ pub mod etcd;
 pub mod health;
 pub mod http;
 pub mod http2;
+#[cfg(target_os = "linux")]
 mod image;
 pub mod leases;
 mod load;
 pub mod logins;
 mod machines;
 pub mod peers;
+mod pidfd;
 mod ports;
 mod process;
 mod rng;
@@ -37,11 +39,13 @@ pub use agreement::{agree, messages_at_the_end};
 pub use ca::Ca;
 pub use client::{Ended, add, append, raft, remove, run, shell};
 pub use cluster::{Cluster, address_list};
+#[cfg(target_os = "linux")]
 pub use image::Image;
 pub use load::{Load, Progress, Report};
 pub use machines::Machines;
+pub use pidfd::Pidfd;
 pub use ports::{free_ports, own_dev_ports, share_dev_ports};
-pub use process::{Pidfd, Process, Seen, Signal, clean, readable};
+pub use process::{Process, Seen, Signal, clean, readable};
 pub use rng::Rng;
 pub use server::{Server, refused};
 pub use test_dir::TestDir;
@@ -54,6 +58,9 @@ pub fn binary() -> &'static str {
     static PATH: LazyLock<PathBuf> = LazyLock::new(|| crate::profile_dir().join("raft"));
     PATH.to_str().expect("a path that is text")
 }
+
+/// A script that runs a command as on a system that does not tell which user connects.
+pub const WITHOUT_NETLINK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/without_netlink.py");
 
 /// Limit for every wait. It is much longer than necessary, even on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,14 +1,13 @@
 //! Free ports for the tests.
 
+use std::env;
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process;
 use std::sync::{Mutex, PoisonError};
 
-use rustix::io::Errno;
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use socket2::{Domain, Socket, Type};
 
 /// The first port. All ports are below the range from which the system assigns ports to outgoing
 /// connections. Otherwise such a connection could use the port of a stopped server.
@@ -20,9 +19,9 @@ static TAKEN: Mutex<Taken> = Mutex::new(Taken { blocks: Vec::new(), next: 0, end
 
 /// The ports that this process has reserved.
 struct Taken {
-    /// An abstract socket stands for each block of ports. It is held until the process ends, so
+    /// A locked file stands for each block of ports. It is held until the process ends, so
     /// that two test runs use different ports.
-    blocks: Vec<UnixListener>,
+    blocks: Vec<File>,
     /// The remaining ports of the last block.
     next: u16,
     end: u16,
@@ -72,9 +71,11 @@ impl Taken {
         let start = process::id() % u32::from(BLOCKS);
         let start = u16::try_from(start).expect("less than BLOCKS");
         for number in (start..BLOCKS).chain(0..start) {
-            let name = format!("raft-e2e-ports-{number}");
-            let name = SocketAddr::from_abstract_name(name).expect("a short name");
-            if let Ok(held) = UnixListener::bind_addr(&name) {
+            // Reading is enough for the lock, if another user has created the file.
+            let path = env::temp_dir().join(format!("raft-e2e-ports-{number}"));
+            if let Ok(held) = File::create_new(&path).or_else(|_| File::open(&path))
+                && held.try_lock().is_ok()
+            {
                 self.blocks.push(held);
                 self.next = FIRST + number * BLOCK_PORTS;
                 self.end = self.next + BLOCK_PORTS;
@@ -88,12 +89,12 @@ impl Taken {
 fn is_free(port: u16) -> bool {
     // The socket does not listen: a child of a parallel test may hold it until its exec, and would block the port.
     let bind = |family, ip: IpAddr| {
-        let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        net::sockopt::set_socket_reuseaddr(&socket, true)?;
-        net::bind(&socket, &std::net::SocketAddr::new(ip, port))
+        let socket = Socket::new(family, Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&SocketAddr::new(ip, port).into())
     };
-    let v4 = bind(AddressFamily::INET, Ipv4Addr::LOCALHOST.into());
-    let v6 = bind(AddressFamily::INET6, Ipv6Addr::LOCALHOST.into());
+    let v4 = bind(Domain::IPV4, Ipv4Addr::LOCALHOST.into());
+    let v6 = bind(Domain::IPV6, Ipv6Addr::LOCALHOST.into());
     // Without IPv6, the error is not `EADDRINUSE`.
-    v4.is_ok() && v6 != Err(Errno::ADDRINUSE)
+    v4.is_ok() && !v6.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }

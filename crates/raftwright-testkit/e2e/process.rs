@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,9 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open, pidfd_send_signal};
 
-use super::TIMEOUT;
+use super::{Pidfd, TIMEOUT};
 
 pub use rustix::process::Signal;
 
@@ -22,12 +21,10 @@ pub use rustix::process::Signal;
 pub struct Process {
     name: String,
     pid: u32,
-    pidfd: Pidfd,
+    /// `None` if the process had ended before it was opened.
+    pidfd: Option<Pidfd>,
     shared: Arc<Shared>,
 }
-
-/// A file descriptor of a process. Unlike a process id, it is never reused.
-pub struct Pidfd(OwnedFd);
 
 struct Shared {
     seen: Mutex<Seen>,
@@ -54,7 +51,7 @@ impl Process {
         let mut child =
             command.spawn().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
         let pid = child.id();
-        let pidfd = Pidfd::of(pid).expect("a child that is not reaped yet");
+        let pidfd = Pidfd::of(pid);
         let shared = Arc::new(Shared { seen: Mutex::default(), changed: Condvar::new() });
         let out = child.stdout.take().expect("it is a pipe");
         let err = child.stderr.take().expect("it is a pipe");
@@ -116,7 +113,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        self.pidfd.signal(signal);
+        self.pidfd.iter().for_each(|pidfd| pidfd.signal(signal));
     }
 
     /// Kills the process with SIGKILL.
@@ -130,25 +127,9 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
         // The next server may need its directory and ports. A process whose disk hangs cannot end.
-        self.pidfd.ended(Duration::from_secs(5));
-    }
-}
-
-impl Pidfd {
-    /// Opens the process with this id. Returns `None` if it does not exist.
-    pub fn of(pid: u32) -> Option<Self> {
-        let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
-        pidfd_open(pid, PidfdFlags::empty()).ok().map(Self)
-    }
-
-    /// Sends a signal. Does nothing if the process has ended.
-    pub fn signal(&self, signal: Signal) {
-        let _ = pidfd_send_signal(&self.0, signal);
-    }
-
-    /// Waits for the end of the process. Returns false after this time.
-    pub fn ended(&self, limit: Duration) -> bool {
-        readable(&self.0, limit)
+        if let Some(pidfd) = &self.pidfd {
+            pidfd.ended(Duration::from_secs(5));
+        }
     }
 }
 
@@ -243,5 +224,9 @@ fn wait_for(mut child: Child, shared: &Shared) {
 pub fn clean(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", super::search_path());
+    // A test has no other way to a server's HTTP address there.
+    if !raftwright::LocalUsers::are_identified() {
+        command.env("RAFT_LOCAL_USERS", "all");
+    }
     command
 }

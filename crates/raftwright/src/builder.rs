@@ -33,6 +33,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::{node_threads, runs, stopping};
 use crate::security::certificates::ServerCertificates;
+use crate::security::local_secret;
 use crate::security::local_users::LocalUsers;
 use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
@@ -514,7 +515,34 @@ impl Builder {
                 "no user of this machine may connect without the secret, and no secret is set";
             return Err(Failure { class: FailureClass::Exposed, what: what.into() });
         }
-        Ok(())
+        self.prepare_local_secret()
+    }
+
+    /// Creates the local secret where it is needed. Without it, only a node that has another way in may start.
+    fn prepare_local_secret(&self) -> Result<(), Failure> {
+        const WHY: &str = "this system does not tell which user connects";
+        let Security { local_users, secret, insecure, .. } = &self.security;
+        if !self.security.accepts_local_secret() {
+            return Ok(());
+        }
+        if local_users.has_names() {
+            let what = format!("{WHY}, so the other local users need the secret");
+            notice::emit(&Notice::Warning(what));
+        }
+        let prepared = match cfg!(feature = "tls") {
+            true => local_secret::prepare().map_err(|error| error.to_string()),
+            false => Err("that needs the feature `tls` of raftwright".into()),
+        };
+        let has_other_way = !secret.is_empty() || local_users.is_everybody() || *insecure;
+        match prepared {
+            Err(cause) if !has_other_way => {
+                let file = local_secret::NAME;
+                Err(Failure::usage(format!(
+                    "{WHY}, and the server cannot use {file}: {cause}; or set a secret, or allow all local users"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

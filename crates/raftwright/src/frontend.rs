@@ -24,6 +24,7 @@ pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::handshake_socket::HTTP_AT_ENDPOINT;
 pub use crate::net::rendezvous::{Met, Rendezvous};
+pub use crate::system::set_user_timeout;
 use crate::{Faults, Node, PeerTrust, Pending};
 
 /// The methods of a [`Node`] for a front end.

@@ -80,6 +80,7 @@ mod notice;
 mod observe;
 mod runtime;
 mod security;
+mod system;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod threads;

@@ -5,6 +5,7 @@ mod support;
 
 use std::time::{Duration, Instant};
 
+use raftwright::PeerTrust;
 use raftwright::{FailureClass, block_on};
 use raftwright_core::{Index, LogId, Message, NodeId, RequestVote, Term, VoteResponse};
 use raftwright_log::{Kind, NodeState, encode_entry};
@@ -41,7 +42,8 @@ fn two_processes_with_one_identity_are_both_refused() {
 
 #[test]
 fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
-    let running = Place::new(2).start(Duration::from_secs(2));
+    // So it proves no secret, and begins with its hello.
+    let running = Place::new(2).start_trusting(PeerTrust::Everybody, Duration::from_secs(2));
     let place = &running.place;
     let begun = Instant::now();
     for _ in 0..6 {

@@ -45,7 +45,10 @@ struct Cluster {
 impl Cluster {
     fn start() -> Self {
         let start = |builder: Builder, _: &Path| {
-            builder.election_timeout(Duration::from_secs(1)).start(|| Echo)
+            builder
+                .election_timeout(Duration::from_secs(1))
+                .local_users(support::plain_users())
+                .start(|| Echo)
         };
         let running = testing::Cluster::start_with(3, start);
         let (mut nodes, leader) = (Vec::from_iter(running.nodes().cloned()), running.leader());

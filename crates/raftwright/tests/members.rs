@@ -5,10 +5,8 @@
 mod support;
 
 use std::fs;
-use std::net::TcpListener;
-use std::os::linux::net::SocketAddrExt;
+use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -28,14 +26,14 @@ struct Machine {
     address: Address,
     home: TempDir,
     /// Keeps other runs of these tests from the port while the node is down.
-    _reserved: UnixListener,
+    _reserved: UdpSocket,
 }
 
 impl Machine {
     fn new() -> Self {
+        raftwright::budget::raise_open_files_limit();
         let reserve = |port: u16| {
-            let name = SocketAddr::from_abstract_name(format!("raftwright-members-{port}")).ok()?;
-            let reserved = UnixListener::bind_addr(&name).ok()?;
+            let reserved = UdpSocket::bind(("127.0.0.1", port)).ok()?;
             TcpListener::bind(("127.0.0.1", port)).ok().map(|_| (port, reserved))
         };
         // Above the ports of other tests, and below those of outgoing connections.

@@ -6,6 +6,7 @@ mod support;
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::FileTypeExt;
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::Request;
@@ -16,9 +17,9 @@ use socket2::{Domain, Socket, Type};
 use support::{Place, TIMEOUT, Wire};
 
 fn open_sockets() -> usize {
-    let files = std::fs::read_dir("/proc/self/fd").expect("the open files");
-    let links = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
-    links.filter(|link| link.to_string_lossy().starts_with("socket:")).count()
+    let files = std::fs::read_dir("/dev/fd").expect("the open files");
+    let kinds = files.filter_map(|file| std::fs::metadata(file.ok()?.path()).ok());
+    kinds.filter(|file| file.file_type().is_socket()).count()
 }
 
 /// Sends requests without reading the answers until the server stops reading. Then it closes the

@@ -58,6 +58,7 @@ mod standby;
 mod state_machines;
 mod stopping;
 mod survivor;
+#[cfg(target_os = "linux")]
 mod systemd;
 mod text_log;
 mod top;

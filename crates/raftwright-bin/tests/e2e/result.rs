@@ -109,7 +109,10 @@ fn frame(from: &mut TcpStream) -> Option<Vec<u8>> {
 fn append_in_vain(cluster: &Cluster, way: &Way) -> String {
     let address = format!(":{}", way.port);
     let args = ["append", "lost", "--timeout", "2s", "--endpoints", &address];
-    let ended = run(&cluster.test_dir, raft(args)).exits(5);
+    let mut command = raft(args);
+    // With a local secret, it would begin with TLS, which the proxy cannot read.
+    command.env("HOME", cluster.test_dir.path());
+    let ended = run(&cluster.test_dir, command).exits(5);
     let hint = ended.err.lines().find(|line| line.contains("raft result ")).unwrap_or_default();
     let (_, command) = hint.split_once("raft result ").unwrap_or_else(|| panic!("{ended:?}"));
     let (name, rest) = command.split_once(' ').expect("a name and more");

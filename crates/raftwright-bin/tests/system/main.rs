@@ -42,4 +42,5 @@ mod standby;
 mod stopping;
 mod take_over;
 mod take_over_checks;
+mod unidentified;
 mod users;

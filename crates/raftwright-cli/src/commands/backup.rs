@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use raftwright::FailureClass;
 use raftwright::backup::BackupKey;
+use raftwright::budget::raise_open_files_limit;
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::machine::raise_open_files_limit;
 use crate::offline::backup::{
     KeyArgs, PointArgs, backup_table, describe_point, find_backups, open_target, report_object,
     summarize, summary_object,

@@ -11,7 +11,6 @@ use clap::{Args, Subcommand};
 
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::host::machine::raise_open_files_limit;
 use crate::offline::open::inspect_log;
 use crate::offline::snapshots::check_snapshots;
 
@@ -39,7 +38,7 @@ pub(crate) struct LogArgs {
 
 impl LogCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        raise_open_files_limit();
+        raftwright::budget::raise_open_files_limit();
         let output = &context.output;
         match &self {
             Self::Stat(LogArgs { dir }) => {

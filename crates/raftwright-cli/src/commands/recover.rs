@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftwright::backup::Recovery;
+use raftwright::budget::raise_open_files_limit;
 use raftwright::{Failure, FailureClass};
 use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
@@ -13,7 +14,6 @@ use serde_json::json;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::machine::raise_open_files_limit;
 use crate::offline::open::{ItemCounts, with_data_dirs};
 use crate::offline::revisions::{RevisionArgs, describe_revisions};
 use crate::offline::storage::offline_store;

@@ -109,7 +109,7 @@ fn run_node(config: &ServerConfig, context: &Context, notices: &Notices) -> Resu
     if is_new && joining::is_alone(config) && !joining::is_reachable(config) {
         notices.note(format!("a cluster of one, because {} is not given", config.flags.cluster));
     }
-    machine::raise_open_files_limit();
+    raftwright::budget::raise_open_files_limit();
     // From here on no signal is lost: before the server has started, a signal ends the program.
     let stop = Arc::new(Mutex::new(None));
     let systemd = Systemd::connect(notices);

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use raftwright::FailureClass;
 use raftwright::backup::{Saved, save_newest_snapshot};
+use raftwright::budget::raise_open_files_limit;
 use serde_json::{Value, json};
 
 use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
-use crate::host::machine::raise_open_files_limit;
 use crate::offline::open::{no_snapshot_problem, open_snapshots, snapshot_problem, with_data_dirs};
 use crate::offline::snapshots::{snapshot_object, snapshot_table};
 use crate::output::Printer;

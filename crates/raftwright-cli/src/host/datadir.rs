@@ -46,11 +46,9 @@ pub(crate) fn choose_data_dir(
 /// Returns `true` if the data directory, or the place where it will be created, is in memory and is
 /// lost in a power cut.
 pub fn is_in_memory(dir: &Path) -> bool {
-    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
-    const RAMFS_MAGIC: rustix::fs::FsWord = 0x8584_58f6;
     let existing = dir.ancestors().find(|ancestor| ancestor.exists());
     let status = existing.and_then(|dir| rustix::fs::statfs(dir).ok());
-    status.is_some_and(|status| matches!(status.f_type, TMPFS_MAGIC | RAMFS_MAGIC))
+    status.is_some_and(|status| super::system::is_ram_disk(&status))
 }
 
 /// Returns a data directory for the same port under another host name, if there is one with data.

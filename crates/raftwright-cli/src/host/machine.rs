@@ -5,8 +5,6 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::errors::Problem;
 
 /// Location of a host: this machine, another one, or unknown.
@@ -34,14 +32,6 @@ pub fn processor_time() -> Duration {
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
     let spawned = thread::Builder::new().name(name.into()).spawn(work);
     spawned.map(drop).map_err(|error| Problem::of_thread(&error))
-}
-
-/// Raises the limit on open files to the maximum that is allowed, because each client connection
-/// and each file of the store needs one.
-pub(crate) fn raise_open_files_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // If this fails, the old limit stays, and the server reports when it is reached.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Finds out whether a host name means this machine or another one. Checks its form and name first,

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, io, process, thread};
 
+use raftwright::LocalUsers;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::output::Printer;
@@ -119,6 +120,15 @@ impl ClusterDir {
         log_in(&self.dir, address)
     }
 
+    /// Returns `true` if all users of this machine may use the cluster. Where the system does not tell who connects,
+    /// a browser and etcdctl have no other way in. Data that is kept needs the user's consent for that.
+    pub(super) fn is_open_to_all(&self) -> bool {
+        match env::var_os("RAFT_LOCAL_USERS") {
+            Some(users) => users == "all",
+            None => self.is_temporary && !LocalUsers::are_identified(),
+        }
+    }
+
     /// Returns the command line arguments with which this program runs a server of the local
     /// cluster.
     pub(super) fn server_arguments(
@@ -139,6 +149,9 @@ impl ClusterDir {
         ];
         if let Some(port) = self.etcd_port(address) {
             arguments.extend(["--http".into(), port.to_string().into()]);
+        }
+        if self.is_open_to_all() {
+            arguments.extend(["--local-users".into(), "all".into()]);
         }
         arguments
     }

@@ -1,6 +1,7 @@
 //! The interface between the log and a file system. The log accesses the disk only through it, so
 //! that a simulator can record, lose, tear and damage writes.
 
+mod system;
 mod trash;
 
 use std::fmt;
@@ -9,12 +10,12 @@ use std::io::{self, IoSlice};
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use rustix::fs::{Advice, AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Uid};
+use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use trash::{RemovedFile, Trash};
@@ -226,7 +227,7 @@ impl RealDisk {
             make_private(&fd);
         }
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
-        let direct = if read_only { None } else { self.open_direct(name) };
+        let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
         Ok(RealFile { file, direct, staging, read_only })
     }
 
@@ -235,11 +236,6 @@ impl RealDisk {
         let directory = self.open_dir(name.rsplit_once('/').map_or(".", |(dir, _)| dir))?.into();
         self.remove(name)?;
         Ok(RemovedFile { file, directory })
-    }
-
-    fn open_direct(&self, name: &str) -> Option<File> {
-        let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::DIRECT;
-        rustix::fs::openat(&self.directory, name, flags, Mode::empty()).ok().map(File::from)
     }
 
     fn open_dir(&self, name: &str) -> io::Result<OwnedFd> {
@@ -349,10 +345,13 @@ impl Disk for RealDisk {
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let opened = self.open_file(name, OFlags::empty(), true)?;
         // The lock keeps the trash from cutting the file. If the trash was first, the file has just been removed.
-        match opened.file.try_lock_shared() {
-            Err(TryLockError::WouldBlock) => Err(io::ErrorKind::NotFound.into()),
-            // Without locks, the trash cuts nothing.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(Arc::new(opened)),
+        // Where locks fail, the trash cuts nothing.
+        let is_being_cut = matches!(opened.file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        let was_cut = opened.file.metadata().is_ok_and(|file| file.nlink() == 0 && file.len() == 0);
+        if is_being_cut || was_cut {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(Arc::new(opened))
         }
     }
 
@@ -455,7 +454,7 @@ impl DiskFile for RealFile {
 
     fn prefetch(&self, offset: u64, bytes: u64) {
         // It is only a hint.
-        let _given = rustix::fs::fadvise(&self.file, offset, NonZero::new(bytes), Advice::WillNeed);
+        let _given = NonZero::new(bytes).map(|bytes| system::read_ahead(&self.file, offset, bytes));
     }
 
     fn write_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {
@@ -523,7 +522,7 @@ impl DiskFile for RealFile {
         if filled == bytes {
             return Ok(());
         }
-        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), filled, bytes - filled) {
+        match system::allocate(&self.file, filled, bytes - filled) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => self.fill_with_zeros(bytes),
             allocated => Ok(allocated?),
         }

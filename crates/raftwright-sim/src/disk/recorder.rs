@@ -94,6 +94,10 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("remove {name}"), self.disk.remove(name))
     }
 
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        self.recorder.record(format_args!("remove {name}"), self.disk.remove_gradually(name))
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         self.recorder.record(format_args!("list {dir}"), self.disk.list(dir))
     }

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::system;
 
 /// Descriptors for the log, for snapshots and for dials. The log needs two for each segment.
 const KEPT_FOR_SERVER: usize = 64;
@@ -33,12 +35,21 @@ pub(super) fn open_files() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
 }
 
+/// Raises this process's limit on open files to the highest that is allowed. Each connection and each state file needs
+/// one, and macOS begins with 256. Call it before a node starts.
+pub fn raise_open_files_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let highest = maximum.unwrap_or(u64::MAX).min(system::OPEN_FILES_MAX);
+    let current = current.map(|current| current.max(highest));
+    // If this fails, the old limit stays, and the server reports when it is reached.
+    let _raised = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+}
+
 /// Returns the memory that this process may use, in bytes: the limit of its control groups, or the
 /// machine's memory.
 #[must_use]
 pub fn available_memory() -> u64 {
-    let machine = rustix::system::sysinfo();
-    let all = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
+    let all = system::machine_memory();
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_memory_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(all, |limit| limit.min(all))
 }

@@ -281,12 +281,10 @@ impl Connection {
         Some(outbox.sent)
     }
 
-    /// Limits the time for which the other end may take none of the sent data; then the connection
-    /// fails. By default the system retransmits at growing intervals, and after a minute's
-    /// partition it would wait another minute.
+    /// Limits the time for which the other end may take none of the sent data; then the connection fails.
     pub(crate) fn set_user_timeout(&self, time_limit: Duration) {
         // An error means that the socket is broken already.
-        let _set = self.transport.socket().set_tcp_user_timeout(Some(time_limit));
+        let _set = crate::system::set_user_timeout(&self.transport.socket(), time_limit);
     }
 
     /// Raises the limit on the size of received frames, once the other end is known.

@@ -55,7 +55,7 @@ pub(crate) async fn dial_and_handshake(
         let (stream, address) = connect(address, time_limit).await?;
         let connection = match &security.login {
             Some(certificate) => Security::log_in_with(certificate, stream, &address).await?,
-            None => security.secure_dialled(stream, &address, !security.secret.is_empty()).await?,
+            None => security.secure_dialled(stream, &address, false).await?,
         };
         let mut socket = HandshakeSocket::new(Transport::new(connection)?)?;
         socket.send_frame(&Frame::Hello(hello)).await?;
@@ -150,7 +150,9 @@ pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
     }
 }
 
+// Only Linux lets a listener have an empty queue.
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 

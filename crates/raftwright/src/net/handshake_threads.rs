@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftwright_server::server::DialId;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, Timespec, poll};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -25,6 +25,7 @@ use crate::net::transport::NewConnection;
 use crate::notice;
 use crate::security::handshake::explain_answer;
 use crate::security::policy::{DeniedMember, PeerTrust, Security};
+use crate::system;
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// Time for the handshake of an inbound connection, at most.
@@ -150,7 +151,7 @@ impl HandshakeThreads {
             let connect = async {
                 let (stream, address) = dial::connect(&address, time_limit).await?;
                 // A partition may begin during the handshake.
-                SockRef::from(&stream).set_tcp_user_timeout(Some(2 * time_limit))?;
+                system::set_user_timeout(&SockRef::from(&stream), 2 * time_limit)?;
                 security
                     .secure_dialled(stream, &address, with_keys)
                     .await
@@ -249,7 +250,7 @@ impl Acceptor {
 /// Returns `true` if the other end has closed the connection, perhaps after it has sent something. Then a
 /// handshake would be in vain.
 fn is_closed_by_peer(stream: &TcpStream) -> bool {
-    let mut end = [PollFd::new(stream, PollFlags::RDHUP)];
+    let mut end = [PollFd::new(stream, system::CLOSED_BY_PEER)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut end, Some(&now)).is_ok_and(|ended| ended > 0)
 }

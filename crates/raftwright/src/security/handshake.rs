@@ -17,10 +17,12 @@ use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{
     ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
 };
-use crate::security::local_users::{LocalAccess, is_local};
+use crate::security::local_secret;
+use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
 use crate::security::peers::{PEER_PROTOCOL, host_of};
 use crate::security::policy::{
-    DeniedMember, PeerTrust, Purpose, Security, WRONG_PORT, denied, new_connection, refuse,
+    DeniedMember, PeerTrust, Purpose, Security, WRONG_PORT, denied, needs_local_secret,
+    new_connection, refuse,
 };
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::security::tls::{self, KEY_PROTOCOL, TlsKey, TlsStream};
@@ -199,6 +201,15 @@ impl Security {
         Some(format!("{}@{address}", self.join_tokens.create(granted_secret, uses, valid)))
     }
 
+    /// Returns the secret that this process proves to a server. It may be empty.
+    fn secret_to_prove(&self, is_local: bool) -> Secret {
+        match is_local && self.secret.is_empty() && matches!(self.peers, PeerTrust::Secret) {
+            // It exists only where a server has needed it.
+            true => local_secret::read().unwrap_or_default(),
+            false => self.secret.clone(),
+        }
+    }
+
     /// Opens a connection that this process dialled: does the TLS handshake, and exchanges the proofs.
     /// Returns the purpose on which both ends agree, too. The message names `user`.
     async fn open<'a>(
@@ -207,8 +218,8 @@ impl Security {
         purpose: Purpose,
         user: UserId,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
-        let is_trusted =
-            self.trusts_everybody() || is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_trusted = self.trusts_everybody() || is_local;
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
             return Err(denied("a server on another machine needs a login, and no secret is set"));
@@ -216,7 +227,8 @@ impl Security {
         let key = self.key()?;
         let mut socket = SecuredSocket::new(stream, key.dial(stream).await?);
         let peer = socket.tls.peer_key()?;
-        let proof = self.secret.proof(&key.hash);
+        let secret = self.secret_to_prove(is_local);
+        let proof = secret.proof(&key.hash);
         socket.send(self.opening(purpose, user, proof).encode()).await?;
 
         let answer = socket.receive_opening().await?;
@@ -226,6 +238,12 @@ impl Security {
                     denied("the join token is not valid, or not any more")
                 }
                 (_, Some(cluster)) => DeniedMember { cluster, foreign: None }.into(),
+                (_, None) if secret != self.secret && !LocalUsers::are_identified() => {
+                    denied(&needs_local_secret())
+                }
+                (_, None) if self.secret.is_empty() => denied(
+                    "the server admits only its own local users, and those who have its secret",
+                ),
                 (_, None) => denied(
                     "the server did not accept the secret: it has another one, or a newer one",
                 ),
@@ -267,8 +285,8 @@ impl Security {
         with_keys: bool,
     ) -> io::Result<NewConnection> {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
-        let is_trusted = is_local || (self.trusts_everybody() && self.secret.is_empty());
-        if is_trusted && !with_keys && self.secret.user().is_root() {
+        let is_trusted = is_local || self.trusts_everybody();
+        if is_trusted && !with_keys && self.secret_to_prove(is_local).is_empty() {
             return new_connection(stream, None, Credential::default());
         }
 
@@ -349,6 +367,10 @@ impl Security {
         let mut socket = SecuredSocket::new(&stream, tls);
         let opening @ Opening { purpose, user, .. } = socket.receive_opening().await?;
 
+        let is_own_user = is_local
+            && self.accepts_local_secret()
+            && local_secret::read().is_ok_and(|own| own.proven_by(&opening.proof, &peer).is_some());
+        let access = if is_own_user { &LocalAccess::Owner } else { access };
         let Rights { secret, is_allowed, granted_secret } =
             self.authenticate_dialler(&opening, &peer, access);
         if secret.is_none() && !is_allowed {

@@ -1,10 +1,13 @@
 //! Users of this machine that may connect to a server on it.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::LazyLock;
 
-use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
+use nix::unistd::{Gid, Group, Uid, User};
 use rustix::process::geteuid;
+
+use crate::system::{is_in_group, owner_of_socket};
 
 /// Users of this machine, apart from root and the user of the server, that may use the server without
 /// a secret. Nobody by default.
@@ -64,6 +67,40 @@ impl LocalUsers {
         Ok(found)
     }
 
+    /// Returns `true` if this system tells which user has opened a TCP connection. macOS does not, nor does a Linux
+    /// without `NETLINK_SOCK_DIAG`. There, a list of users has no effect: a node admits either all, or only its own user,
+    /// whose processes prove that they can read `~/.goraft/local-secret`.
+    #[must_use]
+    pub fn are_identified() -> bool {
+        // A kernel without the module answers as if the socket were gone, so only a real connection tells.
+        static ANSWER: LazyLock<bool> = LazyLock::new(|| {
+            let ask = || {
+                let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+                let stream = TcpStream::connect(listener.local_addr()?)?;
+                let owner = owner_of_socket(stream.local_addr()?, stream.peer_addr()?);
+                io::Result::Ok(matches!(owner, Ok(Some(_))))
+            };
+            // Without loopback nothing is known, and all rules stay as they are.
+            ask().unwrap_or(true)
+        });
+        *ANSWER
+    }
+
+    /// Returns all users of this machine.
+    #[must_use]
+    pub fn all() -> Self {
+        Self { is_everybody: true, ..Self::default() }
+    }
+
+    /// Returns `true` if the list names users or groups, and not all.
+    pub(crate) const fn has_names(&self) -> bool {
+        !(self.is_everybody || self.users.is_empty() && self.groups.is_empty())
+    }
+
+    pub(crate) const fn is_everybody(&self) -> bool {
+        self.is_everybody
+    }
+
     pub(crate) const fn is_nobody(&self) -> bool {
         self.is_nobody
     }
@@ -100,14 +137,18 @@ impl LocalUsers {
         let owner = match owner {
             Ok(Some(owner)) => Uid::from_raw(owner),
             _ if self.is_everybody => return LocalAccess::Allowed,
+            _ if !Self::are_identified() => {
+                return LocalAccess::Denied("this system does not tell which user connects".into());
+            }
             Ok(None) => {
                 return LocalAccess::Denied(
                     "the connection ended before its user was known".into(),
                 );
             }
             Err(error) => {
-                let what = format!("the system does not tell which user connects: {error}");
-                return LocalAccess::Denied(what);
+                return LocalAccess::Denied(format!(
+                    "cannot find out which user connects: {error}"
+                ));
             }
         };
 
@@ -130,101 +171,22 @@ impl LocalUsers {
 
     /// Returns `true` if the user belongs to one of the groups.
     fn contains_group_of(&self, user: &User) -> bool {
-        let name = std::ffi::CString::new(user.name.clone()).unwrap_or_default();
-        !self.groups.is_empty()
-            && getgrouplist(&name, user.gid)
-                .is_ok_and(|groups| groups.iter().any(|group| self.groups.contains(group)))
+        self.groups.iter().any(|group| is_in_group(user, *group))
     }
-}
-
-/// Returns the user who owns the socket at `local` that is connected to `remote`. Returns `None` if
-/// that socket is not established any more: the system then names root as its owner, whoever it was.
-fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
-    use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
-    use rustix::net::{
-        AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
-    };
-
-    const ANSWER_BYTES: usize = HEADER_BYTES + 72;
-    let flags = SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(SOCK_DIAG))?;
-    let question = socket_question(local, remote);
-    sendto(&socket, &question, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
-
-    let mut answer = [0; 1024];
-    let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
-    let number = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[at + byte]));
-    let kind = u16::from_ne_bytes([answer[4], answer[5]]);
-    if kind != SOCK_DIAG_BY_FAMILY || length < ANSWER_BYTES {
-        let code = 0_u32.wrapping_sub(number(HEADER_BYTES));
-        let error = io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(0));
-        return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
-    }
-
-    let state = answer[HEADER_BYTES + 1];
-    let user = number(HEADER_BYTES + 64);
-    let inode = number(HEADER_BYTES + 68);
-    Ok((state == ESTABLISHED && inode != 0).then_some(user))
-}
-
-/// Bytes of a netlink message before its contents.
-const HEADER_BYTES: usize = 16;
-
-/// Kind of the question and of its answer.
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-
-/// State of a TCP socket whose connection neither end has closed.
-const ESTABLISHED: u8 = 1;
-
-/// Returns the netlink message that asks for one TCP socket: `struct inet_diag_req_v2`.
-fn socket_question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
-    const REQUEST: u16 = 1;
-    const TCP: u8 = 6;
-    let local = canonical(local);
-    let remote = canonical(remote);
-    let family: u8 = if local.is_ipv4() { 2 } else { 10 };
-    let address = |of: SocketAddr| {
-        let mut bytes = [0; 16];
-        match of.ip() {
-            IpAddr::V4(ip) => bytes[..4].copy_from_slice(&ip.octets()),
-            IpAddr::V6(ip) => bytes.copy_from_slice(&ip.octets()),
-        }
-        bytes
-    };
-    let mut text = Vec::with_capacity(HEADER_BYTES + 56);
-    text.extend_from_slice(&(HEADER_BYTES as u32 + 56).to_ne_bytes());
-    text.extend_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    text.extend_from_slice(&REQUEST.to_ne_bytes());
-    text.extend_from_slice(&[0; 8]);
-    text.extend_from_slice(&[family, TCP, 0, 0]);
-    // Sockets in all states, on any interface, with any cookie.
-    text.extend_from_slice(&[0xff; 4]);
-    text.extend_from_slice(&local.port().to_be_bytes());
-    text.extend_from_slice(&remote.port().to_be_bytes());
-    text.extend_from_slice(&address(local));
-    text.extend_from_slice(&address(remote));
-    text.extend_from_slice(&[0; 4]);
-    text.extend_from_slice(&[0xff; 8]);
-    text
-}
-
-/// Returns an address in its own family: `127.0.0.1` for `::ffff:127.0.0.1`.
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Returns `true` if both ends of a connection are on this machine. The network delivers no packet of
 /// another machine that has the receiver's own address as its sender.
 pub(crate) fn is_local(own: SocketAddr, peer: SocketAddr) -> bool {
-    let own = canonical(own).ip();
-    let peer = canonical(peer).ip();
+    let own = own.ip().to_canonical();
+    let peer = peer.ip().to_canonical();
     peer.is_loopback() || own == peer
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Write;
-    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::net::Shutdown;
 
     use super::*;
 
@@ -235,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_a_connection_is_known() {
+    fn the_owner_of_a_connection_is_known_where_the_system_tells() {
         for to in ["127.0.0.1:0", "[::1]:0"] {
             let (_dialler, accepted) = connect(to);
             let own = accepted.local_addr().unwrap();
             let peer = accepted.peer_addr().unwrap();
-            assert_eq!(owner_of_socket(peer, own).unwrap(), Some(geteuid().as_raw()));
-            assert_eq!(LocalUsers::default().access(own, peer), LocalAccess::Owner);
+            let is_owner = LocalUsers::default().access(own, peer) == LocalAccess::Owner;
+            assert_eq!(is_owner, LocalUsers::are_identified());
         }
     }
 
@@ -255,14 +217,15 @@ mod tests {
         drop(dialler);
         let own = accepted.local_addr().unwrap();
         let peer = accepted.peer_addr().unwrap();
-        assert_eq!(owner_of_socket(peer, own).unwrap(), None);
+        assert_eq!(owner_of_socket(peer, own).unwrap_or(None), None);
         assert!(matches!(LocalUsers::default().access(own, peer), LocalAccess::Denied(_)));
         assert_eq!(LocalUsers::parse("all").unwrap().access(own, peer), LocalAccess::Allowed);
     }
 
     #[test]
     fn users_and_groups_are_named() {
-        let root = LocalUsers::parse("root, @root").unwrap();
+        let group = Group::from_gid(Gid::from_raw(0)).unwrap().unwrap().name;
+        let root = LocalUsers::parse(&format!("root, @{group}")).unwrap();
         assert_eq!((root.users.len(), root.groups.len()), (1, 1));
         assert!(root.contains_group_of(&User::from_name("root").unwrap().unwrap()));
         assert_eq!(LocalUsers::parse("").unwrap(), LocalUsers::default());

@@ -4,6 +4,7 @@
 #![cfg_attr(not(feature = "tls"), allow(dead_code))]
 
 pub(crate) mod join_tokens;
+pub(crate) mod local_secret;
 pub(crate) mod local_users;
 pub(crate) mod policy;
 pub(crate) mod secret;

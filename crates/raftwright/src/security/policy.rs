@@ -2,7 +2,7 @@
 //!
 //! Servers prove their keys to each other on every connection. Within a machine the connection goes
 //! on without encryption afterwards, and clients need no key, because the system tells which user
-//! connects. From and to other machines everything is encrypted, and both ends prove that they know
+//! connects; where it does not, they prove the [local secret](super::local_secret). From and to other machines everything is encrypted, and both ends prove that they know
 //! the secret of the cluster. [Other rules](PeerTrust) apply if members recognise each other without it.
 
 use std::fmt;
@@ -24,6 +24,7 @@ use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{ClientCertificate, ServerCertificates};
 use crate::security::join_tokens::JoinTokens;
+use crate::security::local_secret;
 use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
 use crate::security::peers::PeerCertificates;
 use crate::security::secret::Secret;
@@ -153,6 +154,13 @@ impl Security {
         if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER }
     }
 
+    /// Returns `true` if the user of this server gets in with the local secret, because nothing else identifies that user.
+    pub(crate) fn accepts_local_secret(&self) -> bool {
+        matches!(self.peers, PeerTrust::Secret)
+            && !self.local_users.is_nobody()
+            && !LocalUsers::are_identified()
+    }
+
     /// Returns what the other end of a connection may do if it does not prove that it knows the secret.
     async fn access_without_secret(&self, stream: &TcpStream) -> io::Result<LocalAccess> {
         if self.peers.admits_everybody() {
@@ -172,6 +180,9 @@ impl Security {
         };
         Ok(match access {
             LocalAccess::Denied(_) if self.insecure => LocalAccess::Allowed,
+            LocalAccess::Denied(_) if is_local(own, peer) && self.accepts_local_secret() => {
+                LocalAccess::Denied(needs_local_secret())
+            }
             access => access,
         })
     }
@@ -199,6 +210,15 @@ impl Security {
             }
         }
     }
+}
+
+/// Returns the reason to refuse a process on this machine that has not proved the local secret.
+pub(super) fn needs_local_secret() -> String {
+    format!(
+        "this system does not tell which user connects, so the server admits only those who have its secret, or the file \
+         {} of its own user",
+        local_secret::NAME
+    )
 }
 
 /// Returns the error for a connection that is not allowed.

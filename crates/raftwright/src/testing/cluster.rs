@@ -229,20 +229,24 @@ impl<M: StateMachine> fmt::Debug for Cluster<M> {
 #[derive(Debug)]
 pub struct FreePort {
     address: Address,
-    /// Holds the reservation. It never listens, so Linux lets a listener with `SO_REUSEADDR` bind the same port.
+    /// Holds the reservation. It never listens, and has the wildcard address. So both Linux and macOS let a listener
+    /// with `SO_REUSEADDR` bind the same port.
     _bound: Socket,
 }
 
 impl FreePort {
-    /// Reserves a port.
+    /// Reserves a port, and [raises the limit](crate::budget::raise_open_files_limit) on open files.
     ///
     /// # Errors
     /// The system has no free port or no free file descriptor.
     pub fn new() -> io::Result<Self> {
+        // Tests run many nodes in one process, and each needs a port.
+        crate::budget::raise_open_files_limit();
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
-        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
         let bound = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let bound = SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port()));
         Ok(Self { address: crate::net::dial::parse(&bound.to_string())?, _bound: socket })
     }
 

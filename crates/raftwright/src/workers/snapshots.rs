@@ -9,11 +9,9 @@ use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotW
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::event::ReactorEvent;
+use crate::system;
 use crate::workers::readers::Readers;
 use crate::workers::worker::Worker;
-
-/// Niceness of the threads. Each gets a quarter of the processor time that another busy thread gets.
-const NICE: i32 = 6;
 
 /// The threads for snapshot jobs. A checkpoint frees memory and log, so it waits neither for a hash nor for a merge.
 #[derive(Debug)]
@@ -67,9 +65,7 @@ fn start_thread(
     let mut is_first = true;
     Worker::start(name, answers, move |job, _| {
         if std::mem::take(&mut is_first) {
-            // Applies to this thread only. Where it is not allowed, the thread keeps its normal
-            // priority.
-            let _lowered = rustix::process::setpriority_process(None, NICE);
+            system::lower_thread_priority();
         }
         match worker.run(job) {
             Ok(done) => done.map(ReactorEvent::Snapshot),

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright::{Node, node};
+use raftwright::{LocalUsers, Node, PeerTrust, node};
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{
     DataDir, InitialMember, LockHolder, MemberIdentity, NewIdentity, NodeState, Options, RealDisk,
@@ -81,6 +81,7 @@ pub fn free_port(salt: u16) -> (u16, TcpListener) {
 
 impl Place {
     pub fn new(salt: u16) -> Self {
+        raftwright::budget::raise_open_files_limit();
         let dir = tempfile::tempdir().expect("a directory");
         let (port, held) = free_port(salt);
         let (other_port, other) = free_port(salt + 1);
@@ -144,8 +145,13 @@ impl Place {
     }
 
     pub fn start(self, election_timeout: Duration) -> Running {
+        self.start_trusting(PeerTrust::Secret, election_timeout)
+    }
+
+    pub fn start_trusting(self, peers: PeerTrust, election_timeout: Duration) -> Running {
         let address = format!(":{}", self.port).parse().expect("an address");
         let builder = node(self.dir.path()).listen(address).election_timeout(election_timeout);
+        let builder = builder.peers(peers).local_users(plain_users());
         let start = || builder.start(|| Echo).expect("a node");
         let (node, notices) = with_messages(start);
         Running { place: self, node, notices }
@@ -291,4 +297,9 @@ impl Wire {
     pub fn hear_the_end(&mut self) {
         while self.hear().is_some() {}
     }
+}
+
+/// Returns the users with which a node takes unencrypted connections from the test, on any system.
+pub fn plain_users() -> LocalUsers {
+    if LocalUsers::are_identified() { LocalUsers::default() } else { LocalUsers::all() }
 }

@@ -1,17 +1,15 @@
 //! Builds the configuration of a server from etcd's flags.
 
+use std::io;
 use std::net::TcpListener;
-use std::os::fd::IntoRawFd;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{fs, io};
 
 use clap::ValueEnum;
 use raftwright::AllowedNames;
 use raftwright_http::{HttpAddress, ListenUrl};
 use raftwright_protocol::fill;
 use raftwright_store::Retention;
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::api::{api_options, request_filter};
 use super::peers::{Peers, peers};
@@ -22,6 +20,7 @@ use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::commands::server::peers::PeerArgs;
 use crate::errors::Problem;
 use crate::host::select::FlagNames;
+use crate::host::system;
 use crate::values::{address, duration, election_timeout, parse_interval, parse_member_name};
 
 const QUOTA: u64 = 2 << 30;
@@ -267,7 +266,7 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
     Ok(())
 }
 
-/// Creates a certificate with its key. Returns the path of a file in memory, which lasts as long as the process.
+/// Creates a certificate with its key. Returns the path of a temporary file with both.
 fn self_signed(years: u8) -> io::Result<PathBuf> {
     let create = || {
         let today = jiff::Zoned::now().date();
@@ -279,7 +278,5 @@ fn self_signed(years: u8) -> io::Result<PathBuf> {
         let key = rcgen::KeyPair::generate()?;
         Ok::<_, rcgen::Error>(params.self_signed(&key)?.pem() + &key.serialize_pem())
     };
-    let file = memfd_create("certificate", MemfdFlags::CLOEXEC)?.into_raw_fd();
-    let path = PathBuf::from(format!("/proc/self/fd/{file}"));
-    fs::write(&path, create().map_err(io::Error::other)?).map(|()| path)
+    system::temporary_file(create().map_err(io::Error::other)?.as_bytes())
 }

@@ -1,9 +1,7 @@
 //! Reports to systemd that the server is ready, and its role: `Type=notify` of a unit. Without
 //! systemd, nothing is reported.
 
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::{env, io, thread};
 
@@ -12,6 +10,7 @@ use raftwright_protocol::MembershipState;
 use raftwright_store::Store;
 
 use super::notices::Notices;
+use crate::host::system;
 
 /// Socket of systemd for reports of this process.
 #[derive(Clone, Debug)]
@@ -23,10 +22,7 @@ impl Systemd {
     pub(super) fn connect(notices: &Notices) -> Option<Self> {
         let name = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())?;
         let connect = || -> io::Result<Self> {
-            let address = match name.as_bytes() {
-                [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-                _ => SocketAddr::from_pathname(&name)?,
-            };
+            let address = system::unix_address(&name)?;
             let socket = UnixDatagram::unbound()?;
             socket.connect_addr(&address)?;
             // A service manager that does not read must not delay the server.
