@@ -39,8 +39,8 @@ pub(super) fn open_files() -> usize {
 /// one, and macOS begins with 256. Call it before a node starts.
 pub fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let highest = maximum.unwrap_or(u64::MAX).min(system::OPEN_FILES_MAX);
-    let current = current.map(|current| current.max(highest));
+    let highest = maximum.or(system::OPEN_FILES_MAX);
+    let current = current.zip(highest).map(|(current, highest)| current.max(highest));
     // If this fails, the old limit stays, and the server reports when it is reached.
     let _raised = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }

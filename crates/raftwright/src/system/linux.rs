@@ -12,8 +12,8 @@ use socket2::Socket;
 /// The event of `poll` that says that the other end has closed a connection.
 pub(crate) const CLOSED_BY_PEER: PollFlags = PollFlags::RDHUP;
 
-/// Highest limit on open files that a process may set, apart from its hard limit.
-pub(crate) const OPEN_FILES_MAX: u64 = u64::MAX;
+/// Highest limit on open files that a process may set, if its hard limit is infinite.
+pub(crate) const OPEN_FILES_MAX: Option<u64> = None;
 
 /// Returns the memory of the machine in bytes.
 pub(crate) fn machine_memory() -> u64 {

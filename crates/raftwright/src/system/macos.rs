@@ -16,7 +16,7 @@ use sysctl::{Ctl, CtlValue, Sysctl};
 pub(crate) const CLOSED_BY_PEER: PollFlags = PollFlags::HUP;
 
 /// `OPEN_MAX`. The hard limit is infinite, but cannot be set as the soft one.
-pub(crate) const OPEN_FILES_MAX: u64 = 10_240;
+pub(crate) const OPEN_FILES_MAX: Option<u64> = Some(10_240);
 
 /// From `netinet/tcp.h`: the seconds after which retransmissions stop, and the connection is dropped.
 const TCP_RXT_CONNDROPTIME: c_int = 0x80;
