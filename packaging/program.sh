@@ -7,6 +7,11 @@ readonly TARGET=$(realpath -m -- "${CARGO_TARGET_DIR:-$ROOT/target}")
 # Files have the time of the last commit, so that the same program gives the same bytes.
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || echo 0)}
 
+if [[ ${1-} == -* ]]; then
+    sed -n '2,/^set /s/^# \{0,1\}//p' "$0"
+    [[ $1 == --help || $1 == -h ]] && exit 0 || exit 2
+fi
+
 fail() {
     echo "error: $1" >&2
     exit 1

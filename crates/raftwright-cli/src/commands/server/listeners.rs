@@ -74,7 +74,7 @@ fn listen_at_urls(
             _ if url.needs_tls || tcp.is_none_or(|tcp| tcp.is_loopback()) => {
                 format!("etcd's API is at {at}")
             }
-            _ => format!("warning: etcd's API is at {at}, without encryption, and open to everybody until auth enable"),
+            _ => format!("warning: etcd's API is at {at}, without encryption, and open to everybody unless auth is enabled"),
         });
         Ok(listeners)
     };

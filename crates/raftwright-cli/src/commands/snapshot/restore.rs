@@ -141,8 +141,10 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<Restore
 
 fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
     let NewCluster { dir, address: own, members, .. } = new;
-    output
-        .write_note(&format!("next: raft server --listen '{own}' --data-dir '{}'", dir.display()));
+    output.write_note(&format!(
+        "next: raft server --listen '{own}' --data-dir '{}'; or start it with its usual etcd flags",
+        dir.display()
+    ));
     output.write_note(&if members.len() == 1 {
         format!(
             "then add members with empty directories: raft member add ADDRESS --endpoints '{own}'"
