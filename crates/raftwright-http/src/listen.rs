@@ -290,7 +290,7 @@ impl Listener {
                 // These fail only if the connection has ended, which its first read shows.
                 let _ = socket.set_tcp_nodelay(true);
                 let _ = socket.set_tcp_keepalive(&probes);
-                let _ = set_user_timeout(&socket, DEAD_AFTER);
+                let _ = set_user_timeout(&stream, DEAD_AFTER);
                 Ok(Accepted::Tcp(stream.into_std()?, peer))
             }
         }

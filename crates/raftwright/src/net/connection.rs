@@ -284,7 +284,7 @@ impl Connection {
     /// Limits the time for which the other end may take none of the sent data; then the connection fails.
     pub(crate) fn set_user_timeout(&self, time_limit: Duration) {
         // An error means that the socket is broken already.
-        let _set = crate::system::set_user_timeout(&self.transport.socket(), time_limit);
+        let _set = crate::system::set_user_timeout(&*self.transport.socket(), time_limit);
     }
 
     /// Raises the limit on the size of received frames, once the other end is known.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use raftwright_server::server::DialId;
 use rustix::event::{PollFd, Timespec, poll};
-use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -151,7 +150,7 @@ impl HandshakeThreads {
             let connect = async {
                 let (stream, address) = dial::connect(&address, time_limit).await?;
                 // A partition may begin during the handshake.
-                system::set_user_timeout(&SockRef::from(&stream), 2 * time_limit)?;
+                system::set_user_timeout(&stream, 2 * time_limit)?;
                 security
                     .secure_dialled(stream, &address, with_keys)
                     .await

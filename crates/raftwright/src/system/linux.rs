@@ -3,11 +3,12 @@
 use std::ffi::CString;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use nix::unistd::{Gid, User, getgrouplist};
 use rustix::event::PollFlags;
-use socket2::Socket;
+use socket2::SockRef;
 
 /// The event of `poll` that says that the other end has closed a connection.
 pub(crate) const CLOSED_BY_PEER: PollFlags = PollFlags::RDHUP;
@@ -33,8 +34,8 @@ pub(crate) fn lower_thread_priority() {
 ///
 /// # Errors
 /// The connection is broken already.
-pub fn set_user_timeout(socket: &Socket, time_limit: Duration) -> io::Result<()> {
-    socket.set_tcp_user_timeout(Some(time_limit))
+pub fn set_user_timeout(socket: &impl AsFd, time_limit: Duration) -> io::Result<()> {
+    SockRef::from(socket).set_tcp_user_timeout(Some(time_limit))
 }
 
 /// Returns `true` if the user belongs to the group. May wait for the user database.

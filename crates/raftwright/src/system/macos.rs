@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use nix::libc::{self, c_int};
@@ -9,7 +10,6 @@ use nix::sys::socket::setsockopt;
 use nix::unistd::{Gid, Group, User};
 use nix::{setsockopt_impl, sockopt_impl};
 use rustix::event::PollFlags;
-use socket2::Socket;
 use sysctl::{Ctl, CtlValue, Sysctl};
 
 /// The event of `poll` that says that the other end has closed a connection.
@@ -38,7 +38,7 @@ pub(crate) const fn lower_thread_priority() {}
 ///
 /// # Errors
 /// The connection is broken already.
-pub fn set_user_timeout(socket: &Socket, time_limit: Duration) -> io::Result<()> {
+pub fn set_user_timeout(socket: &impl AsFd, time_limit: Duration) -> io::Result<()> {
     sockopt_impl!(DropTime, SetOnly, libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, u32);
     let seconds = u32::try_from(time_limit.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
     Ok(setsockopt(socket, DropTime, &seconds)?)
