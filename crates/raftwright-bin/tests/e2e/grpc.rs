@@ -152,6 +152,8 @@ fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
     assert_eq!(messages(limit), [(10, false), (20, true)]);
     assert_eq!(messages(keys_only), [(10, false), (20, false), (40, false), (5, true)]);
     assert_eq!(messages(count_only), [(0, true)]);
+    let by_value = b"\x30\x04";
+    assert_eq!(messages(by_value), [(75, true)]);
 }
 
 #[test]

@@ -58,6 +58,10 @@ impl KvService<'_> {
     /// Returns all messages of the stream, with their gRPC frames.
     pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
+        if request.sort_target() != SortTarget::Key {
+            // A target without an order passes etcd's check, and sorts. etcd sorts each message by itself.
+            return Ok(self.range(request).await?.into_field(RANGE_RESPONSE).into_frame());
+        }
         let range = range_of(&request)?;
         let mut view = self.etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
         let shared_at = view.shared_at();
