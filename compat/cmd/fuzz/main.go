@@ -52,6 +52,9 @@ func run() error {
 	}
 	fmt.Printf("--seed %d --duration %v\n", *seed, *duration)
 	return cluster.With(options, func(c *cluster.Cluster) error {
+		if err := c.KeepRights(); err != nil {
+			return err
+		}
 		err := check(c, func() error { return sendCalls(c, options.IsEtcd, *seed, *duration) })
 		for _, m := range c.Members {
 			err = errors.Join(err, m.CheckNoPanic())

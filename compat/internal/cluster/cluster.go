@@ -265,6 +265,16 @@ func (c *Cluster) createUser() error {
 	return c.Run(c.options.Program, "user", "set", clientName, "--role", "root")
 }
 
+// KeepRights gives the role root to the user of the client certificate, so that it keeps its rights when auth is enabled.
+func (c *Cluster) KeepRights() error {
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
+	defer cancel()
+	admin := c.Members[0].probe
+	_, addError := admin.UserAdd(ctx, clientName, rootPassword)
+	_, grantError := admin.UserGrantRole(ctx, clientName, "root")
+	return errors.Join(addError, grantError)
+}
+
 // Run runs a command of a program raft as a client of this cluster, which must have a secret.
 func (c *Cluster) Run(command ...string) error {
 	return run(c.withAccess(command)...)
