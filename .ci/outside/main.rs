@@ -30,7 +30,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -77,7 +77,7 @@ fn count(cluster: &str, expected: u64) -> Result {
     }
     let mut options = ClientOptions::default();
     options.timeout = TIMEOUT;
-    Client::new(all, options)?.write(1_u64.encode()).wait()?;
+    Client::new(all, options)?.write(1_u64.encode()?).wait()?;
     for node in &nodes {
         let sum = block_on(node.read(Consistency::Linearizable, |counter| counter.0))?;
         assert_eq!(sum, expected);

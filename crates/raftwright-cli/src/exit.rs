@@ -72,7 +72,7 @@ impl Exit {
             (Outcome::NotSent, Some(Reason::OtherStateMachine { .. } | Reason::Invalid(_)))
             | (Outcome::NotApplied, _) => Self::Refused,
             (Outcome::NotSent, _) => Self::NotSent,
-            (Outcome::Unknown, _) => Self::Unknown,
+            (Outcome::Unknown | Outcome::Applied, _) => Self::Unknown,
         }
     }
 

@@ -227,11 +227,17 @@ pub enum SnapshotError {
     #[error(transparent)]
     OtherStateMachine(#[from] OtherStateMachine),
     /// The contents are undamaged, but the reader cannot use them.
-    #[error("{}: the state in it cannot be used: {source}", file.display())]
+    #[error("{}: the file is intact, but this program cannot restore it: {source}", file.display())]
     Unusable {
         /// File of the snapshot.
         file: PathBuf,
         /// Reason why the contents cannot be used.
+        source: io::Error,
+    },
+    /// No snapshot was written, because the state machine cannot encode its state, or cannot restore the result.
+    #[error("the state machine cannot take a snapshot: {source}")]
+    Unencodable {
+        /// Error of the state machine.
         source: io::Error,
     },
     /// The disk is full; the temporary file was removed. Try again later.

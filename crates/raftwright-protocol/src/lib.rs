@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod client_core;
+mod error_source;
 mod fill;
 pub mod format;
 mod handshake;
@@ -22,6 +23,7 @@ pub mod wire;
 pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, Time};
 
 pub use address::{Address, AddressError, AddressList};
+pub use error_source::ErrorSource;
 pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
 pub use report::problem::{MemberProblem, ProblemKind};
 pub use report::{Sections, ServerReport, diagnosis, stats, status, verification};

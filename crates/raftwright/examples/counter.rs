@@ -30,7 +30,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

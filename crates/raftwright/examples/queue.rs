@@ -17,24 +17,22 @@ use raftwright::{
 };
 use serde::{Deserialize, Serialize};
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Queue(VecDeque<String>);
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 enum Command {
     Push(String),
     Pop,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Response {
     Pushed,
     Popped(Option<String>),
 }
 
-json_codec!(Queue);
-json_codec!(Command);
-json_codec!(Response);
+json_codec!(Queue, Command, Response);
 
 impl StateMachine for Queue {
     const NAME: &str = "queue";
@@ -53,7 +51,7 @@ impl StateMachine for Queue {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.encode()))
+        Ok(Box::new(self.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

@@ -306,7 +306,7 @@ impl Builder {
     /// this thread.
     ///
     /// `create` returns an empty state machine. The node calls it again for each snapshot that it
-    /// restores, while another one is in use.
+    /// takes or restores, while another one is in use. So the machines must not share their state.
     ///
     /// # Errors
     /// Nothing was changed, except that a new directory and the file of the secret may have been created.
@@ -630,7 +630,14 @@ impl From<SnapshotError> for Failure {
         let class = match &error {
             SnapshotError::Io { .. } | SnapshotError::NoSpace { .. } => FailureClass::Disk,
             SnapshotError::TooOld { .. } => FailureClass::TooOld,
-            SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => FailureClass::TooNew,
+            SnapshotError::TooNew { .. } => FailureClass::TooNew,
+            SnapshotError::Unusable { source, .. } if source.kind() == ErrorKind::Unsupported => {
+                FailureClass::TooNew
+            }
+            // The checksums are right, so neither the disk nor the version of the format is the cause.
+            SnapshotError::Unusable { .. } | SnapshotError::Unencodable { .. } => {
+                FailureClass::StateMachine
+            }
             SnapshotError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
             SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {
                 FailureClass::Damaged

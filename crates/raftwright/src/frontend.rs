@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Reason, Reply};
+use raftwright_server::StateMachine;
 use raftwright_server::replica::URGENT;
-use raftwright_server::{Codec, StateMachine};
 use tokio::sync::mpsc;
 
 use crate::batch;
@@ -159,7 +159,7 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     }
 
     fn append(&self, command: M::Command) -> Pending<Written> {
-        self.submit(Op::Write(command.encode()), written_from)
+        self.submit_command(&command, written_from)
     }
 
     async fn read_inline<T>(
@@ -223,7 +223,7 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
         let node = self.with(|admin| admin.relayed_for = Some(ClientId::of_secret(secret)));
         Ok(node.send(request, |success| {
             let reply = Reply { answer: success.answer, forwarded_to: success.forwarded_to };
-            Some(Frame::Reply { id: 0, reply }.to_bytes())
+            Ok(Frame::Reply { id: 0, reply }.to_bytes())
         }))
     }
 }

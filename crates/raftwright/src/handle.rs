@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
 use raftwright_server::replica::URGENT;
 use raftwright_server::users::Users;
-use raftwright_server::{Codec, DiskStateMachine, StateMachine, StateView};
+use raftwright_server::{DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
 use crate::batch::Submission;
 use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take, timeout_ms};
+use crate::clients::encoding::take_response;
 use crate::clients::pending::{Pending, Reading, block_on, ended_error};
 use crate::clients::remote_client::ClientOptions;
 use crate::event::{NodeRequest, ReactorEvent};
@@ -108,12 +109,11 @@ impl<M: StateMachine> Node<M> {
     /// encoded command may have 16 MiB.
     ///
     /// # Errors
-    /// [`ClientError::outcome`] says if the command may have been applied.
+    /// [`ClientError::outcome`] says if the command may have been applied. It is [`Outcome::NotApplied`] for a command
+    /// that cannot be encoded, and [`Outcome::Applied`] if only its response cannot be encoded or decoded. In both cases,
+    /// the source of the error is the [`CodecError`](crate::CodecError).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit(Op::Write(command.encode()), |success| match success.answer {
-            Answer::Written { response, .. } => M::Response::decode(&response),
-            _ => None,
-        })
+        self.submit_command(&command, take_response)
     }
 
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
@@ -341,7 +341,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Waits until the state machine has reached the index of a read, without reading.
     pub(crate) fn read_barrier(&self, consistency: Consistency) -> Pending<()> {
-        self.send(barrier(consistency), |_| Some(()))
+        self.send(barrier(consistency), |_| Ok(()))
     }
 
     /// Lets this node ask to be added. The task holds no handle, so it does not keep the node running.

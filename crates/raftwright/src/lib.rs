@@ -24,7 +24,7 @@
 //!         Ok(self.0)
 //!     }
 //!     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-//!         Ok(Box::new(self.0.encode()))
+//!         Ok(Box::new(self.0.encode()?))
 //!     }
 //!     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
 //!         self.0 = u64::read_from(from)?;
@@ -106,7 +106,7 @@ pub use raftwright_protocol::{
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
-pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
+pub use raftwright_server::{Codec, CodecError, DiskStateMachine, Entry, Snapshot, StateMachine};
 #[cfg(feature = "tls")]
 pub use rustls;
 pub use security::certificates::ServerCertificates;
@@ -139,6 +139,8 @@ pub mod client {
         Changed, ClientId, InitObstacle, MemberChange, MemberName, MembersView, ReadAnswer, Reason,
         Refusal, RequestName, RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
     };
+
+    pub use raftwright_server::decode_response;
 
     pub use crate::clients::admin::Served;
     pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
@@ -233,8 +235,8 @@ pub enum FailureClass {
     TooOld,
     /// The data was written by a newer version.
     TooNew,
-    /// The state machine returned an error or panicked. Nothing is lost: the command is applied again at
-    /// the next start, which may need a repaired program.
+    /// The state machine returned an error or panicked, or cannot restore an intact snapshot. The data is unchanged:
+    /// the next start tries again, and may need a fixed program.
     StateMachine,
     /// The file or directory for a [backup] or a recovery does not exist.
     NotFound,

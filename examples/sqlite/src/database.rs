@@ -25,7 +25,7 @@ const SETUP: &str = "
 
 const SET_CHECKPOINT: &str = "REPLACE INTO raft_checkpoint VALUES (1, ?1)";
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Command {
     pub(crate) statement: String,

@@ -75,6 +75,7 @@ fn not_written(error: raftwright::ClientError) -> (StatusCode, String) {
     match error.outcome {
         Outcome::NotSent | Outcome::NotApplied => unavailable(error),
         Outcome::Unknown => (StatusCode::GATEWAY_TIMEOUT, format!("may be applied: {error}\n")),
+        Outcome::Applied => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 

@@ -251,6 +251,7 @@ impl Doubter {
         match refusal.outcome {
             Outcome::Unknown => self.report.unknown += 1,
             Outcome::NotApplied | Outcome::NotSent => self.report.refused += 1,
+            Outcome::Applied => panic!("the store encodes every response"),
         }
     }
 

@@ -111,7 +111,7 @@ fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
             "no server was reached within 5 s: :9990: nobody listens there".into()
         }
         (None, Outcome::NotApplied) => "no answer within 5 s".into(),
-        (None, Outcome::Unknown) => "the connection was lost".into(),
+        (None, Outcome::Unknown | Outcome::Applied) => "the connection was lost".into(),
     };
     ClientError::new(outcome, reason, what)
 }

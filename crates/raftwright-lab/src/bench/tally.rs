@@ -67,7 +67,7 @@ impl Summary {
         match error.outcome {
             Outcome::NotApplied => self.refused += 1,
             Outcome::NotSent => self.unsent += 1,
-            Outcome::Unknown => self.unknown += 1,
+            Outcome::Unknown | Outcome::Applied => self.unknown += 1,
         }
         self.first_failure.get_or_insert_with(|| error.to_string());
     }

@@ -165,7 +165,7 @@ impl PendingOperation {
             (None, Some(why)) => (None, format!("no server was reached {within}: {why}")),
             (None, None) => (None, format!("no answer {within}")),
         };
-        ClientError { outcome, reason, what, request: None }
+        ClientError::new(outcome, reason, what)
     }
 
     pub(super) fn is_answered_by(&self, answer: &Answer) -> bool {

@@ -27,6 +27,8 @@ pub struct ClientError {
     pub what: String,
     /// Token of a write with an unknown outcome. It can be used to query the outcome later.
     pub request: Option<Box<RequestToken>>,
+    /// The underlying error, such as that of a command that cannot be encoded.
+    pub(crate) source: Option<crate::ErrorSource>,
 }
 
 /// Message to the client's user about a server that is unreachable, slow or busy.
@@ -77,14 +79,26 @@ impl ClientError {
     /// Creates an error without the token of a write.
     #[must_use]
     pub fn new(outcome: Outcome, reason: Option<Reason>, what: impl Into<String>) -> Self {
-        Self { outcome, reason, what: what.into(), request: None }
+        Self { outcome, reason, what: what.into(), request: None, source: None }
     }
 
     /// Creates the error of an operation that was refused, and so not applied.
     #[must_use]
     pub fn refused(reason: Reason) -> Self {
         let what = reason.to_string();
-        Self { outcome: Outcome::NotApplied, reason: Some(reason), what, request: None }
+        Self {
+            outcome: Outcome::NotApplied,
+            reason: Some(reason),
+            what,
+            request: None,
+            source: None,
+        }
+    }
+
+    /// Returns this error with an underlying error, which [`std::error::Error::source`] then returns.
+    #[must_use]
+    pub fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self { source: Some(crate::ErrorSource::new(source)), ..self }
     }
 
     pub(super) fn unexpected_answer(outcome: Outcome) -> Self {

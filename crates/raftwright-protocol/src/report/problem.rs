@@ -60,6 +60,8 @@ pub enum ProblemKind {
     NotApplied,
     /// The leader cannot write the backup, or that lacks older changes than it should.
     Backup,
+    /// The state machine cannot take a snapshot that it can restore. The log of a state in memory then keeps growing.
+    SnapshotFailed,
     /// A kind that only a newer version knows.
     #[serde(other)]
     Other,
@@ -139,6 +141,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
     if lag > LAG_HIGH && status.diverged_at.is_none() {
         add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
+    }
+    if let Some(error) = &stats.snapshot_error {
+        add(ProblemKind::SnapshotFailed, "snapshot failed", error);
     }
     if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
         add(ProblemKind::Backup, &summary, &details);

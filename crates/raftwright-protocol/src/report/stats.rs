@@ -162,6 +162,9 @@ pub struct Stats {
     pub certificate_seconds: Option<i64>,
     /// State of the continuous backup; `None` if this server has no target for one.
     pub backup: Option<BackupStatus>,
+    /// Why the last snapshot failed, if the state machine was the cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_error: Option<String>,
     /// Numbers that the program reports by name, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
 }
@@ -182,7 +185,9 @@ pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 /// timeout is in milliseconds.
 pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
     let usage = std::mem::take(&mut status.stats.usage);
-    *status.stats = Stats { usage, cluster_time_ms: status.stats.cluster_time_ms, ..stats };
+    let snapshot_error = status.stats.snapshot_error.take();
+    let cluster_time_ms = status.stats.cluster_time_ms;
+    *status.stats = Stats { usage, cluster_time_ms, snapshot_error, ..stats };
     if status.membership_state == MembershipState::Member {
         status.stats.problems = find_problems(status, election_timeout);
     }

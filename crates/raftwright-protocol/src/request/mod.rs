@@ -355,6 +355,10 @@ pub enum Outcome {
     /// The request may have been applied, or may still be.
     #[display("outcome unknown")]
     Unknown,
+    /// The command is applied, but its response cannot be encoded or decoded. Do not send it again. Only a client
+    /// concludes this.
+    #[display("applied")]
+    Applied,
 }
 
 /// A server's refusal of a client's request: the reason, and whether the request may have been

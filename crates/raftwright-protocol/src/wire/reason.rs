@@ -10,7 +10,7 @@ impl From<&Refusal> for pb::Refusal {
         Self {
             outcome: match refusal.outcome {
                 Outcome::NotApplied | Outcome::NotSent => 1,
-                Outcome::Unknown => 2,
+                Outcome::Unknown | Outcome::Applied => 2,
             },
             text: refusal.reason.to_string(),
             reason: Some((&refusal.reason).into()),

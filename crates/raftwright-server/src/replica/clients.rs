@@ -305,7 +305,19 @@ impl Replica {
         if !is_ready || !self.accepts_entries() {
             return;
         }
-        let Some(command) = machine.leader_proposal(self.clock.cluster_time()) else { return };
+        let command = match machine.leader_proposal(self.clock.cluster_time()) {
+            Ok(Some(command)) => command,
+            Ok(None) => return,
+            Err(error) => {
+                // The state machine is asked in every step, so only the first failure in a row is logged.
+                if !std::mem::replace(&mut self.is_own_command_failing, true) {
+                    self.ready.warning =
+                        Some(format!("the leader's own command is not proposed: {error}"));
+                }
+                return;
+            }
+        };
+        self.is_own_command_failing = false;
 
         self.queue_command(Origin::NOBODY, SessionPosition::NONE, command);
         self.propose_queued_requests(now);

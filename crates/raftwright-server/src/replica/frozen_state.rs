@@ -11,17 +11,19 @@ use raftwright_protocol::wire::{decode_membership, encode_membership, encode_use
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::sessions::{Sessions, SessionsBody};
-use crate::state_machine;
+use crate::state_machine::{self, CodecError, SnapshotCheck};
 use crate::users::Users;
 
 /// Copy of the replicated state after one entry, for a snapshot. Another thread writes it while the
 /// state machine continues.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct FrozenState {
     /// Last applied entry, and the configuration at that entry.
     pub(super) is: Snapshot,
     pub(super) state_machine: &'static str,
     pub(super) state: Box<dyn state_machine::Snapshot>,
+    #[debug(skip)]
+    pub(super) check: Option<SnapshotCheck>,
     pub(super) sessions: Sessions,
     pub(super) last_change: Option<RequestId>,
     pub(super) final_membership: (Index, Arc<Membership>),
@@ -94,6 +96,17 @@ impl FrozenState {
     #[must_use]
     pub fn state(&self) -> &dyn state_machine::Snapshot {
         &*self.state
+    }
+
+    /// Checks that the state machine can restore this copy. It must pass before the copy is written as a snapshot.
+    ///
+    /// # Errors
+    /// The state cannot be encoded, or restoring it fails or gives a different state.
+    pub fn check(&self) -> Result<(), CodecError> {
+        match &self.check {
+            Some(check) => check(&*self.state),
+            None => Ok(()),
+        }
     }
 
     /// Returns a hash of a snapshot of this state, without its format. Takes as long as encoding one.

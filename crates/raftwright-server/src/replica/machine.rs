@@ -23,7 +23,9 @@ use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
-use crate::state_machine::{DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Show};
+use crate::state_machine::{
+    CodecError, DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Show, stored_response,
+};
 use crate::users::Users;
 
 /// Revisions with which a new cluster continues.
@@ -245,7 +247,7 @@ impl Machine {
         })
     }
 
-    pub(super) fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
+    pub(super) fn leader_proposal(&self, time_ms: u64) -> Result<Option<Bytes>, CodecError> {
         self.apply.leader_proposal(time_ms, commands_version(self.format))
     }
 
@@ -324,7 +326,8 @@ impl Machine {
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
     /// entry and the configuration at it.
     pub(crate) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
-        Ok(self.freeze_with(is, self.apply.checkpoint()?))
+        let frozen = self.freeze_with(is, self.apply.checkpoint()?);
+        Ok(FrozenState { check: self.apply.snapshot_check(), ..frozen })
     }
 
     /// Like [`Self::freeze`], for a state that is only hashed.
@@ -342,6 +345,7 @@ impl Machine {
             is,
             state_machine: self.name(),
             state,
+            check: None,
             sessions: self.sessions.clone(),
             last_change: self.last_change,
             final_membership: self.final_membership.clone(),
@@ -513,7 +517,9 @@ impl Machine {
                     let entry =
                         state_machine::Entry { id: at, time_ms, date_ms, command: bytes, output };
                     machine.apply.apply(entry).map(Ok).map_err(|why| match why {
-                        NotApplied::Unknown => Halt::for_unknown_entry(at, "a command"),
+                        NotApplied::Unknown(error) => {
+                            Halt::for_unknown_entry(at, &format!("a command ({error})"))
+                        }
                         NotApplied::Failed(error) => Halt::for_error(at, &error),
                     })
                 };
@@ -621,7 +627,7 @@ impl Machine {
         Ok(match admission {
             Admission::Fresh => match apply(self)? {
                 Ok(response) => {
-                    self.sessions.record_answer(session, sequence, at, response.clone());
+                    self.sessions.record_answer(session, sequence, at, stored_response(&response));
                     Answer::Written { at, response }
                 }
                 Err(reason) => {

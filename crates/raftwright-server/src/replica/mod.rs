@@ -127,6 +127,8 @@ pub struct Replica {
     leads_from: Index,
     /// Index of that no-op, or of the last command of the state machine or data of members that it has proposed since.
     own_command_at: Index,
+    /// The last command that the state machine wanted to propose could not be encoded.
+    is_own_command_failing: bool,
     /// This member is about to stop, and admits no new requests.
     stopping: bool,
     /// Number of the last forwarded request or identity request.
@@ -197,6 +199,7 @@ impl Replica {
             limits,
             leads_from: Index(0),
             own_command_at: Index(0),
+            is_own_command_failing: false,
             stopping: false,
             last_number: 0,
             refusals: Refusals::default(),

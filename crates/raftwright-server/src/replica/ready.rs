@@ -130,6 +130,8 @@ pub struct Ready {
     /// Peers that sent a message that no correct member sends, with a description. Their connections
     /// must be closed, after the messages above were sent.
     pub alarms: Vec<(NodeId, &'static str)>,
+    /// A warning for the log of this server.
+    pub warning: Option<String>,
     /// Index of the configuration that removed this member from the cluster.
     pub removed: Option<Index>,
     /// This member has found that its log or state differs from that of other members.

@@ -67,7 +67,11 @@ impl Replica {
             applied_index: self.machine.applied(),
             version: env!("CARGO_PKG_VERSION").into(),
             cluster: None,
-            stats: Box::new(fill!(Stats { usage, cluster_time_ms: self.clock.cluster_time() })),
+            stats: Box::new(fill!(Stats {
+                usage,
+                cluster_time_ms: self.clock.cluster_time(),
+                snapshot_error: self.snapshots.error.clone(),
+            })),
             members: known_members(self.membership()),
             snapshots: Box::new(fill!(SnapshotsView {
                 log_start: status.log_start.index,

@@ -129,6 +129,8 @@ pub(super) struct ReplicaSnapshots {
     waiting: Vec<Origin>,
     /// Earliest time for the next attempt after a failed snapshot.
     not_before: Time,
+    /// Why the state machine could not take a snapshot, until one is written.
+    pub(super) error: Option<String>,
     /// A snapshot is due, but applied entries are not durable here yet.
     pub(super) awaits_durable_log: bool,
     /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
@@ -338,6 +340,7 @@ impl Replica {
             Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
+                self.snapshots.error = None;
                 self.file_care.note_checkpoint(now, file_bytes);
                 let until = self.keep_file_until(now);
                 if let Some(commits) = &mut self.database_commits {
@@ -351,21 +354,33 @@ impl Replica {
                 self.ready.reply_all(waiting, &Answer::Snapshot { at, bytes });
                 self.compact_log();
             }
-            Err(_) => {
-                // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
-                // has no older one to use, so the pause is shorter, and the core asks again.
-                let has_database = self.database_commits.is_some();
-                let pause = if has_database {
-                    RETRY_INTERVALS * self.limits.commit_interval
-                } else {
-                    RETRY_MS
-                };
-                self.snapshots.not_before = now + pause;
-                self.snapshots.is_file_needed = !has_database;
-                self.refuse_refills();
-                self.ready.reply_all(waiting, &Refusal::not_applied(Reason::DiskFull).into());
-            }
+            Err(_) => self.postpone_snapshot(now, waiting, Reason::DiskFull),
         }
+    }
+
+    /// Handles a snapshot that was not written because the state machine cannot encode its state or restore it. The log
+    /// still has all entries after the last good snapshot, so this member goes on serving.
+    pub fn handle_snapshot_unencodable(&mut self, now: Time, error: String) {
+        self.begin_call(now);
+        if self.snapshots.writing.take().is_none() {
+            return;
+        }
+        let waiting = std::mem::take(&mut self.snapshots.waiting);
+        self.postpone_snapshot(now, waiting, Reason::Invalid(format!("snapshot failed: {error}")));
+        self.snapshots.error = Some(error);
+    }
+
+    /// Refuses the requests that wait for a failed snapshot, and schedules the next attempt.
+    fn postpone_snapshot(&mut self, now: Time, waiting: Vec<Origin>, reason: Reason) {
+        // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
+        // has no older one to use, so the pause is shorter, and the core asks again.
+        let has_database = self.database_commits.is_some();
+        let pause =
+            if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
+        self.snapshots.not_before = now + pause;
+        self.snapshots.is_file_needed = !has_database;
+        self.refuse_refills(&reason);
+        self.ready.reply_all(waiting, &Refusal::not_applied(reason).into());
     }
 
     // ---- compaction of the log ------------------------------------------------------------------

@@ -393,11 +393,11 @@ impl Replica {
         self.ready.reply_all(refill.clients, &answer);
     }
 
-    /// Refuses the refills that wait for a snapshot, because the disk has no room for it.
-    pub(super) fn refuse_refills(&mut self) {
+    /// Refuses the refills that wait for a snapshot, because it could not be written.
+    pub(super) fn refuse_refills(&mut self, reason: &Reason) {
         let waiting = self.verifier.refills.extract_if(.., |_, refill| !refill.is_sent);
         let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();
-        self.ready.reply_all(clients, &Refusal::not_applied(Reason::DiskFull).into());
+        self.ready.reply_all(clients, &Refusal::not_applied(reason.clone()).into());
     }
 }
 

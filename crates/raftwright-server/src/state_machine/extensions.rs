@@ -8,6 +8,7 @@ use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
+use super::codec::encode_response;
 use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine};
 
 /// Lets the leader refuse commands for lack of room, and weigh costly ones. Without this trait, all commands are
@@ -271,11 +272,12 @@ impl<M: StateMachine> Extensions<M> {
     {
         Self {
             query: |state, query| {
-                Some(state.begin_query(&M::Query::decode(query)?).map(|answer| answer.encode()))
+                let query = M::Query::decode(query).ok()?;
+                Some(state.begin_query(&query).map(|answer| encode_response(&answer)))
             },
             version: M::version,
             has_changes: |state, query, since| {
-                M::Query::decode(query).is_none_or(|query| state.has_changes(&query, since))
+                M::Query::decode(query).ok().is_none_or(|query| state.has_changes(&query, since))
             },
             ..self
         }

@@ -10,9 +10,12 @@ use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
+use super::codec::encode_response;
+use super::snapshot_check::{self, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
-    Answering, Codec, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot, StateMachine,
+    Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot,
+    StateMachine,
 };
 use crate::users::Users;
 
@@ -20,7 +23,7 @@ use crate::users::Users;
 #[derive(Debug)]
 pub enum NotApplied {
     /// The bytes are not a command of this version of the state machine.
-    Unknown,
+    Unknown(CodecError),
     /// The state machine returned this error.
     Failed(io::Error),
 }
@@ -48,7 +51,10 @@ pub trait DynStateMachine: Send {
 
     /// Returns the command that the leader proposes by itself, unless it needs a newer version of the commands than
     /// `version`.
-    fn leader_proposal(&self, time_ms: u64, version: u32) -> Option<Bytes>;
+    ///
+    /// # Errors
+    /// The command cannot be encoded, or not be decoded again.
+    fn leader_proposal(&self, time_ms: u64, version: u32) -> Result<Option<Bytes>, CodecError>;
 
     /// Does a slice of [`Maintenance::reclaim`](super::Maintenance::reclaim). Returns `true` if more work is left.
     fn reclaim(&mut self) -> bool;
@@ -73,6 +79,10 @@ pub trait DynStateMachine: Send {
     /// # Errors
     /// Any error of the state machine.
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
+
+    /// Returns the check that a snapshot must pass before it is stored. A state in a database or in files has none,
+    /// because there is no room for a second copy of it.
+    fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
     /// Lets the state machine create files in this place.
     fn use_files(&mut self, files: StateFiles, at: Index);
@@ -167,7 +177,7 @@ pub struct Hosted<M> {
 
 /// Where a state machine keeps its state, with the functions that only this kind of state machine has.
 enum Home<M> {
-    Memory(Box<dyn Fn() -> M + Send + Sync>),
+    Memory(Arc<dyn Fn() -> M + Send + Sync>),
     Disk {
         committed: fn(&M) -> io::Result<Option<Bytes>>,
         commit: fn(&mut M, &[u8]) -> io::Result<()>,
@@ -188,10 +198,10 @@ struct Current<M> {
 
 impl<M: StateMachine> Hosted<M> {
     /// Creates a state machine with `create`, which must return an empty one each time. It is also
-    /// called for each snapshot that is restored.
+    /// called for each snapshot that is taken or restored.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        Self::at_home(create(), Home::Memory(Box::new(create)))
+        Self::at_home(create(), Home::Memory(Arc::new(create)))
     }
 
     /// Takes a state machine that keeps its state in a database.
@@ -300,17 +310,25 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied> {
         let Entry { id, time_ms, date_ms, command, output } = entry;
-        let command = M::Command::decode(&command).ok_or(NotApplied::Unknown)?;
+        let command = M::Command::decode(&command).map_err(NotApplied::Unknown)?;
         let response = self.state.change(|state| {
             wake_if_due(state, Entry { id, time_ms, date_ms, command: (), output: &mut *output })?;
             state.apply(Entry { id, time_ms, date_ms, command, output })
         });
-        Ok(response.map_err(NotApplied::Failed)?.encode())
+        Ok(encode_response(&response.map_err(NotApplied::Failed)?))
     }
 
-    fn leader_proposal(&self, time_ms: u64, version: u32) -> Option<Bytes> {
-        let command = (M::EXTENSIONS.leader_proposal)(&*self.state.try_read()?, time_ms)?;
-        (M::needed_version(&command) <= version).then(|| command.encode())
+    fn leader_proposal(&self, time_ms: u64, version: u32) -> Result<Option<Bytes>, CodecError> {
+        let Some(state) = self.state.try_read() else { return Ok(None) };
+        match (M::EXTENSIONS.leader_proposal)(&state, time_ms) {
+            Some(command) if M::needed_version(&command) <= version => {
+                // This command bypasses `admits`, and one that cannot be decoded would stop every member.
+                let bytes = command.encode()?;
+                M::Command::decode(&bytes)?;
+                Ok(Some(bytes))
+            }
+            _ => Ok(None),
+        }
     }
 
     fn reclaim(&mut self) -> bool {
@@ -333,7 +351,26 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        self.state.read().snapshot()
+        let error = match self.state.read().snapshot() {
+            Ok(snapshot) => return Ok(snapshot),
+            Err(error) => error,
+        };
+        // A state that cannot be encoded is still intact. Other errors of a database or of files may mean that it is not.
+        let is_intact = match &*self.home {
+            Home::Memory(_) => M::EXTENSIONS.checkpoint.is_none(),
+            Home::Disk { .. } => CodecError::inside(&error).is_some(),
+        };
+        if is_intact { Ok(Box::new(FailedSnapshot(as_codec_error(error)))) } else { Err(error) }
+    }
+
+    fn snapshot_check(&self) -> Option<SnapshotCheck> {
+        match &*self.home {
+            Home::Memory(create) if M::EXTENSIONS.checkpoint.is_none() => {
+                let create = Arc::clone(create);
+                Some(Box::new(move |snapshot| snapshot_check::check(snapshot, &*create)))
+            }
+            _ => None,
+        }
     }
 
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -352,7 +389,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn adds_data(&self, command: &Bytes) -> bool {
-        M::Command::decode(command).is_none_or(|command| (M::EXTENSIONS.adds_data)(&command))
+        M::Command::decode(command).ok().is_none_or(|command| (M::EXTENSIONS.adds_data)(&command))
     }
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
@@ -360,9 +397,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {
-        let Some(command) = M::Command::decode(command) else {
-            return Err(NotAdmitted::Invalid("it is no command of this state machine".into()));
-        };
+        let command = M::Command::decode(command).map_err(|error| {
+            NotAdmitted::Invalid(format!("not a command of this state machine: {error}"))
+        })?;
         if M::needed_version(&command) > version {
             let what =
                 "members may still run an older version: finish the upgrade of the cluster first";
@@ -386,11 +423,11 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let command = M::Command::decode(command);
-        command.is_some_and(|command| (M::EXTENSIONS.permits)(permissions, &command))
+        command.is_ok_and(|command| (M::EXTENSIONS.permits)(permissions, &command))
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        M::Command::decode(command).is_some_and(|command| {
+        M::Command::decode(command).is_ok_and(|command| {
             (M::EXTENSIONS.permits)(permissions, &command)
                 && (M::EXTENSIONS.permits_now)(&self.state.read(), permissions, &command)
         })

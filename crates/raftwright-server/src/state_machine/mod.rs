@@ -11,6 +11,9 @@ mod codec;
 mod extensions;
 mod file_storage;
 mod hosted;
+#[cfg(feature = "serde")]
+mod json;
+mod snapshot_check;
 mod state_lock;
 
 use std::fmt;
@@ -21,14 +24,16 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::{ListedFile, StateFiles};
 
-pub use codec::Codec;
-#[cfg(feature = "serde")]
-pub use codec::{from_json, to_json};
+pub(crate) use codec::stored_response;
+pub use codec::{Codec, CodecError, decode_response};
 pub use extensions::{
     Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
 };
 pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
+#[cfg(feature = "serde")]
+pub use json::{from_json, to_json};
+pub use snapshot_check::SnapshotCheck;
 
 /// A replicated state machine: a state, and the effect of each command on it.
 ///
@@ -51,7 +56,7 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 ///     }
 ///
 ///     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-///         Ok(Box::new(self.0.encode()))
+///         Ok(Box::new(self.0.encode()?))
 ///     }
 ///
 ///     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -89,8 +94,13 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Captures the current state, so that another thread can write it while `apply` goes on. Share
     /// data instead of copying it where possible.
     ///
+    /// Before a snapshot of a state in memory is stored, the node restores it into a new state machine and compares the
+    /// two states by [`Snapshot::hash`], in which the order of bytes may differ. If that fails, so does the snapshot.
+    ///
     /// # Errors
-    /// The state cannot be captured. The member then stops, as after an error of `apply`.
+    /// The state cannot be encoded. The member then keeps its log, reports a problem, goes on serving, and tries again
+    /// later. A member with a database does so only for a [`CodecError`]. After any other error of a database, and
+    /// any error of a state with [files](FileStorage), the member stops as after an error of `apply`.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Replaces the state by that of a snapshot. `from` contains all parts of the snapshot, in order,

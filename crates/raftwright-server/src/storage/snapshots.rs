@@ -15,7 +15,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
-use crate::state_machine::{FileWork, Part};
+use crate::state_machine::{CodecError, FileWork, Part};
 
 /// Maximum size of one chunk of a snapshot, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
@@ -89,6 +89,8 @@ pub enum SnapshotJob {
 pub enum SnapshotDone {
     /// Result of `Write`: the snapshot on disk, or the reason why there is no room.
     Written(Result<SnapshotInfo, String>),
+    /// Result of `Write`: nothing was written, because the state machine cannot encode its state or restore it.
+    Unencodable(String),
     /// Result of `Hash`: the hash, or the error of the state machine.
     Hashed(Result<u64, String>),
     /// Result of `Maintain`.
@@ -167,7 +169,7 @@ impl SnapshotWorker {
     /// must end.
     pub fn run(&mut self, job: SnapshotJob) -> Result<Option<SnapshotDone>, SnapshotError> {
         Ok(Some(match job {
-            SnapshotJob::Write(frozen) => SnapshotDone::Written(self.write(&frozen)?),
+            SnapshotJob::Write(frozen) => self.write(&frozen)?,
             SnapshotJob::Hash(frozen) => {
                 SnapshotDone::Hashed(frozen.hash().map_err(|error| error.to_string()))
             }
@@ -219,18 +221,17 @@ impl SnapshotWorker {
         }))
     }
 
-    /// Writes a copy of the state as a snapshot, and removes old snapshots. The inner error means
-    /// that the disk has no room.
-    fn write(
-        &mut self,
-        frozen: &FrozenState,
-    ) -> Result<Result<SnapshotInfo, String>, SnapshotError> {
+    /// Writes a copy of the state as a snapshot, and removes old snapshots.
+    fn write(&mut self, frozen: &FrozenState) -> Result<SnapshotDone, SnapshotError> {
         match write(&self.snapshots, frozen) {
-            Ok(info) => self.prune(info.id).map(|()| Ok(info)),
+            Ok(info) => self.prune(info.id).map(|()| SnapshotDone::Written(Ok(info))),
             Err(error @ SnapshotError::NoSpace { .. }) => {
                 // A crash may have left files that no snapshot needs.
                 self.snapshots.prune(self.newest.unwrap_or_default())?;
-                Ok(Err(error.to_string()))
+                Ok(SnapshotDone::Written(Err(error.to_string())))
+            }
+            Err(SnapshotError::Unencodable { source }) => {
+                Ok(SnapshotDone::Unencodable(source.to_string()))
             }
             Err(error) => Err(error),
         }
@@ -341,8 +342,11 @@ fn file_error(snapshots: &Snapshots, source: io::Error) -> SnapshotError {
 /// Writes a copy of the replicated state to disk as a snapshot, durably.
 ///
 /// # Errors
-/// There is no room, or the disk failed.
+/// [`SnapshotError::Unencodable`] if the snapshot could not be restored; there is no room, or the disk failed.
 pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo, SnapshotError> {
+    // The check comes first, because a start, a peer and a backup use any snapshot file that exists.
+    frozen.check().map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
+
     let state = frozen.state();
     let files =
         state.files(&snapshots.state_files()).map_err(|error| file_error(snapshots, error))?;
@@ -352,7 +356,13 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
             Part::Changing => SnapshotPart::Changing,
             Part::Sealed(name) => SnapshotPart::Sealed(name),
         };
-        writer.part(part, |to| state.write(number, to))?;
+        writer.part(part, |to| state.write(number, to)).map_err(|error| match error {
+            // A database has no check, so its state is first encoded here. That is no failure of the disk.
+            SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {
+                SnapshotError::Unencodable { source }
+            }
+            error => error,
+        })?;
     }
     writer.finish()
 }

@@ -18,9 +18,9 @@ fn add(counter: &mut dyn DynStateMachine, bytes: &Bytes) -> Result<Bytes, NotApp
 fn a_snapshot_is_restored_into_a_new_state_machine() {
     let mut counter = Hosted::new(Counter::default);
     let view = counter.view();
-    assert_eq!(add(&mut counter, &2_u64.encode()).unwrap(), 2_u64.encode());
+    assert_eq!(add(&mut counter, &2_u64.encode().unwrap()).unwrap(), 2_u64.encode().unwrap());
     let snapshot = counter.snapshot().unwrap();
-    assert_eq!(add(&mut counter, &1_u64.encode()).unwrap(), 3_u64.encode());
+    assert_eq!(add(&mut counter, &1_u64.encode().unwrap()).unwrap(), 3_u64.encode().unwrap());
     let mut bytes = Vec::new();
     snapshot.write(0, &mut bytes).unwrap();
     let mut other = counter.fresh();
@@ -36,7 +36,7 @@ fn an_unknown_command_is_neither_admitted_nor_applied() {
     let mut counter = Hosted::new(Counter::default);
     let beer = Bytes::from_static(b"beer");
     assert!(matches!(counter.admits(&beer, 0, 0), Err(NotAdmitted::Invalid(_))));
-    assert!(matches!(add(&mut counter, &beer), Err(NotApplied::Unknown)));
+    assert!(matches!(add(&mut counter, &beer), Err(NotApplied::Unknown(_))));
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -72,6 +72,6 @@ impl Queries for Counter {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.0.encode()
+        self.0.encode().unwrap()
     }
 }

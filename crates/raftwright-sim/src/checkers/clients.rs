@@ -162,6 +162,7 @@ impl Checkers {
             Outcome::Unknown => Probe::Unknown,
             Outcome::NotApplied => Probe::NotApplied,
             Outcome::NotSent => Probe::NotSent,
+            Outcome::Applied => unreachable!("simulated clients do not decode responses"),
         });
         let applied = self.applied.places.get(&asked.command).copied();
         let checked = self.history.check_failed_write(&asked.command, outcome, applied);

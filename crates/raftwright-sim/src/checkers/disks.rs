@@ -424,6 +424,7 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
         SnapshotError::TooNew { file, version } => damaged(file, 0, version),
         SnapshotError::OtherCluster { file, what } => damaged(file, 0, what),
         SnapshotError::OtherStateMachine(other) => other.into(),
+        SnapshotError::Unencodable { source } => damaged("snap".into(), 0, source.to_string()),
         SnapshotError::Unusable { file, source } => damaged(file, 0, source.to_string()),
     }
 }

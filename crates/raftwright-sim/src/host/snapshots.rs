@@ -93,6 +93,7 @@ impl Process {
                 world.checkers.check_written_snapshot(self.index, info.id, &self.sim_disk);
             }
             SnapshotDone::Written(Err(_)) => world.checkers.probe(Probe::SnapshotFull),
+            SnapshotDone::Unencodable(error) => world.checkers.fail("snapshot", error.clone()),
             SnapshotDone::Hashed(_) => world.checkers.probe(Probe::StateHashed),
             SnapshotDone::Came(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);

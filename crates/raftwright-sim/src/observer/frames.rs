@@ -72,6 +72,7 @@ impl Observer {
             Err(Outcome::NotApplied) => 1,
             Err(Outcome::NotSent) => 2,
             Err(Outcome::Unknown) => 3,
+            Err(Outcome::Applied) => 4,
         };
         self.hash.number(client as u64);
         self.hash.number(outcome);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{Op, Success};
+use raftwright_protocol::client_core::{ClientError, Op, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
@@ -31,7 +31,7 @@ const TIMEOUT_MAX: u64 = 1 << 50;
 /// dereference to it. The contacted server of a node is the node itself. A clone keeps the node or
 /// the client running.
 ///
-/// If an operation fails, [`ClientError::outcome`](crate::ClientError::outcome) says if it may have been
+/// If an operation fails, [`ClientError::outcome`] says if it may have been
 /// carried out. Dropping a result does not cancel the operation.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Admin")]
@@ -66,8 +66,8 @@ macro_rules! take {
             let contacted = success.contacted;
             let forwarded_to = success.forwarded_to;
             match (success.answer, $crate::client::Served { contacted, forwarded_to }) {
-                ($answer, $served) => Some($result),
-                _ => None,
+                ($answer, $served) => Ok($result),
+                _ => Err($crate::clients::pending::unexpected_answer()),
             }
         }
     };
@@ -258,12 +258,20 @@ impl Admin {
         }
     }
 
-    pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
+    pub(crate) fn send<T>(
+        &self,
+        request: Request,
+        take: fn(Success) -> Result<T, ClientError>,
+    ) -> Pending<T> {
         self.submit(Op::Send(request), take)
     }
 
     /// Begins an operation. `take` extracts the result from the answer.
-    pub(crate) fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
+    pub(crate) fn submit<T>(
+        &self,
+        op: Op,
+        take: fn(Success) -> Result<T, ClientError>,
+    ) -> Pending<T> {
         let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = self.relayed_for.is_some()

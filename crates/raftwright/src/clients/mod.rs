@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod driver;
+pub(crate) mod encoding;
 pub(crate) mod join_tokens;
 pub(crate) mod pending;
 pub(crate) mod remote_client;

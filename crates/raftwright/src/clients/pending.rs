@@ -19,12 +19,20 @@ use crate::batch::Call;
 #[debug("Pending")]
 pub struct Pending<T> {
     pub(super) result: oneshot::Receiver<Result<Success, ClientError>>,
-    pub(super) take: fn(Success) -> Option<T>,
+    pub(super) take: fn(Success) -> Result<T, ClientError>,
     /// The operation, and the queue for its cancellation, if dropping this value cancels it.
     pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
 }
 
 impl<T> Pending<T> {
+    /// Returns an operation that has failed before it began.
+    pub(crate) fn failed(error: ClientError) -> Self {
+        let (done, result) = oneshot::channel();
+        // The receiver is still here.
+        let _sent = done.send(Err(error));
+        Self { result, take: |_| Err(unexpected_answer()), cancel: None }
+    }
+
     /// Blocks this thread until the client's operation ends.
     ///
     /// # Errors
@@ -41,8 +49,7 @@ impl<T> Future for Pending<T> {
         let result = ready!(Pin::new(&mut self.result).poll(context));
         self.cancel = None;
         let success = result.map_err(|_| ended_error("the node or client has ended"))??;
-        let unexpected = || ended_error("the server answered something else than was asked");
-        Poll::Ready((self.take)(success).ok_or_else(unexpected))
+        Poll::Ready((self.take)(success))
     }
 }
 
@@ -105,4 +112,9 @@ impl<T> Future for Reading<T> {
 /// Returns the error of an operation whose node or client has ended.
 pub(crate) fn ended_error(what: &str) -> ClientError {
     ClientError::new(Outcome::Unknown, None, what)
+}
+
+/// Returns the error of an operation whose answer is of the wrong kind.
+pub(crate) fn unexpected_answer() -> ClientError {
+    ClientError::new(Outcome::Unknown, None, "the server answered something else than was asked")
 }

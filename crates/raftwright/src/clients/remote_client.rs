@@ -7,13 +7,14 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{ClientNotice, Op, Success};
+use raftwright_protocol::client_core::{ClientError, ClientNotice, Op, Success};
 use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
 use tokio::sync::mpsc;
 
 use crate::batch::Submission;
 use crate::clients::admin::{Admin, Served, take};
 use crate::clients::driver::Driver;
+use crate::clients::encoding::response_of_applied;
 use crate::clients::pending::Pending;
 use crate::clients::tunnel::Tunnel;
 use crate::security::certificates::ClientCertificate;
@@ -99,8 +100,10 @@ pub struct Written {
 }
 
 /// Returns the result of a write.
-pub(crate) fn written_from(success: Success) -> Option<Written> {
-    (take!(Answer::Written { at, response }, served => Written { at, response, served }))(success)
+pub(crate) fn written_from(success: Success) -> Result<Written, ClientError> {
+    let take = take!(Answer::Written { at, response }, served => (at, response, served));
+    let (at, response, served) = take(success)?;
+    Ok(Written { at, response: response_of_applied(&response)?, served })
 }
 
 impl Client {
@@ -172,7 +175,7 @@ impl Client {
     /// Ends the client's session, so that the cluster no longer keeps answers for it. To be called
     /// when all writes are done. Sessions with an unknown outcome stay for [`Admin::result`], until they expire.
     pub fn end_session(&self) -> Pending<()> {
-        self.submit(Op::EndSession, |_| Some(()))
+        self.submit(Op::EndSession, |_| Ok(()))
     }
 }
 

@@ -3,10 +3,10 @@
 use std::io;
 use std::marker::PhantomData;
 
-use raftwright_protocol::client_core::Op;
-use raftwright_protocol::{Address, Answer, Consistency, Request};
+use raftwright_protocol::{Address, Consistency, Request};
 use raftwright_server::{Codec, Queries, StateMachine};
 
+use crate::clients::encoding::{invalid_request, take_answer, take_response};
 use crate::clients::pending::Pending;
 use crate::clients::remote_client::{Client, ClientOptions};
 
@@ -38,24 +38,21 @@ impl<M: StateMachine> TypedClient<M> {
     /// # Errors
     /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
-        self.submit(Op::Write(command.encode()), |success| match success.answer {
-            Answer::Written { response, .. } => M::Response::decode(&response),
-            _ => None,
-        })
+        self.submit_command(&command, take_response)
     }
 
     /// Sends a query to any member. Its encoding may have 64 KiB.
     ///
     /// # Errors
-    /// The time limit has passed, the user may not ask this query, or the member does not know it.
+    /// The time limit has passed, the user may not ask this query, the member does not know it, or the query or its answer
+    /// cannot be encoded.
     pub fn query(&self, consistency: Consistency, query: M::Query) -> Pending<M::Answer>
     where
         M: Queries,
     {
-        let request = Request::Read { query: query.encode(), consistency, wait: None };
-        self.send(request, |success| match success.answer {
-            Answer::Read(answer) => M::Answer::decode(&answer.response),
-            _ => None,
-        })
+        match query.encode() {
+            Ok(query) => self.send(Request::Read { query, consistency, wait: None }, take_answer),
+            Err(error) => Pending::failed(invalid_request(error)),
+        }
     }
 }

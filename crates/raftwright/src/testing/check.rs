@@ -12,7 +12,9 @@ use bytes::Bytes;
 use raftwright_core::Random;
 
 use super::error::{Cause, CheckError, SEED_VARIABLE};
-use super::replay::{Disk, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes};
+use super::replay::{
+    Disk, Fault, Kind, Observation, Step, Subject, guarded, hashed_bytes, written_bytes,
+};
 use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
 
 /// Number of entries in a round.
@@ -106,8 +108,8 @@ struct Script<'a, M> {
 struct Difference {
     /// Position of the entry in the script.
     at: usize,
-    /// The results on the second machine, or the text of its error.
-    seen: Result<Observation, String>,
+    /// The results on the second machine, or its error.
+    seen: Result<Observation, Fault>,
     /// Position of the entry before which the last disturbance came.
     disturbed_at: Option<usize>,
 }
@@ -135,14 +137,17 @@ fn run_rounds<M: StateMachine>(
                 "the state machine failed: {error}{}",
                 step.map_or_else(String::new, describe)
             );
-            return Err(CheckError { seed, entry, cause: Cause::Failed, what });
+            return Err(CheckError { seed, entry, cause: error.cause, what });
         }
         if let Some(difference) = script.replay(disturbance) {
             let what = script.describe(&difference, disturbance);
             // The search for the cause needs only the entries up to the difference and the last disturbance. The
             // disturbance can be the later one, because a crash takes the machine back to its last commit.
             script.steps.truncate(difference.at.max(difference.disturbed_at.unwrap_or(0)) + 1);
-            let cause = script.find_cause(disturbance);
+            let cause = match &difference.seen {
+                Err(Fault { cause: Cause::Codec, .. }) => Cause::Codec,
+                _ => script.find_cause(disturbance),
+            };
             return Err(CheckError { seed, entry: difference.at as u64 + 1, cause, what });
         }
     }
@@ -167,7 +172,10 @@ impl<M: StateMachine> Script<'_, M> {
             let wake = first.machine.next_wake().filter(|wake| is_wake && *wake <= WAKE_MAX);
             time_ms = time_ms.max(wake.unwrap_or(0));
 
-            let command = wake.is_none().then(|| command(random).encode());
+            let command = match wake {
+                Some(_) => None,
+                None => Some(command(random).encode()?),
+            };
             // A state in memory is compared after each entry. A database is compared only after a commit, and most
             // entries have none, so that a crash has changes to lose.
             let is_saved =

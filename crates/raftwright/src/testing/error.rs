@@ -58,7 +58,12 @@ pub enum Cause {
         "the snapshot is not frozen: it must keep the state of the moment in which it was taken"
     )]
     NotFrozen,
-    /// The state machine returned an error or panicked, or a command cannot be decoded.
+    /// A command, a response or the state cannot be encoded, or its bytes cannot be decoded again.
+    #[display(
+        "the encoding cannot represent this value; change its type, or implement Codec with another format"
+    )]
+    Codec,
+    /// The state machine returned an error or panicked.
     #[display(
         "a command that cannot be carried out needs a response; after an error or a panic, a member stops"
     )]

@@ -17,7 +17,7 @@
 //! #         Ok(self.0)
 //! #     }
 //! #     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-//! #         Ok(Box::new(self.0.encode()))
+//! #         Ok(Box::new(self.0.encode()?))
 //! #     }
 //! #     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
 //! #         self.0 = u64::read_from(from)?;

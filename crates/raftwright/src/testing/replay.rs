@@ -9,7 +9,8 @@ use raftwright_core::LogId;
 use raftwright_server::Output;
 use tempfile::TempDir;
 
-use crate::{Codec, Entry, Snapshot, StateMachine};
+use super::error::Cause;
+use crate::{Codec, CodecError, Entry, Snapshot, StateMachine};
 
 /// Date of the cluster time zero, in milliseconds since 1970.
 const FIRST_DATE_MS: u64 = 1_800_000_000_000;
@@ -72,9 +73,10 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         }
         let mut response = Bytes::new();
         if let Some(command) = &step.command {
-            let unknown = || io::Error::other("the encoded command cannot be decoded");
-            let command = M::Command::decode(command).ok_or_else(unknown)?;
-            response = self.machine.apply(step.entry(command, output))?.encode();
+            let command = M::Command::decode(command)?;
+            response = self.machine.apply(step.entry(command, output))?.encode()?;
+            // The caller of the command must be able to decode it.
+            M::Response::decode(&response)?;
         }
         Ok(Observation { response, ..self.observe(step)? })
     }
@@ -93,16 +95,19 @@ impl<'a, M: StateMachine> Subject<'a, M> {
     /// Commits the database, if there is one. The checkpoint is `index`, the index of the last applied entry.
     pub(super) fn commit(&mut self, index: u64) -> io::Result<()> {
         let Some(disk) = &self.kind.disk else { return Ok(()) };
-        (disk.commit)(&mut self.machine, &index.encode())
+        (disk.commit)(&mut self.machine, &index.to_le_bytes())
     }
 
     /// Restores a snapshot as a member does: a state in memory into a new machine, a state on disk into the open
     /// database.
     pub(super) fn restore(&mut self, mut snapshot: &[u8]) -> io::Result<()> {
-        if self.kind.disk.is_none() {
-            self.machine = (self.kind.open)(self.dir.path())?;
+        if self.kind.disk.is_some() {
+            return self.machine.restore(&mut snapshot);
         }
-        self.machine.restore(&mut snapshot)
+        self.machine = (self.kind.open)(self.dir.path())?;
+        // The machine is empty and nothing else can fail, so an error means that it cannot decode its own snapshot.
+        let restored = self.machine.restore(&mut snapshot);
+        Ok(restored.map_err(|error| CodecError::with_source("restore failed", error))?)
     }
 
     /// Drops the machine and opens its database again. Fails unless it has the checkpoint `saved`, which is the index
@@ -112,7 +117,8 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         drop(machine);
         let machine = (kind.open)(dir.path())?;
         if let Some(disk) = &kind.disk
-            && (disk.committed)(&machine)? != (saved > 0).then(|| saved.encode())
+            && (disk.committed)(&machine)?
+                != (saved > 0).then(|| saved.to_le_bytes().to_vec().into())
         {
             return Err(io::Error::other("committed does not return the last checkpoint"));
         }
@@ -152,10 +158,23 @@ pub(super) fn hashed_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Runs code that calls the state machine, and turns an error or a panic into a text. So the check can still report
+/// An error or a panic of the state machine.
+#[derive(Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{message}")]
+pub(super) struct Fault {
+    message: String,
+    /// [`Cause::Codec`] or [`Cause::Failed`].
+    pub(super) cause: Cause,
+}
+
+/// Runs code that calls the state machine, and turns an error or a panic into a fault. So the check can still report
 /// the entry and the seed.
-pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
-    let result = catch_unwind(AssertUnwindSafe(call));
-    let result = result.map_err(|_| "a panic, whose message is above".to_owned())?;
-    result.map_err(|error| error.to_string())
+pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, Fault> {
+    let error = match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(error)) => error,
+        Err(_) => io::Error::other("a panic, whose message is above"),
+    };
+    let cause = if CodecError::inside(&error).is_some() { Cause::Codec } else { Cause::Failed };
+    Err(Fault { message: error.to_string(), cause })
 }

@@ -68,7 +68,9 @@ impl StateMachine for Sum {
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         // Like a read transaction, a snapshot on disk lacks what is not committed.
-        Ok(Box::new(if self.database.is_some() { self.committed_sum() } else { self.sum }.encode()))
+        Ok(Box::new(
+            if self.database.is_some() { self.committed_sum() } else { self.sum }.encode()?,
+        ))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

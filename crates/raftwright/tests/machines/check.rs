@@ -103,7 +103,7 @@ struct SharedSum(Arc<AtomicU64>);
 
 impl Snapshot for SharedSum {
     fn write(&self, _: usize, to: &mut dyn io::Write) -> io::Result<()> {
-        to.write_all(&self.0.load(Relaxed).encode())
+        to.write_all(&self.0.load(Relaxed).encode()?)
     }
 }
 
@@ -134,7 +134,7 @@ impl DiskStateMachine for Careless {
 
     fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.uncommitted = 0;
-        fs::write(&self.file, [&self.sum.load(Relaxed).encode()[..], checkpoint].concat())
+        fs::write(&self.file, [&self.sum.load(Relaxed).encode()?[..], checkpoint].concat())
     }
 }
 

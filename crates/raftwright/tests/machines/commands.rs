@@ -198,7 +198,7 @@ fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
     let check = |admin: &Admin| {
         let (result, _) = admin.result(&token).wait().expect("an answer");
         let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
-        assert_eq!(u64::decode(&response), Some(2));
+        assert_eq!(u64::decode(&response), Ok(2));
     };
     check(&first);
     assert_eq!(block_on(first.shutdown()), Ok(()));
@@ -232,5 +232,5 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
     }
     let (result, _) = client.result(&token).wait().expect("an answer");
     let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
-    assert_eq!(u64::decode(&response), Some(1));
+    assert_eq!(u64::decode(&response), Ok(1));
 }

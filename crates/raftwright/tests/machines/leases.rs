@@ -11,7 +11,7 @@ use raftwright::testing::Random;
 use raftwright::{Bytes, DiskStateMachine, Entry, Snapshot, StateMachine, json_codec};
 use serde::{Deserialize, Serialize};
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) enum Command {
     /// Responds with a token that rises, or with zero if the key is taken.
     Take {

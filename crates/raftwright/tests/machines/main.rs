@@ -6,6 +6,8 @@ mod budget;
 mod check;
 mod cluster;
 mod commands;
+mod encoding;
+mod json;
 mod leases;
 mod metrics;
 mod on_disk;

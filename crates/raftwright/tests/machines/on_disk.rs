@@ -44,7 +44,7 @@ impl StateMachine for Tally {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.committed_count.encode()))
+        Ok(Box::new(self.committed_count.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -61,7 +61,7 @@ impl DiskStateMachine for Tally {
 
     fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         self.committed_count = self.count;
-        fs::write(&self.file, [&self.count.encode()[..], checkpoint].concat())
+        fs::write(&self.file, [&self.count.encode()?[..], checkpoint].concat())
     }
 }
 

@@ -32,7 +32,7 @@ impl StateMachine for Sum {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.sum.encode()))
+        Ok(Box::new(self.sum.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

@@ -213,7 +213,7 @@ fn error_response(status: StatusCode, problem: &Problem, reason: Option<String>)
 /// because an unknown outcome must not look like a refusal.
 fn http_status_of_error(error: &ClientError) -> StatusCode {
     match (error.outcome, &error.reason) {
-        (Outcome::Unknown, _) => StatusCode::GATEWAY_TIMEOUT,
+        (Outcome::Unknown | Outcome::Applied, _) => StatusCode::GATEWAY_TIMEOUT,
         (Outcome::NotSent, _) => StatusCode::SERVICE_UNAVAILABLE,
         (Outcome::NotApplied, Some(Reason::TooLarge { .. })) => StatusCode::PAYLOAD_TOO_LARGE,
         (Outcome::NotApplied, Some(Reason::DiskFull | Reason::Full { .. })) => {

@@ -44,6 +44,7 @@ impl Member {
             identity_requests,
             lines,
             alarms,
+            warning,
             removed,
             divergence,
             halt,
@@ -95,6 +96,9 @@ impl Member {
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
 
+        if let Some(what) = warning.take() {
+            self.actions.push(Action::Log(Notice::Warning(what)));
+        }
         alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));
         self.handle_stops(removed.take(), damage.take(), divergence.take(), halt.take());
     }

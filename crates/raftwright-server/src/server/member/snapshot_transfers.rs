@@ -354,6 +354,11 @@ impl Member {
                 self.space.request_check(&mut self.actions);
                 self.replica.handle_snapshot_written(now, result);
             }
+            SnapshotDone::Unencodable(error) => {
+                let what = format!("snapshot failed, and no data was removed: {error}");
+                self.actions.push(Action::Log(Notice::Warning(what)));
+                self.replica.handle_snapshot_unencodable(now, error);
+            }
             SnapshotDone::Maintained { has_failed } => {
                 self.replica.handle_files_maintained(now, has_failed);
             }

@@ -46,7 +46,7 @@ impl StateMachine for Tally {
 
     /// Like a read transaction, this sees only what is committed.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.last_commit().map_or(0, |(_, count)| count).encode()))
+        Ok(Box::new(self.last_commit().map_or(0, |(_, count)| count).encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -60,7 +60,7 @@ impl Queries for Tally {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.count.encode()
+        self.count.encode().unwrap()
     }
 
     fn version(&self, _: Index) -> u64 {
@@ -257,8 +257,8 @@ fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
 fn a_start_continues_after_the_commit_with_the_stored_answers() {
     let (data, fixture) = committed_leader();
     let machine = data.load(&log(3, 5, 1)).expect("a database that fits");
-    assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode()));
-    assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, 1_u64.encode())));
+    assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode().unwrap()));
+    assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, 1_u64.encode().unwrap())));
     assert_eq!(machine.digest(), fixture.replica.machine().digest());
 }
 
@@ -329,7 +329,11 @@ fn receiver() -> (Data, Fixture) {
     run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
     let came = run(SnapshotJob::Finish(Box::new(fixture.replica.machine().fresh())));
     let Some(SnapshotDone::Came(Ok(machine))) = came else { panic!("{came:?}") };
-    assert_eq!(fixture.replica.machine().query(b""), 0_u64.encode(), "it is not accepted yet");
+    assert_eq!(
+        fixture.replica.machine().query(b""),
+        0_u64.encode().unwrap(),
+        "it is not accepted yet"
+    );
     fixture.step(vec![call(|replica, now| replica.receive_snapshot(now, N2, Term(2), *machine))]);
     (data, fixture)
 }

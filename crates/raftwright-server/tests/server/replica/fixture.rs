@@ -50,7 +50,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn io::Read) -> io::Result<()> {
@@ -79,7 +79,7 @@ impl Queries for Counter {
     type Answer = Bytes;
 
     fn query(&self, _: &Bytes) -> Bytes {
-        self.0.encode()
+        self.0.encode().unwrap()
     }
 
     /// The queries `slow` and `slow panic` are left to another thread.
@@ -392,6 +392,6 @@ pub(crate) fn wait(after: u64) -> Request {
 }
 
 pub(crate) fn told(count: u64, applied: u64, stale: bool) -> Option<Answer> {
-    let (response, applied) = (count.encode(), Index(applied));
+    let (response, applied) = (count.encode().unwrap(), Index(applied));
     Some(Answer::Read(fill!(ReadAnswer { response, applied, version: count, stale })))
 }

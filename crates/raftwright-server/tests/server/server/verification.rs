@@ -39,7 +39,7 @@ impl StateMachine for Number {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
+        Ok(Box::new(self.0.encode()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

@@ -1,0 +1,51 @@
+//! Encodes the commands of a caller and decodes their responses, with errors that say if the command was applied.
+
+use bytes::Bytes;
+use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::{Answer, Outcome, Reason};
+use raftwright_server::{Codec, CodecError, decode_response};
+
+use super::admin::Admin;
+use super::pending::{Pending, unexpected_answer};
+
+impl Admin {
+    /// Encodes a command and sends it. A command that cannot be encoded is not sent.
+    pub(crate) fn submit_command<T>(
+        &self,
+        command: &impl Codec,
+        take: fn(Success) -> Result<T, ClientError>,
+    ) -> Pending<T> {
+        match command.encode() {
+            Ok(bytes) => self.submit(Op::Write(bytes), take),
+            Err(error) => Pending::failed(invalid_request(error)),
+        }
+    }
+}
+
+/// Returns the error of a command or a query that cannot be encoded.
+pub(super) fn invalid_request(error: CodecError) -> ClientError {
+    ClientError::refused(Reason::Invalid(error.to_string())).with_source(error)
+}
+
+/// Decodes the response in the answer to a write.
+pub(crate) fn take_response<T: Codec>(success: Success) -> Result<T, ClientError> {
+    let Answer::Written { response, .. } = success.answer else { return Err(unexpected_answer()) };
+    response_of_applied(&response)
+}
+
+/// Decodes the response of a command that is applied.
+pub(super) fn response_of_applied<T: Codec>(response: &Bytes) -> Result<T, ClientError> {
+    decode_response(response).map_err(|error| {
+        let what = format!("the command took effect, but its response is unavailable: {error}");
+        ClientError::new(Outcome::Applied, None, what).with_source(error)
+    })
+}
+
+/// Decodes the answer to a query.
+pub(super) fn take_answer<T: Codec>(success: Success) -> Result<T, ClientError> {
+    let Answer::Read(answer) = success.answer else { return Err(unexpected_answer()) };
+    decode_response(&answer.response).map_err(|error| {
+        let what = format!("the answer to the query is unavailable: {error}");
+        ClientError::new(Outcome::NotApplied, None, what).with_source(error)
+    })
+}

@@ -1,0 +1,284 @@
+//! A command, a response or a state that cannot be encoded gives a clear error, stops no member, and loses no data.
+
+use std::collections::{BTreeMap, HashMap};
+use std::error::Error;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use raftwright::client::{Client, ClientOptions, TypedClient};
+use raftwright::report::ProblemKind;
+use raftwright::state_machine::{Extensions, Queries};
+use raftwright::testing::{Cause, Cluster, check};
+use raftwright::{
+    Codec, CodecError, Consistency, Entry, FailureClass, Node, Outcome, Snapshot, SnapshotLimits,
+    StateMachine, Verdict, block_on, json_codec, node,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
+struct Jobs {
+    /// JSON can encode this map only while it is empty.
+    by_priority: BTreeMap<(u8, u64), Value>,
+    plain: Vec<Value>,
+    cost: f64,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+enum Command {
+    PushByPriority(Value),
+    Push(Value),
+    Charge(f64),
+    /// Adds 1 to the cost, and responds with a number that JSON does not have.
+    ChargeBadly,
+    Clear,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Numbers(HashMap<u64, f64>);
+
+json_codec!(Jobs, Command, Numbers);
+
+/// Returns numbers that cannot be encoded. The position that the error names depends on the order of the map.
+fn bad_numbers() -> Numbers {
+    Numbers((0..200).map(|key| (key, if key == 0 { f64::NAN } else { 1.0 })).collect())
+}
+
+impl StateMachine for Jobs {
+    const NAME: &str = "jobs";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    type Command = Command;
+    type Response = Numbers;
+
+    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Numbers> {
+        match entry.command {
+            Command::PushByPriority(job) => _ = self.by_priority.insert((1, entry.id.index.0), job),
+            Command::Push(job) => self.plain.push(job),
+            Command::Charge(cost) => self.cost += cost,
+            Command::ChargeBadly => {
+                self.cost += 1.0;
+                return Ok(bad_numbers());
+            }
+            Command::Clear => *self = Self { cost: self.cost, ..Self::default() },
+        }
+        Ok(Numbers(HashMap::new()))
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        *self = Self::read_from(from)?;
+        Ok(())
+    }
+}
+
+impl Queries for Jobs {
+    type Query = ();
+    type Answer = Numbers;
+
+    fn query(&self, (): &()) -> Numbers {
+        bad_numbers()
+    }
+}
+
+fn state_of<M: StateMachine + Clone>(node: &Node<M>) -> M {
+    node.read(Consistency::Linearizable, M::clone).wait().expect("a state")
+}
+
+/// Returns the details of the node's problem with snapshots, if it has one.
+fn snapshot_problem<M: StateMachine>(node: &Node<M>) -> Option<String> {
+    let status = node.status().wait().expect("a status");
+    Some(status.stats.problem(ProblemKind::SnapshotFailed)?.details.clone())
+}
+
+fn nested_arrays(depth: usize) -> Value {
+    (0..depth).fold(Value::Null, |value, _| Value::Array(vec![value]))
+}
+
+#[test]
+fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
+    for (command, cause) in [
+        (Command::PushByPriority("job".into()), "key must be a string"),
+        // The command is just within the limit of the decoder, and the state is one level deeper.
+        (Command::Push(nested_arrays(126)), "recursion limit exceeded"),
+    ] {
+        let mut cluster = Cluster::start_with(1, |builder, _| {
+            builder.snapshots(SnapshotLimits::every(100_000)).start(Jobs::default)
+        });
+        let node = cluster.node(0);
+        node.write(Command::Charge(2087.19)).wait().expect("written");
+        node.write(Command::Charge(431.3)).wait().expect("written");
+        let (good, ..) = node.snapshot().wait().expect("a snapshot");
+        node.write(command).wait().expect("written");
+        for _ in 0..20 {
+            node.write(Command::Push("x".repeat(50_000).into())).wait().expect("written");
+        }
+
+        let error = node.snapshot().wait().expect_err("no snapshot");
+        assert!(error.to_string().contains(cause), "{error}");
+        assert!(snapshot_problem(node).is_some_and(|details| details.contains(cause)));
+        let snapshots = node.status().wait().expect("a status").snapshots;
+        assert!(snapshots.newest == good && snapshots.log_start <= good.index, "{snapshots:?}");
+
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("backup");
+        let failure = block_on(node.save_snapshot(&file)).expect_err("no backup");
+        assert!(failure.what.contains(cause) && !file.exists(), "{failure}");
+        // A comparison of the members needs the encoded state too, and must not stop the member either.
+        drop(node.verify().wait());
+
+        let before = state_of(node);
+        assert_eq!(before.cost.to_bits(), 2_518.490_000_000_000_2_f64.to_bits());
+        cluster.restart(0);
+        assert_eq!(state_of(cluster.node(0)), before);
+
+        // Snapshots work again once the value is gone.
+        let node = cluster.node(0);
+        node.snapshot().wait().expect_err("no snapshot");
+        node.write(Command::Clear).wait().expect("written");
+        node.snapshot().wait().expect("a snapshot");
+        assert_eq!(snapshot_problem(node), None);
+        cluster.restart(0);
+        assert_eq!(state_of(cluster.node(0)), Jobs { cost: before.cost, ..Jobs::default() });
+    }
+}
+
+#[test]
+fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
+    let cluster = Cluster::start(Jobs::default);
+    let node = cluster.node(0);
+    let address = [cluster.address(0).clone()];
+    let client =
+        TypedClient::<Jobs>::new(address.clone(), ClientOptions::default()).expect("a client");
+
+    for pending in
+        [node.write(Command::Charge(f64::NAN)), client.write(Command::Push(nested_arrays(200)))]
+    {
+        let error = pending.wait().expect_err("refused");
+        assert_eq!(error.outcome, Outcome::NotApplied, "{error}");
+        let cause = error.source().filter(|it| it.is::<CodecError>()).and_then(Error::source);
+        assert!(cause.is_some_and(|it| it.is::<serde_json::Error>()), "{error:?}");
+    }
+    let untyped = Client::new(address, ClientOptions::default()).expect("a client");
+    let error = untyped.write(r#"{"Charge":null}"#).wait().expect_err("refused by the leader");
+    assert!(error.outcome == Outcome::NotApplied && error.what.contains("expected f64"), "{error}");
+
+    for error in [
+        node.write(Command::ChargeBadly).wait().expect_err("no response"),
+        client.write(Command::ChargeBadly).wait().expect_err("no response"),
+        untyped.write(r#""ChargeBadly""#).wait().expect_err("no response"),
+    ] {
+        assert_eq!(error.outcome, Outcome::Applied, "{error}");
+    }
+    let error = client.query(Consistency::Linearizable, ()).wait().expect_err("no answer");
+    assert!(error.what.contains("expected f64"), "{error}");
+
+    for node in cluster.nodes() {
+        assert_eq!(state_of(node), Jobs { cost: 3.0, ..Jobs::default() });
+    }
+    // The hash includes the stored responses.
+    let verification = node.verify().wait().expect("a comparison");
+    assert!(
+        verification.members.iter().all(|it| it.verdict == Verdict::Agrees),
+        "{verification:?}"
+    );
+}
+
+const CORRECT: u8 = 0;
+const RESTORE_FAILS: u8 = 1;
+const RESTORE_PANICS: u8 = 2;
+const RESTORE_LOSES_A_KEY: u8 = 3;
+
+/// A set with a hand-written snapshot in the order of a `HashMap`. The test can break its `restore`.
+#[derive(Clone)]
+struct Keys {
+    keys: HashMap<u8, ()>,
+    mode: Arc<AtomicU8>,
+}
+
+impl StateMachine for Keys {
+    const NAME: &str = "keys";
+    type Command = Vec<u8>;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, Vec<u8>>) -> io::Result<()> {
+        self.keys.extend(entry.command.into_iter().map(|key| (key, ())));
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.keys.keys().copied().collect::<Vec<u8>>().encode()?))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let mut keys = Vec::read_from(from)?;
+        match self.mode.load(Ordering::Relaxed) {
+            RESTORE_FAILS => return Err(CodecError::new("unknown key").into()),
+            RESTORE_PANICS => panic!("unknown key"),
+            RESTORE_LOSES_A_KEY => _ = keys.pop(),
+            _ => {}
+        }
+        self.keys = keys.into_iter().map(|key| (key, ())).collect();
+        Ok(())
+    }
+}
+
+fn create_keys(mode: &Arc<AtomicU8>) -> impl Fn() -> Keys + Send + Sync + use<> {
+    let mode = Arc::clone(mode);
+    move || Keys { keys: HashMap::new(), mode: Arc::clone(&mode) }
+}
+
+#[test]
+fn a_snapshot_is_stored_only_after_it_was_restored() {
+    let mode = Arc::new(AtomicU8::new(CORRECT));
+    let cluster = Cluster::start(create_keys(&mode));
+    let node = cluster.node(0);
+    node.write((0..=255).collect()).wait().expect("written");
+    state_of(node);
+
+    for (broken, cause) in [
+        (RESTORE_FAILS, "could not be restored: unknown key"),
+        (RESTORE_PANICS, "panicked"),
+        (RESTORE_LOSES_A_KEY, "a different state"),
+    ] {
+        mode.store(broken, Ordering::Relaxed);
+        let error = node.snapshot().wait().expect_err("no snapshot");
+        assert!(error.what.contains(cause), "{error}");
+        assert_eq!(node.status().wait().expect("a status").snapshots.newest.index.0, 0);
+    }
+
+    // The keys come back in another order, which is no failure.
+    mode.store(CORRECT, Ordering::Relaxed);
+    node.snapshot().wait().expect("a snapshot");
+
+    // A program that cannot read an intact snapshot is the state machine's fault, and not that of a newer version.
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("backup");
+    block_on(node.save_snapshot(&file)).expect("a backup");
+    mode.store(RESTORE_FAILS, Ordering::Relaxed);
+    let builder = self::node(dir.path().join("new")).listen(cluster.address(0).clone());
+    let failure = builder.restore(&file, "", create_keys(&mode)).expect_err("no restore");
+    assert_eq!(failure.class, FailureClass::StateMachine, "{failure}");
+    assert!(failure.what.contains("unknown key"), "{failure}");
+}
+
+#[test]
+fn the_check_blames_the_encoding() {
+    let commands: [fn() -> Command; 3] = [
+        || Command::PushByPriority(Value::Null),
+        || Command::Charge(f64::NAN),
+        || Command::ChargeBadly,
+    ];
+    for (command, text) in
+        commands.into_iter().zip(["key must be", "Command as JSON", "Numbers as JSON"])
+    {
+        let error = check(Jobs::default, |_| command()).expect_err("a mistake");
+        assert!(error.cause == Cause::Codec && error.to_string().contains(text), "{error}");
+    }
+    let broken = create_keys(&Arc::new(AtomicU8::new(RESTORE_FAILS)));
+    let error = check(broken, |_| vec![1]).expect_err("a mistake");
+    assert!(error.cause == Cause::Codec && error.to_string().contains("unknown key"), "{error}");
+}
