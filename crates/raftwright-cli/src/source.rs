@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftwright_etcd::client::ClientUrl;
-use raftwright_http::HttpAddress;
 use raftwright_migrate::etcd::SourceConfig;
+use raftwright_service::http::HttpAddress;
 
 use crate::errors::Problem;
 use crate::host::machine::{HostLocation, locate_host};

@@ -38,8 +38,8 @@ use raftwright_cli::host::signals::stop_on_signal;
 use raftwright_cli::output::Printer;
 use raftwright_cli::output::terminal::Interactive;
 use raftwright_cli::values::election_timeout;
-use raftwright_http as http;
 use raftwright_protocol::Address;
+use raftwright_service::http;
 
 use cluster::DevCluster;
 use cluster_dir::ClusterDir;

@@ -16,8 +16,8 @@ use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::system;
 use raftwright_cli::output::Printer;
-use raftwright_http as http;
 use raftwright_protocol::Address;
+use raftwright_service::http;
 use serde_json::json;
 
 /// First port that is tried for the page, and the number of ports.

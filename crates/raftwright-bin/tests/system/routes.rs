@@ -18,8 +18,8 @@ use raftwright_testkit::e2e::{
 /// The files that name the routes, so that a new one is tested, too.
 const METHODS: &str = include_str!("../../../raftwright-etcd/src/method.rs");
 const PAGES: [&str; 3] = [
-    include_str!("../../../raftwright-http/src/access.rs"),
-    include_str!("../../../raftwright-http/src/routes.rs"),
+    include_str!("../../../raftwright-service/src/http/access.rs"),
+    include_str!("../../../raftwright-service/src/http/routes.rs"),
     include_str!("../../../raftwright-cli/src/commands/server/api.rs"),
 ];
 

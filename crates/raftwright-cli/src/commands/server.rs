@@ -29,11 +29,11 @@ use raftwright::{
 };
 use raftwright_etcd::ApiOptions;
 use raftwright_etcd::top::Collector;
-use raftwright_http::{self as http, HttpAddress, HttpListeners, HttpServer};
 use raftwright_log::is_data_dir;
 use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
 use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
+use raftwright_service::http::{self, HttpAddress, HttpListeners, HttpServer};
 use raftwright_store::{COMMANDS_VERSION, Limits, Storage, StorageOptions, Store};
 use tracing::subscriber::with_default;
 

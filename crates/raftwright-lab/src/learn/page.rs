@@ -8,7 +8,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, Response};
 use axum::routing::{get, post};
 use raftwright_cli::api::{json_response, not_attempted_response};
-use raftwright_http::{HttpListeners, check_host, cross_site_refusal, inline_module, page_file};
+use raftwright_service::http::{
+    HttpListeners, check_host, cross_site_refusal, inline_module, page_file,
+};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftwright::budget::Budget;
 use raftwright_etcd::{ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, RequestLimits};
-use raftwright_http::RequestFilter;
+use raftwright_service::http::RequestFilter;
 
 use super::settings::{Settings, invalid, number};
 use crate::errors::Problem;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use raftwright::AllowedNames;
-use raftwright_http::{HttpAddress, ListenUrl};
 use raftwright_protocol::fill;
+use raftwright_service::http::{HttpAddress, ListenUrl};
 use raftwright_store::Retention;
 
 use super::api::{api_options, request_filter};

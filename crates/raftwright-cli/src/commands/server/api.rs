@@ -13,9 +13,9 @@ use axum::{Extension, Router};
 use raftwright::client::{Client, ClientOptions, answer_within};
 use raftwright::frontend::Frontend;
 use raftwright::{Admin, Node, UserId};
-use raftwright_http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, fill};
+use raftwright_service::http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_store::Store;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
@@ -71,7 +71,7 @@ pub fn serve_with_api(
 ) -> Result<HttpServer, Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
     source.routes = routes(&source).map_err(failed)?.merge(source.routes);
-    raftwright_http::serve(listeners, &source).map_err(failed)
+    raftwright_service::http::serve(listeners, &source).map_err(failed)
 }
 
 fn routes(source: &HttpSource<'_>) -> io::Result<Router> {

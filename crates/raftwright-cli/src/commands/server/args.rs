@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, Command, FromArgMatches};
 use raftwright::{JoinToken, LocalUsers};
-use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
+use raftwright_service::http::HttpAddress;
 use raftwright_store::Retention;
 
 use super::peers::PeerArgs;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use raftwright::{AllowedNames, JoinToken};
 use raftwright_etcd::ApiOptions;
-use raftwright_http::{ListenUrl, RequestFilter};
 use raftwright_protocol::Address;
+use raftwright_service::http::{ListenUrl, RequestFilter};
 
 use super::args::{ServerArgs, ServerOptions};
 use crate::context::Context;

@@ -1,8 +1,8 @@
 //! Opens the HTTP addresses of a server.
 
-use raftwright_http::{self as http, AccessError, BindError, Content, HttpListeners};
 use raftwright_migrate::etcd::SourceConfig;
 use raftwright_protocol::Address;
+use raftwright_service::http::{self, AccessError, BindError, Content, HttpListeners};
 
 use super::args::ServerOptions;
 use super::config::ServerConfig;

@@ -18,12 +18,12 @@ use raftwright_etcd::{Etcd, READY_CHECKS};
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
-use crate::access::SESSION_PATH;
-use crate::filter::RequestFilter;
-use crate::listen::Content;
-use crate::page::ClusterMonitor;
-use crate::source::{HttpSource, TIMEOUT};
-use crate::{metrics, page};
+use crate::http::access::SESSION_PATH;
+use crate::http::filter::RequestFilter;
+use crate::http::listen::Content;
+use crate::http::page::ClusterMonitor;
+use crate::http::source::{HttpSource, TIMEOUT};
+use crate::http::{metrics, page};
 
 /// Delay before a page that lost its connection reconnects.
 const RETRY: Duration = Duration::from_secs(1);

@@ -29,9 +29,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use self::stream::Stream;
-use crate::access::{AccessPolicy, Proof};
-use crate::endpoint::Endpoint;
-use crate::listen::Accepted;
+use crate::http::access::{AccessPolicy, Proof};
+use crate::http::endpoint::Endpoint;
+use crate::http::listen::Accepted;
 
 pub use tls::Tls;
 

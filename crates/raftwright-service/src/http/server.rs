@@ -25,12 +25,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Dispatch, dispatcher};
 
-use crate::connection::{self, CONNECTION_BYTES};
-use crate::endpoint::Endpoint;
-use crate::listen::{Accepted, Content, HttpListeners, Listener};
-use crate::routes::App;
-use crate::source::{HttpSource, OwnServer, TIMEOUT};
-use crate::waiting::open_when_promoted;
+use crate::http::connection::{self, CONNECTION_BYTES};
+use crate::http::endpoint::Endpoint;
+use crate::http::listen::{Accepted, Content, HttpListeners, Listener};
+use crate::http::routes::App;
+use crate::http::source::{HttpSource, OwnServer, TIMEOUT};
+use crate::http::waiting::open_when_promoted;
 
 /// Default maximum of the threads for clients. More than these outrun the event loop.
 const THREADS_MAX: usize = 8;

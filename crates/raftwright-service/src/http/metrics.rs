@@ -86,12 +86,12 @@ mod tests {
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");
         for (file, text, least) in [
-            ("monitoring.md", include_str!("../../../docs/operate/monitoring.md"), 20),
-            ("troubleshooting.md", include_str!("../../../docs/operate/troubleshooting.md"), 3),
-            ("backups.md", include_str!("../../../docs/operate/backups.md"), 1),
-            ("tls.md", include_str!("../../../docs/operate/tls.md"), 2),
-            ("packaging/alerts.yml", include_str!("../../../packaging/alerts.yml"), 14),
-            ("packaging/dashboard.json", include_str!("../../../packaging/dashboard.json"), 15),
+            ("monitoring.md", include_str!("../../../../docs/operate/monitoring.md"), 20),
+            ("troubleshooting.md", include_str!("../../../../docs/operate/troubleshooting.md"), 3),
+            ("backups.md", include_str!("../../../../docs/operate/backups.md"), 1),
+            ("tls.md", include_str!("../../../../docs/operate/tls.md"), 2),
+            ("packaging/alerts.yml", include_str!("../../../../packaging/alerts.yml"), 14),
+            ("packaging/dashboard.json", include_str!("../../../../packaging/dashboard.json"), 15),
         ] {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
             let names: Vec<&str> = words

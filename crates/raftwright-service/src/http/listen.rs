@@ -13,7 +13,7 @@ use raftwright::frontend::set_user_timeout;
 use raftwright_protocol::Address;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
-use crate::access::{AccessError, AccessOptions, AccessPolicy};
+use crate::http::access::{AccessError, AccessOptions, AccessPolicy};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 4096;

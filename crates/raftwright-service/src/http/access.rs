@@ -16,8 +16,8 @@ use raftwright::{LocalUsers, UserId};
 use raftwright_etcd::{Api, Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::{Address, MembershipState};
 
-use crate::host_check::other_site;
-use crate::page::is_page_path;
+use crate::http::host_check::other_site;
+use crate::http::page::is_page_path;
 
 const LOGIN_NEEDED: &str = "the cluster requires logins; log in at the console, or send a token from \
                             /v3/auth/authenticate in the header authorization";

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raftwright_http::page_file;
+use raftwright_service::http::page_file;
 
 /// Returns the path and the text of each file. All files of the folder must be served.
 fn files() -> Vec<(String, &'static str)> {
@@ -11,7 +11,7 @@ fn files() -> Vec<(String, &'static str)> {
         let text = page_file(&path).unwrap_or_else(|| panic!("{path} is not served"));
         (path, text)
     };
-    let folder = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/page/files"));
+    let folder = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/http/page/files"));
     folder.expect("the folder").map(|file| served(file.expect("a file"))).collect()
 }
 

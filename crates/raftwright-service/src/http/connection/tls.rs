@@ -13,7 +13,7 @@ use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::stream::Stream;
-use crate::access::Proof;
+use crate::http::access::Proof;
 
 /// First byte of a TLS connection, with which no HTTP request begins.
 pub(super) const TLS_START: u8 = 0x16;

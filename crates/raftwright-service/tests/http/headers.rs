@@ -2,7 +2,7 @@
 //! request that a page of another site could send.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use raftwright_http::{check_host, cross_site_refusal};
+use raftwright_service::http::{check_host, cross_site_refusal};
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, named, within};
 
 /// Host of an address for this machine only.

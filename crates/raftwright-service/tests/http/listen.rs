@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 
 use raftwright::Address;
-use raftwright_http::{AccessError, AccessOptions, BindError, bind};
+use raftwright_service::http::{AccessError, AccessOptions, BindError, bind};
 
 #[test]
 fn a_taken_port_is_named() {

@@ -13,8 +13,8 @@ use raftwright_etcd::top::Collector;
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
-use crate::connection::Tls;
-use crate::filter::RequestFilter;
+use crate::http::connection::Tls;
+use crate::http::filter::RequestFilter;
 
 /// Maximum time for a question to a server. It is short, because the questions are repeated anyway.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub struct HttpSource<'a> {
     pub api: ApiOptions,
     /// Requests that the addresses for clients refuse.
     pub filter: RequestFilter,
-    /// The server [stops](crate::HttpServer::stop) when it is removed from its cluster.
+    /// The server [stops](crate::http::HttpServer::stop) when it is removed from its cluster.
     pub stops_when_removed: bool,
     /// Options, such as the secret, for requests to the members.
     pub client_options: fn() -> ClientOptions,

@@ -14,7 +14,7 @@ use raftwright_store::standby::{Phase, Standby, Step};
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 
-use crate::listen::HttpListeners;
+use crate::http::listen::HttpListeners;
 
 /// Interval of the looks at the state, and of the attempts to bind.
 const INTERVAL: Duration = Duration::from_millis(10);

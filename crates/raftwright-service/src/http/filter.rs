@@ -3,8 +3,8 @@
 use axum::http::request::Parts;
 use raftwright_etcd::{Code, Protocol, Status};
 
-use crate::host_check::requested_host;
-use crate::routes::is_health_path;
+use crate::http::host_check::requested_host;
+use crate::http::routes::is_health_path;
 
 /// Chooses the requests that are refused, whoever sends them. By default there are none.
 #[derive(Clone, Debug, Default)]

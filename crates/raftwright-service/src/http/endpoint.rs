@@ -20,13 +20,13 @@ use raftwright_etcd::{
 };
 use tower_service::Service;
 
-use crate::access::{AccessPolicy, end_when_denied, find_page_user};
-use crate::connection::{Connection, Tls};
-use crate::filter::RequestFilter;
-use crate::host_check::{add_security_headers, check_host};
-use crate::listen::{Content, HttpListeners};
-use crate::page::is_page_path;
-use crate::routes::{self, App, is_health_path};
+use crate::http::access::{AccessPolicy, end_when_denied, find_page_user};
+use crate::http::connection::{Connection, Tls};
+use crate::http::filter::RequestFilter;
+use crate::http::host_check::{add_security_headers, check_host};
+use crate::http::listen::{Content, HttpListeners};
+use crate::http::page::is_page_path;
+use crate::http::routes::{self, App, is_health_path};
 
 /// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of an unauthenticated client.
 const ROOM_BYTES: usize = 1024;

@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster_state::{ClusterState, StateUpdate, TAIL};
-use crate::source::HttpSource;
+use crate::http::source::HttpSource;
 
 /// Interval at which each member is asked, and at which pages receive updates.
 const PERIOD: Duration = Duration::from_millis(200);

@@ -1,0 +1,3 @@
+//! The parts of the etcd-compatible server that are above the node.
+
+pub mod http;
