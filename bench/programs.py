@@ -25,7 +25,7 @@ def made(folder, verb, *words, target=machine.TARGET):
 
 
 def of_compat(name):
-    """Builds one Go program of compat/cmd; where it is."""
+    """Builds one Go program of compat/go/cmd; where it is."""
     program = machine.TARGET / "compat/bin" / name
-    machine.run(["go", "build", "-o", program, f"./cmd/{name}"], 1800, cwd=machine.ROOT / "compat")
+    machine.run(["go", "build", "-o", program, f"./cmd/{name}"], 1800, cwd=machine.ROOT / "compat/go")
     return program

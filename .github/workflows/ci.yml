@@ -31,8 +31,8 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
-          go-version-file: compat/go.mod
-          cache-dependency-path: compat/go.sum
+          go-version-file: compat/go/go.mod
+          cache-dependency-path: compat/go/go.sum
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
       - run: ${{ matrix.command }}

@@ -15,8 +15,8 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
-          go-version-file: compat/go.mod
-          cache-dependency-path: compat/go.sum
+          go-version-file: compat/go/go.mod
+          cache-dependency-path: compat/go/go.sum
       - run: sudo apt-get update && sudo apt-get install --yes qemu-user
       - run: packaging/build-release
       - name: The tag names the version of the program

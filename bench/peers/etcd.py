@@ -17,9 +17,9 @@ USER = "load"
 
 
 def build():
-    """Builds the etcd that compat/go.mod pins. Returns the path of the program."""
+    """Builds the etcd that compat/go/go.mod pins. Returns the path of the program."""
     environment = {**os.environ, "CARGO_TARGET_DIR": str(machine.TARGET)}
-    machine.run([machine.ROOT / "compat/build"], 1800, env=environment)
+    machine.run([machine.ROOT / "compat/go/build"], 1800, env=environment)
     return machine.TARGET / "compat/bin/etcd"
 
 

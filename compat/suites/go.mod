@@ -2,7 +2,7 @@ module raft/compat/suites
 
 go 1.26.0
 
-replace raft/compat => ../
+replace raft/compat => ../go
 
 require (
 	github.com/stretchr/testify v1.12.1

@@ -33,10 +33,10 @@ const PACKAGES: &[(&str, &str)] = &[
 /// Programs that Debian lacks, with their packages of conda-forge.
 const OF_CONDA: &[(&str, &str)] = &[("weed", "seaweedfs")];
 
-/// Programs of the etcd release that `compat/go.mod` pins. Another version on the machine does not count.
+/// Programs of the etcd release that `compat/go/go.mod` pins. Another version on the machine does not count.
 const OF_ETCD: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
-/// Returns the folder into which `compat/build` puts the programs of etcd.
+/// Returns the folder into which `compat/go/build` puts the programs of etcd.
 pub fn etcd_folder() -> PathBuf {
     target_dir().join("compat/bin")
 }
@@ -53,7 +53,10 @@ pub fn require(programs: &[&str]) {
     for program in programs {
         if OF_ETCD.contains(program) {
             let is_built = etcd_folder().join(program).exists();
-            assert!(is_built, "{program} is missing; build it with compat/build, which needs Go");
+            assert!(
+                is_built,
+                "{program} is missing; build it with compat/go/build, which needs Go"
+            );
             continue;
         }
         let in_debian = PACKAGES.iter().map(|(name, it)| (name, format!("apt-get install {it}")));

@@ -1,4 +1,4 @@
-// Package kubernetes keeps the package whose tests compat/kubernetes-storage runs in go.mod.
+// Package kubernetes keeps the package that the check kubernetes-storage tests in go.mod.
 package kubernetes
 
 import (

@@ -1,5 +1,5 @@
 // Kubernetes runs a control plane that kubeadm has configured, and does the work of the kubelets.
-// The script compat/kubernetes builds and runs it; compat/README.md describes it.
+// compat/run kubernetes builds and runs it; compat/README.md describes it.
 package main
 
 import (
@@ -15,9 +15,9 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-const usage = `usage: compat/kubernetes [RAFT] [OPTIONS]
+const usage = `usage: compat/run kubernetes [BINARY] [OPTIONS]
 
-Runs Kubernetes as kubeadm configures it, with RAFT (default target/debug/raft) as the program etcd.
+Runs Kubernetes as kubeadm configures it, with BINARY (default target/debug/raft) as the program etcd.
 
 `
 

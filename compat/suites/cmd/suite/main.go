@@ -1,5 +1,5 @@
-// Suite runs other people's Go tests with raft as their etcd. The scripts in compat/ build the tests
-// and run this program; compat/README.md describes them.
+// Suite runs other people's Go tests with raft as their etcd. compat/run builds the tests
+// and runs this program; compat/README.md describes the checks.
 package main
 
 import (
@@ -23,9 +23,9 @@ import (
 	"raft/compat/suites"
 )
 
-const usage = `usage: compat/%s [RAFT] [OPTIONS]
+const usage = `usage: compat/run %s [BINARY] [OPTIONS]
 
-Runs other people's tests with RAFT (default target/debug/raft) as the program etcd.
+Runs other people's tests with BINARY (default target/debug/raft) as the program etcd.
 
 `
 
@@ -82,7 +82,7 @@ func main() {
 
 func run() (err error) {
 	if len(os.Args) < 2 || groups[os.Args[1]] == nil {
-		return errors.New("the first argument is the name of a check; run its script in compat/")
+		return errors.New("the first argument must be the name of a check; start this program through compat/run")
 	}
 	check := os.Args[1]
 	os.Args = os.Args[1:]

@@ -1,4 +1,4 @@
-//! Tests of etcd's watches in JSON. `compat/cmd/matrix` compares their responses with those of a real etcd.
+//! Tests of etcd's watches in JSON. `compat/go/cmd/matrix` compares their responses with those of a real etcd.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Tests of etcd's API. `compat/cmd/matrix` compares its answers with those of a real etcd.
+//! Tests of etcd's API. `compat/go/cmd/matrix` compares its answers with those of a real etcd.
 
 use std::time::Instant;
 

@@ -1,0 +1,96 @@
+// History drives three real servers through faults with etcd's Go client, and checks what the
+// clients saw. compat/run history builds and runs it; compat/README.md describes it.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"time"
+
+	"raft/compat/internal/cluster"
+)
+
+// roundMax limits the length of one history, and with it the memory of the checker.
+const roundMax = 2 * time.Minute
+
+const usage = `usage: compat/run history [BINARY] [OPTIONS]
+
+Drives three servers through kills, pauses, partitions and stalled disks, and checks what etcd's Go
+client saw. BINARY is the raft binary to check (default target/debug/raft).
+
+`
+
+type settings struct {
+	servers  cluster.Options
+	duration time.Duration
+	seed     uint64
+	takeOver bool
+}
+
+func main() {
+	s, err := parse()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "error:", err)
+		os.Exit(2)
+	}
+	if err := run(s); err != nil {
+		fmt.Fprintln(os.Stderr, "error:", err)
+		os.Exit(1)
+	}
+}
+
+func parse() (s settings, err error) {
+	flags := flag.NewFlagSet("history", flag.ExitOnError)
+	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; a round lasts until its opening faults are over")
+	flags.Uint64Var(&s.seed, "seed", 0, "seed of the first round's faults and requests (default random)")
+	flags.BoolVar(&s.takeOver, "take-over", false, "begin each round on the reference etcd, and take over from it")
+	s.servers, err = cluster.ParseArguments(flags, usage)
+	switch {
+	case err != nil:
+		return s, err
+	case s.duration <= 0:
+		return s, errors.New("--duration must be positive, such as 90s or 1h")
+	case s.takeOver && s.servers.IsEtcd:
+		return s, errors.New("etcd cannot take over; give --take-over or --etcd")
+	case s.seed == 0:
+		s.seed = 1 + rand.Uint64N(1e9)
+	}
+	return s, nil
+}
+
+// roundOptions returns the options that repeat a round.
+func (s settings) roundOptions(seed uint64, length time.Duration) string {
+	options := fmt.Sprintf("--seed %d --duration %v", seed, length)
+	if s.takeOver {
+		options += " --take-over"
+	}
+	return options
+}
+
+func run(s settings) error {
+	for _, tool := range [][2]string{{"ip", "iproute2"}, {"openssl", "openssl"}, {"strace", "strace"}} {
+		if _, err := exec.LookPath(tool[0]); err != nil {
+			return fmt.Errorf("%s is missing; run as root: apt-get install %s", tool[0], tool[1])
+		}
+	}
+	if err := cluster.Isolate(); err != nil {
+		return fmt.Errorf("cannot create namespaces: %w", err)
+	}
+	rounds := int((s.duration + roundMax - 1) / roundMax)
+	length, calls := (s.duration / time.Duration(rounds)).Round(time.Millisecond), 0
+	for number := range rounds {
+		seed := s.seed + uint64(number)
+		fmt.Printf("round %d of %d: %s\n", number+1, rounds, s.roundOptions(seed, length))
+		count, err := runRound(s, seed, length)
+		if err != nil {
+			return err
+		}
+		calls += count
+	}
+	fmt.Printf("ok: %d calls in %v\n", calls, s.duration)
+	return nil
+}

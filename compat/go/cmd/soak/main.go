@@ -1,0 +1,183 @@
+// Soak runs three servers for hours under a load like that of Kubernetes, and under faults.
+// compat/run soak builds and runs it; compat/README.md describes it.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"time"
+
+	"raft/compat/internal/cluster"
+)
+
+const usage = `usage: compat/run soak [BINARY] [OPTIONS]
+
+Runs three servers under a load like that of Kubernetes, with a fault every minute. Nothing may be
+lost, and memory, disk and descriptors must stay flat. BINARY is the raft binary to check (default
+target/debug/raft).
+
+`
+
+const sampleInterval = 5 * time.Second
+
+// faults come in turn: first all of them at the leader, then at a follower.
+var faults = []cluster.Fault{cluster.Kill, cluster.Pause, cluster.Terminate, cluster.Partition}
+
+// soak is a cluster under load, and what was measured so far.
+type soak struct {
+	duration, interval time.Duration
+	data               int64  // bytes of ballast
+	results            string // folder for the samples and the picture
+
+	cluster *cluster.Cluster
+	load    *load
+	start   time.Time
+	samples []sample
+}
+
+func main() {
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "error:", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	var s soak
+	flags := flag.NewFlagSet("soak", flag.ExitOnError)
+	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; the curves of less than 1h are not judged")
+	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; a compaction follows every fifth")
+	dataMiB := flags.Int64("data", 0, "MiB of further keys, which are read and overwritten at random; a member may use a quarter of that as memory")
+	options, err := cluster.ParseArguments(flags, usage)
+	if err != nil {
+		return err
+	}
+	if s.interval < sampleInterval || s.duration < s.interval {
+		return fmt.Errorf("--interval must be at least %v, and at most --duration", sampleInterval)
+	}
+	if err := cluster.Isolate(); err != nil {
+		return fmt.Errorf("cannot create namespaces: %w", err)
+	}
+	if !options.IsEtcd {
+		// With the default, this light load would fill the log for the first time after twenty minutes,
+		// and the warm-up would need most of the run.
+		options.Variables = []string{"RAFT_SNAPSHOT_BYTES=32MiB"}
+	}
+	if s.data = *dataMiB * mebibyte; s.data > 0 {
+		// A server chooses this cache if it has that memory.
+		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/memoryPerCache), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
+	}
+	s.results = options.Dir
+	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
+	return cluster.With(options, s.check)
+}
+
+func (s *soak) check(c *cluster.Cluster) (err error) {
+	s.cluster, s.start = c, time.Now()
+	if s.load, err = startLoad(c, 5*s.interval); err != nil {
+		return err
+	}
+	defer s.load.close()
+	if err = s.load.addBallast(s.data); err != nil {
+		return errors.Join(err, s.load.stop())
+	}
+	s.start = time.Now()
+	for number := 0; err == nil && s.load.running.Err() == nil && time.Since(s.start) < s.duration; number++ {
+		err = s.round(number)
+	}
+	if err = errors.Join(err, s.load.stop()); err == nil {
+		err = s.checkData()
+	}
+	for _, m := range c.Members {
+		err = errors.Join(err, m.CheckNoPanic())
+	}
+	if err != nil {
+		return err
+	}
+	if s.data > 0 {
+		return judgeBounds(os.Stdout, s.samples, s.data, 10*s.interval)
+	}
+	if s.duration < judgedMin {
+		fmt.Printf("ok, but the curves are NOT judged: that needs --duration %v or more\n", judgedMin)
+		return nil
+	}
+	if err := judge(os.Stdout, s.samples, s.duration); err != nil {
+		return err
+	}
+	fmt.Printf("ok: memory, disk and descriptors are flat after %v\n", s.duration)
+	return nil
+}
+
+// round injects one fault, and then takes samples until the interval is over.
+func (s *soak) round(number int) error {
+	end := time.Now().Add(s.interval)
+	what, err := s.inject(faults[number%len(faults)], number/len(faults)%2 == 0)
+	if err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
+	for more := true; more; more = time.Now().Before(end) {
+		time.Sleep(min(sampleInterval, time.Until(end)))
+		if err := s.cluster.CheckAlive(); err != nil {
+			return err
+		}
+		next, err := takeSample(s.cluster, time.Since(s.start))
+		if err != nil {
+			return err
+		}
+		s.samples = append(s.samples, next)
+	}
+	last := s.samples[len(s.samples)-1]
+	fmt.Printf("%5.1f min  %-24s %7d writes  %v\n", last.at.Minutes(), what, s.load.writes.Load(), last)
+	return save(s.results, s.samples, s.duration)
+}
+
+// inject injects a fault, heals it, and waits until all members serve clients.
+func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err error) {
+	members := s.cluster.Members
+	leader, err := s.cluster.Leader()
+	if err != nil {
+		return fault.Name, err
+	}
+	// A restart hides a leak, so the first member is never restarted.
+	candidates := members
+	if fault.Restarts {
+		candidates = members[1:]
+	}
+	followers := cluster.Without(candidates, leader)
+	victim, role := followers[rand.IntN(len(followers))], "follower"
+	if atLeader && len(followers) < len(candidates) {
+		victim, role = leader, "leader"
+	}
+	what = fmt.Sprint(fault.Name, " ", role, " ", victim.Name)
+	err = fault.Inject(victim, cluster.Without(members, victim))
+	// Some faults outlast the 7 s after which a request times out.
+	time.Sleep(2*time.Second + rand.N(s.interval/6))
+	for _, m := range members {
+		err = errors.Join(err, m.Heal())
+	}
+	if err != nil {
+		return what, err
+	}
+	return what, s.cluster.WaitHealthy()
+}
+
+// checkData checks the members after the load has stopped.
+func (s *soak) checkData() error {
+	if err := s.cluster.RevokeLeases(); err != nil {
+		return err
+	}
+	for _, m := range s.cluster.Members {
+		if err := s.load.checkPods(m); err != nil {
+			return fmt.Errorf("%s: %w", m.Name, err)
+		}
+	}
+	hash, err := s.cluster.CommonHash(0)
+	if err != nil {
+		return err
+	}
+	fmt.Printf("nothing acknowledged is lost, and all members have the HashKV %+v\n", hash)
+	return s.load.checkWork()
+}

@@ -1,0 +1,117 @@
+// Take-over measures how long writes pause when raft takes over from etcd, and how far a standby
+// lags. compat/run take-over builds and runs it; compat/README.md describes it.
+package main
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"time"
+
+	"raft/compat/internal/cluster"
+)
+
+const usage = `usage: compat/run take-over [BINARY] [OPTIONS]
+
+Measures the pause of writes in a take-over from etcd, and the lag of a standby. BINARY is the raft binary
+to check (default target/debug/raft); the limits are meant for a release build on an idle machine.
+
+`
+
+// The figures that the servers must reach.
+const (
+	pauseMax = 5 * time.Second
+	// growthMax is how much longer the fence and the pause may be with data than without.
+	growthMax = 500 * time.Millisecond
+	lagMax    = time.Second
+)
+
+type settings struct {
+	raft      string
+	etcd      cluster.Options
+	only      *regexp.Regexp
+	megabytes int
+	duration  time.Duration
+	callers   int
+}
+
+func main() {
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "error:", err)
+		os.Exit(1)
+	}
+}
+
+func run() error {
+	s, err := parse()
+	if err != nil {
+		return err
+	}
+	if err := cluster.Isolate(); err != nil {
+		return fmt.Errorf("cannot create namespaces: %w", err)
+	}
+	// Go listens with Multipath TCP, whose sockets pause/frozen could not destroy.
+	if err := os.Setenv("GODEBUG", "multipathtcp=0"); err != nil {
+		return err
+	}
+	version, err := exec.Command(s.etcd.Program, "--version").Output()
+	if err != nil {
+		return fmt.Errorf("%s --version: %w", s.etcd.Program, err)
+	}
+	fmt.Printf("source: etcd %s; clients use https and a %v\n", regexp.MustCompile(`\d\S*`).Find(version), s.etcd.Access)
+	return errors.Join(measurePauses(s), measureLags(s))
+}
+
+func parse() (s settings, err error) {
+	reference, err := cluster.Reference()
+	if err != nil {
+		return s, err
+	}
+	flags := flag.NewFlagSet("take-over", flag.ExitOnError)
+	only := flags.String("only", "", "regular expression for the names of the measurements, such as pause")
+	source := flags.String("source", reference, "the program etcd")
+	password := flags.Bool("password", false, "clients and the standby log in with a password, not with a certificate")
+	flags.IntVar(&s.megabytes, "megabytes", 1000, "size of the values in etcd for pause/full")
+	flags.DurationVar(&s.duration, "duration", 20*time.Second, "time for which each lag is measured")
+	flags.IntVar(&s.callers, "callers", 512, "number of puts in parallel while a lag is measured")
+	options, err := cluster.ParseArguments(flags, usage)
+	if err != nil {
+		return s, err
+	}
+	if options.IsEtcd {
+		return s, errors.New("etcd cannot take over; --source names the etcd to take over from")
+	}
+	if s.megabytes <= 0 || s.duration <= 0 || s.callers <= 0 {
+		return s, errors.New("--megabytes, --duration and --callers must be positive")
+	}
+	if s.only, err = regexp.Compile(*only); err != nil {
+		return s, err
+	}
+	names := []string{pauseEmpty, pauseFull, pauseFrozen, lagIdle, lagBusy, lagRestart}
+	if !slices.ContainsFunc(names, s.only.MatchString) {
+		return s, fmt.Errorf("no measurement matches %q; there are %v", *only, names)
+	}
+	s.raft = options.Program
+	// Under load, etcd would spend much of its time on logging slow requests.
+	tuning := []string{"--quota-backend-bytes", fmt.Sprint(8 << 30), "--log-level", "error"}
+	s.etcd = cluster.Options{IsEtcd: true, Dir: options.Dir, Flags: tuning}
+	if *password {
+		s.etcd.Access = cluster.Password
+	}
+	s.etcd.Program, err = filepath.Abs(*source)
+	return s, err
+}
+
+// selected returns those of the names that --only matches.
+func (s settings) selected(names ...string) []string {
+	return slices.DeleteFunc(names, func(name string) bool { return !s.only.MatchString(name) })
+}
+
+func seconds(d time.Duration) string {
+	return fmt.Sprintf("%.3f", d.Seconds())
+}

@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""Runs the tests of client libraries against three members of etcd, and then of raft.
+
+No test may fail with raft that passes with etcd. The Python and Rust libraries come with
+their own tests. For Go and Node, a session (compat/go/cmd/session and sessions/session.js) must print the same
+results with both servers.
+Needs Debian, Python 3.11, Go and cargo. Installs the rest.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import xml.etree.ElementTree as xml
+from collections import Counter
+
+from harness.servers import ROOT, WORK, Cluster, Parser, install_debian, install_once, isolate, run
+
+HOME = WORK / "clients"
+SESSIONS = ROOT / "compat/python/sessions"
+
+# Seconds for one suite with one server.
+TIME_LIMIT = 1800
+
+
+def execute(command, folder, log, **variables):
+    """Runs tests, which may fail. Returns their output."""
+    with log.open("w") as output:
+        subprocess.run(command, cwd=folder, env=os.environ | variables, timeout=TIME_LIMIT,
+                       stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    return log.read_text(errors="replace")
+
+
+class Python:
+    """The tests in the source package of a Python library."""
+
+    def __init__(self, package, needs, tests, **variables):
+        self.name, self.package, self.tests, self.variables = package.split("==")[0], package, tests, variables
+        self.needs = ["pytest==8.4.2", "pytest-timeout==2.4.0", *needs.split()]
+
+    def install(self):
+        install_debian("etcd-client", "procps", "python3-venv")
+        install_once("clients/venv", sys.version, lambda folder: run(sys.executable, "-m", "venv", folder))
+        install_once(f"clients/{self.name}", " ".join([self.package, *self.needs]), self.download)
+
+    def download(self, folder):
+        pip = HOME / "venv/bin/pip"
+        run(pip, "install", "--no-compile", "--target", folder / "packages", self.package, *self.needs)
+        run(pip, "download", "--no-deps", "--no-binary", self.name, "-d", folder, self.package)
+        (folder / "source").mkdir()
+        run("tar", "-xf", *folder.glob("*.tar.gz"), "--strip-components=1", "-C", folder / "source")
+        for file in folder.glob("source/tests/*.py"):
+            # One suite has a fixed path for etcdctl. Each random example starts etcdctl, so 100 take too long.
+            text = re.sub(r"'/\S+/etcdctl'", "'etcdctl'", file.read_text())
+            file.write_text(text.replace("deadline=None", "deadline=None, max_examples=10, derandomize=True"))
+
+    def test(self, cluster, log):
+        folder, report = HOME / self.name, log.with_suffix(".xml")
+        report.unlink(missing_ok=True)
+        pytest = [HOME / "venv/bin/python", "-m", "pytest", "-o", "addopts=", "--timeout=120", f"--junitxml={report}"]
+        # The tests read the output of etcdctl 3.4, which Debian has, and use commands that later versions lack.
+        execute([*pytest, *self.tests.split()], folder / "source", log, PATH=f"/usr/bin:{os.environ['PATH']}",
+                PYTHONPATH=str(folder / "packages"), **self.variables)
+        results = {}
+        for case in xml.parse(report).iter("testcase"):
+            tags = {child.tag for child in case}
+            result = "failed" if tags & {"failure", "error"} else "skipped" if "skipped" in tags else "passed"
+            name = f"{case.get('classname')}.{case.get('name')}"
+            # A test is listed twice if its cleanup fails, too.
+            results[name] = "failed" if name in results else result
+        return results
+
+
+class Rust:
+    """The tests of the crate etcd-client."""
+
+    name, version = "etcd-client", "0.21.1"
+
+    def install(self):
+        install_debian("protobuf-compiler", "libprotobuf-dev")
+        install_once("clients/etcd-client", f"{self.name} {self.version}", self.build)
+
+    def build(self, folder):
+        (folder / "Cargo.toml").write_text(
+            '[workspace]\n[package]\nname = "download"\nedition = "2021"\n[lib]\npath = "lib.rs"\n'
+            f'[dependencies]\n{self.name} = "={self.version}"\n')
+        packages = json.loads(run("cargo", "metadata", "--format-version=1", cwd=folder))["packages"]
+        manifest = next(package["manifest_path"] for package in packages if package["name"] == self.name)
+        source = shutil.copytree(os.path.dirname(manifest), folder / "source")
+        with (source / "Cargo.toml").open("a") as manifest:
+            manifest.write("\n[workspace]\n[profile.dev]\ndebug = false\n")
+        built = run("cargo", "test", "--locked", "--no-run", "--test=client", "--test=namespace",
+                    "--message-format=json", "--target-dir", folder / "target", cwd=source)
+        for message in map(json.loads, built.splitlines()):
+            if message.get("executable"):
+                shutil.copy(message["executable"], folder / message["target"]["name"])
+
+    def test(self, cluster, log):
+        # The tests expect this user, and that they talk to the leader.
+        run("etcdctl", "user", "add", "root:rootpwd")
+        run("etcdctl", "user", "grant-role", "root", "root")
+        first = int(cluster.ask(0, "/v3/maintenance/status", {})["header"]["member_id"])
+        run("etcdctl", "move-leader", f"{first:x}", "--endpoints", cluster.urls[cluster.leader()])
+        output = execute(["sh", "-c", "./namespace; ./client --test-threads=1"], HOME / self.name, log)
+        words = {"ok": "passed", "FAILED": "failed", "ignored": "skipped"}
+        return {name: words[word] for name, word in re.findall(r"^test (\S+) \.\.\. (\w+)", output, re.M)}
+
+
+def session_results(output):
+    """Reads the lines "passed STEP: RESULT" and "failed STEP: ERROR" of a session. The result is part of the name."""
+    return {step: result for result, step in re.findall(r"^(passed|failed) (.*)", output, re.M)}
+
+
+class Go:
+    """A session with etcd's own library."""
+
+    name = "go"
+
+    def install(self):
+        """compat/go/build has built the program."""
+
+    def test(self, cluster, log):
+        return session_results(execute([WORK / "bin/session"], HOME, log))
+
+
+class Node:
+    """A session with the npm package etcd3."""
+
+    name, package = "node", "etcd3@1.1.2"
+
+    def install(self):
+        if not shutil.which("npm"):
+            install_debian("npm")
+        install = ["npm", "install", "--ignore-scripts", self.package, "--prefix"]
+        install_once("clients/node", self.package, lambda folder: run(*install, folder))
+
+    def test(self, cluster, log):
+        modules = str(HOME / "node/node_modules")
+        return session_results(execute(["node", SESSIONS / "session.js"], HOME, log, NODE_PATH=modules))
+
+
+URL = "http://127.0.0.1:2379"
+
+# Each suite with the number of tests that must pass with etcd. Fewer mean that the suite itself does not work.
+SUITES = [
+    (Python("etcd3==0.12.0", "protobuf==3.20.3 tenacity==6.1.0 hypothesis==5.49.0 mock==5.2.0", "tests",
+            PYTHON_ETCD_HTTP_URL=URL), 79),
+    (Python("aetcd==1.0.0", "pytest-asyncio==1.3.0 pytest-mock==3.15.1", "tests/integration --with-cluster",
+            TEST_ETCD_HTTP_URL=URL), 61),
+    (Python("etcd3gw==2.7.0", "oslotest==5.0.1", "etcd3gw/tests"), 39),
+    (Python("etcd-sdk-python==0.0.7", "protobuf==5.29.5 tenacity==9.1.2 hypothesis==6.140.2 mock==5.2.0", "tests",
+            ETCDCTL_ENDPOINTS=URL), 82),
+    (Python("tooz==9.1.0",
+            "etcd3gw==2.7.0 testtools==2.7.2 fixtures==4.2.6 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==6.4.0",
+            "tooz/tests/test_coordination.py tooz/tests/test_partitioner.py", TOOZ_TEST_URL=f"etcd3+{URL}"), 80),
+    (Rust(), 23),
+    (Go(), 17),
+    (Node(), 12),
+]
+
+
+def compare(suite, passes_min):
+    """Runs a suite with both servers. Returns its row of the summary, and the number of unexpected results."""
+    results = {}
+    for kind in ("etcd", "raft"):
+        print(f"{suite.name} with {kind}", flush=True)
+        with Cluster(kind, HOME / f"logs/{suite.name}-{kind}-servers.log") as cluster:
+            results[kind] = suite.test(cluster, HOME / f"logs/{suite.name}-{kind}.log")
+    passed = [test for test, result in results["etcd"].items() if result == "passed"]
+    unexpected = 0
+    if len(passed) < passes_min:
+        print(f"  UNEXPECTED: {len(passed)} tests pass with etcd, not {passes_min}")
+        unexpected += 1
+    for test in passed:
+        if results["raft"].get(test) != "passed":
+            print(f"  UNEXPECTED: only with etcd: {test}")
+            unexpected += 1
+    counts = ["{0[passed]}/{0[failed]}/{0[skipped]}".format(Counter(tests.values())) for tests in results.values()]
+    return (suite.name, *counts, unexpected), unexpected
+
+
+def main():
+    names = ", ".join(suite.name for suite, _ in SUITES)
+    parser = Parser(__doc__)
+    parser.add_argument("--only", default="", metavar="PATTERN", help=f"regular expression for the suites: {names}")
+    pattern = parser.parse_args().only
+    chosen = [(suite, passes) for suite, passes in SUITES if re.search(pattern, suite.name)]
+    if not chosen:
+        parser.error(f"no suite matches {pattern!r}; the suites are {names}")
+
+    def install():
+        for suite, _ in chosen:
+            suite.install()
+
+    isolate(install)
+    rows, unexpected = zip(*(compare(*suite) for suite in chosen))
+    print(f"\nTests that passed/failed/were skipped. Logs: {HOME / 'logs'}")
+    for row in [("suite", "etcd", "raft", "unexpected"), *rows]:
+        print("{:16}{:>10}{:>10}{:>12}".format(*row))
+    sys.exit(any(unexpected))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,67 @@
+"""Shared by the checks that run the image: a podman with a storage of its own, and the commands of a page."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+from harness.servers import RAFT, ROOT, run, wait_for
+
+PACKAGES = "podman", "runc", "netavark", "aardvark-dns", "iptables", "ca-certificates"
+
+# crun refuses a machine with both versions of cgroups, and podman's default limits may be above those of the machine.
+CONFIGURATION = """
+[engine]
+runtime = "runc"
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+[containers]
+log_driver = "k8s-file"
+default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
+[network]
+network_backend = "netavark"
+network_config_dir = "{folder}/networks"
+"""
+
+
+def prepare(folder):
+    """Lets podman keep all its files in a new folder, and builds the image. Needs the namespaces of `isolate`."""
+    if os.geteuid() != 0:
+        sys.exit("error: this check needs root")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    for shared in "/run", "/dev/shm":
+        run("mount", "-t", "tmpfs", "-o", "mode=755", "none", shared)
+    (folder / "containers.conf").write_text(CONFIGURATION.format(folder=folder))
+    (folder / "storage.conf").write_text(f'[storage]\ndriver = "vfs"\nrunroot = "/run/storage"\ngraphroot = "{folder}/storage"\n')
+    os.environ |= {"CONTAINERS_CONF": f"{folder}/containers.conf", "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf"}
+    return run("env", "ENGINE=podman", ROOT / "packaging/build-image", RAFT).strip()
+
+
+def commands(page, heading):
+    """Returns the commands below a heading of a page, each with the output that the page shows."""
+    section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    blocks = "".join(re.findall(r"```text\n(.*?)```", section, re.S)).replace("\\\n", "")
+    return [tuple(part.partition("\n")[::2]) for part in re.split(r"^\$ ", blocks, flags=re.M)[1:]]
+
+
+def shell(command, output, functions, **options):
+    """Runs a command line that must succeed, and must print `output` if that is not empty. It may call `functions`."""
+    print("$", " ".join(command.split()), flush=True)
+    printed = run("bash", "-ec", functions + command, stdin=subprocess.DEVNULL, **options)
+    if output and printed.split() != output.split():
+        sys.exit(f"error: the command printed {printed!r} instead of {output!r}")
+    return printed
+
+
+def succeeds(*command):
+    return subprocess.run(command, capture_output=True).returncode == 0
+
+
+def until_success(*command):
+    """Waits until a command succeeds. If it never does, its last error ends the check."""
+    try:
+        wait_for(command[0], lambda: succeeds(*command))
+    except TimeoutError:
+        run(*command)
