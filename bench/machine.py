@@ -2,7 +2,6 @@
 
 import atexit
 import contextlib
-import ctypes
 import json
 import os
 import platform
@@ -21,9 +20,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 TICKS = os.sysconf("SC_CLK_TCK")
-PARENT_DEATH_SIGNAL = 1
 
-_kernel = ctypes.CDLL(None)
 _running = []
 _directories = []
 _cgroups = []
@@ -35,15 +32,15 @@ class Failed(Exception):
 
 def start(command, log, cgroup=None, **options):
     """A process that ends with this one, whatever ends this one."""
-    def tie():
-        _kernel.prctl(PARENT_DEATH_SIGNAL, signal.SIGKILL)
-        if cgroup:
-            (cgroup / "cgroup.procs").write_text(str(os.getpid()))
-
+    if not shutil.which(command[0]):
+        raise Failed(f"{command[0]} does not exist, or is not executable")
+    # Each wrapper replaces itself with the next command, so the process id is that of `command`.
+    wrappers = ["setpriv", "--pdeathsig", "KILL", "--"]
+    if cgroup:
+        wrappers += ["sh", "-c", 'echo $$ >"$0" && exec "$@"', cgroup / "cgroup.procs"]
     with open(log, "ab") as out:
         process = subprocess.Popen(
-            [str(word) for word in command],
-            stdin=subprocess.DEVNULL, stdout=out, stderr=out, preexec_fn=tie, **options,
+            [str(word) for word in (*wrappers, *command)], stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options
         )
     _running.append(process)
     return process

@@ -1,8 +1,9 @@
 # Functions about a built program, which may be for another processor. The other scripts in this folder read this file.
 # shellcheck shell=bash
 
-readonly ROOT=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd)
-readonly TARGET=$(realpath -m -- "${CARGO_TARGET_DIR:-$ROOT/target}")
+ROOT=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd)
+TARGET=$(realpath -m -- "${CARGO_TARGET_DIR:-$ROOT/target}")
+readonly ROOT TARGET
 
 # Files have the time of the last commit, so that the same program gives the same bytes.
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || echo 0)}

@@ -151,7 +151,7 @@ class FarApart(Etcd):
 
     def __enter__(self):
         self.relays = [machine.start([self.programs.slow, "link", "10ms", *ends], self.home / "relays.log")
-                       for ends in zip(self.advertised(), self.endpoints)]
+                       for ends in zip(self.advertised(), self.endpoints, strict=True)]
         return super().__enter__()
 
     def __exit__(self, *_):

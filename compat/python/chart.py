@@ -15,8 +15,8 @@ import time
 import urllib.request
 
 from harness import podman
-from harness.podman import succeeds, until_success
-from harness.servers import ROOT, TARGET, WORK, Cluster, Parser, install_conda, install_debian, isolate, run, wait_for
+from harness.podman import until_success
+from harness.servers import ROOT, TARGET, WORK, Cluster, Parser, install_conda, install_debian, isolate, run, succeeds, wait_for
 
 FOLDER = WORK / "chart"
 PAGE = "docs/operate/kubernetes.md"
@@ -163,7 +163,7 @@ class Kubelet(threading.Thread):
         name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
         (state,) = [found["State"] for found in json.loads(run("podman", "inspect", name))]
         if state["ExitCode"] != 0:
-            subprocess.run(["podman", "logs", name])
+            subprocess.run(["podman", "logs", name], check=False)
             raise RuntimeError(f"{name} has ended with code {state['ExitCode']}")
 
         def passes(probe):

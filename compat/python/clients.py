@@ -29,7 +29,7 @@ def execute(command, folder, log, **variables):
     """Runs tests, which may fail. Returns their output."""
     with log.open("w") as output:
         subprocess.run(command, cwd=folder, env=os.environ | variables, timeout=TIME_LIMIT,
-                       stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+                       stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False)
     return log.read_text(errors="replace")
 
 
@@ -195,7 +195,7 @@ def main():
             suite.install()
 
     isolate(install)
-    rows, unexpected = zip(*(compare(*suite) for suite in chosen))
+    rows, unexpected = zip(*(compare(*suite) for suite in chosen), strict=True)
     print(f"\nTests that passed/failed/were skipped. Logs: {HOME / 'logs'}")
     for row in [("suite", "etcd", "raft", "unexpected"), *rows]:
         print("{:16}{:>10}{:>10}{:>12}".format(*row))

@@ -6,9 +6,8 @@ Needs Debian, Python 3.11 and micromamba. Installs the rest.
 
 import json
 import subprocess
-import sys
 
-from harness.servers import WORK, Cluster, Parser, Steps, example, install_conda, install_debian, isolate, run, wait_for
+from harness.servers import WORK, Cluster, Parser, Steps, example, install_conda, install_debian, isolate, run, succeeds, wait_for
 
 HOME = WORK / "coredns"
 DIG = ["dig", "-p", "1053", "@127.0.0.1", "+timeout=30"]
@@ -52,7 +51,7 @@ def main():
     (HOME / "Corefile").write_text(example("CoreDNS"))
     with Cluster("raft", HOME / "logs/raft.log") as cluster, (HOME / "logs/coredns.log").open("w") as log:
         subprocess.Popen([HOME / "env/bin/coredns"], cwd=HOME, stdout=log, stderr=log)
-        wait_for("CoreDNS", lambda: subprocess.run([*DIG, "example.test"], capture_output=True).returncode == 0)
+        wait_for("CoreDNS", lambda: succeeds(*DIG, "example.test"))
         check(cluster, Steps(HOME / "logs").expect)
 
 

@@ -35,7 +35,7 @@ def read_keys(host):
     wait_for(f"the client port of {host}", host.is_listening)
     lines = host.etcdctl("get", "", "--prefix", waits_while="", seconds=20).splitlines()
     host.wait_for_notification()
-    return dict(zip(lines[::2], lines[1::2]))
+    return dict(zip(lines[::2], lines[1::2], strict=True))
 
 
 def initial_cluster(hosts):
@@ -295,10 +295,12 @@ def run_life_cycle(setup):
     begun, deployment = time.monotonic(), Deployment(setup, subnet=SETUPS.index(setup) + 1)
     try:
         for step, function in deployment.steps():
-            function()
-    except (Failure, TimeoutError) as error:
-        print(f"FAILED {setup.name}, step \"{step}\": {error}\n       see {WORK}/deployments/{setup.name}", flush=True)
-        return False
+            try:
+                function()
+            except (Failure, TimeoutError) as error:
+                logs = WORK / "deployments" / setup.name
+                print(f'FAILED {setup.name}, step "{step}": {error}\n       see {logs}', flush=True)
+                return False
     finally:
         deployment.close()
     shutil.rmtree(TOP / setup.name)

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import repeat
 
 from harness.servers import TIMEOUT, ROOT, WORK, Cluster, Parser, Steps, isolate, run, wait_for
 
@@ -151,7 +152,7 @@ def compare(clusters, cases):
         cluster.ask(0, "/v3/lease/grant", {"ID": 0xbee5, "TTL": 3000})
     with (LOGS / "answers.log").open("w") as log, ThreadPoolExecutor() as pool:
         for line, settings in cases:
-            theirs, ours = pool.map(lambda cluster: answer(cluster, line, settings), clusters)
+            theirs, ours = pool.map(answer, clusters, repeat(line), repeat(settings))
             report = f"{line}\n--- etcd\n{theirs}--- raft\n{ours}"
             print(f"$ {report}", file=log, flush=True)
             if theirs != ours and "differs" in settings:

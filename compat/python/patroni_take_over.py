@@ -33,7 +33,7 @@ class Standby(Cluster):
 
     def is_following(self):
         # The command fails until there is a leader.
-        status = subprocess.run(self.command("status", "-o", "json"), capture_output=True)
+        status = subprocess.run(self.command("status", "-o", "json"), capture_output=True, check=False)
         return status.returncode == 0 and json.loads(status.stdout).get("standby", {}).get("phase") == "following"
 
 
@@ -161,12 +161,12 @@ def main():
     start_both(primary, standby)
     observer = Observer(primary, standby)
     for number in range(1, count + 1):
-        if number > 1:
-            etcd = go_back(raft, directory / f"etcd-{number}.log", directory / f"{number}.db")
         observer.wait_for_both()
         raft, seconds = take_over(etcd, directory / f"raft-{number}.log")
         observer.wait_for_both()
         print(f"{number:3} taken over {seconds:.1f} s after the fence", flush=True)
+        if number < count:
+            etcd = go_back(raft, directory / f"etcd-{number + 1}.log", directory / f"{number + 1}.db")
     # A leader key whose lease never ends would pass all of the above.
     primary.kill()
     wait_for("a failover after the primary was killed", lambda: standby.writes)

@@ -50,7 +50,7 @@ def walk_through(name, programs):
     def shows(port, text):
         wait_for(f"`{text}` in {home}/{port}.log", lambda: text in (home / f"{port}.log").read_text())
 
-    servers = [start(program, port) for program, port in zip(programs, range(9990, 9994))]
+    servers = [start(program, port) for program, port in zip(programs[:4], range(9990, 9994), strict=True)]
     for port in 9990, 9991, 9992:
         shows(port, " leads in term ")
     for message, port in ("I like beer.", 9990), ("Me too.", 9991), ("print", 9992):

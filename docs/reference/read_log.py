@@ -13,9 +13,7 @@ import struct
 import sys
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-
-from read_snapshot import Refused, crc32c, newest_snapshot, number  # noqa: E402
+from read_snapshot import Refused, crc32c, newest_snapshot, number
 
 PAGE = 4096
 BLOCKS_AT = 2 * PAGE

@@ -15,9 +15,10 @@ class Refused(Exception):
 
 def crc_table():
     for byte in range(256):
+        crc = byte
         for _ in range(8):
-            byte = byte >> 1 ^ (0x82F63B78 if byte & 1 else 0)
-        yield byte
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+        yield crc
 
 
 TABLE = tuple(crc_table())

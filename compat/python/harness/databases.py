@@ -52,7 +52,9 @@ class Database:
         threading.Thread(target=self.write_always, daemon=True).start()
 
     def configuration(self):
-        listen = lambda port: dict.fromkeys(["listen", "connect_address"], f"127.0.0.1:{port}")
+        def listen(port):
+            return dict.fromkeys(["listen", "connect_address"], f"127.0.0.1:{port}")
+
         return {
             "scope": "demo", "name": self.name, "restapi": listen(self.port + 2),
             "etcd3": self.etcd,

@@ -40,7 +40,7 @@ def prepare(program):
 
 
 def shell(folder, command):
-    done = subprocess.run(command, shell=True, cwd=folder, capture_output=True, text=True)
+    done = subprocess.run(command, shell=True, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise Failure(f"`{command}` failed in {folder.name}: {done.stderr.strip()}")
 
@@ -209,7 +209,7 @@ class Host:
         if self.setup.key:
             options += [f"--cacert={self.pki}/ca.crt", f"--cert={self.pki}/root.crt", f"--key={self.pki}/root.key"]
         return subprocess.run(self.inside("etcdctl", *options, *self.login, *words),
-                              cwd=self.folder, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+                              cwd=self.folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
     def etcdctl(self, *words, waits_while=None, seconds=TIMEOUT):
         """Returns the output of etcdctl. Repeats it while its error contains `waits_while`, which may be empty."""

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 
-from harness.servers import RAFT, ROOT, run, wait_for
+from harness.servers import RAFT, ROOT, run, succeeds, wait_for
 
 PACKAGES = "podman", "runc", "netavark", "aardvark-dns", "iptables", "ca-certificates"
 
@@ -53,10 +53,6 @@ def shell(command, output, functions, **options):
     if output and printed.split() != output.split():
         sys.exit(f"error: the command printed {printed!r} instead of {output!r}")
     return printed
-
-
-def succeeds(*command):
-    return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def until_success(*command):

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -46,17 +47,22 @@ class Parser(argparse.ArgumentParser):
 
 def run(*command, **options):
     """Runs a command that must succeed. Returns its standard output."""
-    done = subprocess.run(command, capture_output=True, text=True, **options)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
     if done.returncode != 0:
         sys.exit(f"error: {' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
     return done.stdout
+
+
+def succeeds(*command):
+    """Runs a command, and returns whether its exit status is 0."""
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def install_debian(*packages):
     """Installs the Debian packages that are missing."""
     def is_installed(package):
         status = ["dpkg-query", "-W", "-f", "${db:Status-Status}", package]
-        return subprocess.run(status, capture_output=True).stdout == b"installed"
+        return subprocess.run(status, capture_output=True, check=False).stdout == b"installed"
 
     missing = [package for package in packages if not is_installed(package)]
     if missing and os.geteuid() != 0:
@@ -182,7 +188,7 @@ class Cluster:
         for member in set(range(len(self.ports))) - set(self.running()):
             self.processes[member] = self.start(member)
         for member in range(len(self.ports)):
-            wait_for(f"{self.kind}, see {self.log.name}", lambda: self.is_healthy(member))
+            wait_for(f"{self.kind}, see {self.log.name}", partial(self.is_healthy, member))
 
     def open(self, member, path, request=None):
         """Sends a GET to a member, or a POST if there is a request. Returns the response as a file."""
