@@ -1,0 +1,31 @@
+# Shortcuts for the scripts in .ci/, compat/ and bench/. CONTRIBUTING.md says when to run which.
+
+CHECK = matrix
+ARGS =
+
+.PHONY: help check test ci compat bench
+
+help:
+	@echo 'make check    formatting, clippy, API documentation, links and script lints; no root, installs nothing'
+	@echo 'make test     the tests that need only Rust'
+	@echo 'make ci       everything that must pass before a merge; needs root, and installs what is missing'
+	@echo 'make compat   compares raft with a real etcd; CHECK=NAME runs another check from compat/run --help'
+	@echo 'make bench    benchmarks raft against etcd for about half an hour, and prints the results'
+	@echo
+	@echo 'ARGS passes options on, for example: make ci ARGS="--only docs"'
+
+check:
+	.ci/check $(ARGS)
+
+test:
+	cargo test --workspace $(ARGS)
+
+ci:
+	.ci/run $(ARGS)
+
+compat:
+	cargo build
+	compat/run $(CHECK) $(ARGS)
+
+bench:
+	bench/etcd --no-store $(ARGS)
