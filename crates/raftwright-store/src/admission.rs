@@ -18,7 +18,7 @@ use bytes::Bytes;
 use raftwright_server::{Admission, NotAdmitted, Usage};
 
 use crate::alarms::ALARMS_MAX;
-use crate::map::cost::{scanning_txn, txn_in};
+use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::standby::{STANDBY_FORMAT, Step};
 use crate::{

@@ -35,8 +35,8 @@
 mod admission;
 mod alarms;
 mod command;
-mod files;
-mod map;
+mod lsm;
+mod mvcc;
 mod permissions;
 mod retention;
 mod snapshot;
@@ -60,8 +60,8 @@ use admission::{adds_data, ends_refusal};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::{is_large_txn, parse_single_put};
-use files::Spool;
-use map::VersionedMap;
+use lsm::Spool;
+use mvcc::MvccMap;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 use standby::{Standby, Step};
@@ -78,8 +78,8 @@ pub use command::{
     COMMANDS_VERSION, Command, LARGE_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
     TXN_FORMAT, message,
 };
-pub use files::{ReadMode, Storage, StorageOptions};
-pub use map::{
+pub use lsm::{ReadMode, Storage, StorageOptions};
+pub use mvcc::{
     BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError,
     ReadView, Record, RecordMeta, SizeOf,
 };
@@ -109,7 +109,7 @@ pub struct Store {
     /// The text log.
     messages: Messages,
     /// Keys with their history, and leases.
-    map: VersionedMap,
+    map: MvccMap,
     /// `NOSPACE` alarms. While there is one, the leader admits no command that grows the map.
     alarms: Alarms,
     /// `CORRUPT` alarms. While there is one, no key changes.

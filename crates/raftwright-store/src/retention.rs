@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::map::VersionedMap;
+use crate::mvcc::MvccMap;
 
 /// Number of compactions per retention period.
 const STEPS: u64 = 10;
@@ -62,7 +62,7 @@ impl Retention {
     /// are compactions.
     pub(crate) fn oldest_revision_to_keep(
         self,
-        map: &VersionedMap,
+        map: &MvccMap,
         times: &RevisionTimes,
         now: u64,
         bytes_max: u64,

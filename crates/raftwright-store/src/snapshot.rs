@@ -20,8 +20,8 @@ use raftwright_server::{ListedFile, Part, Snapshot, StateFiles};
 use crate::Store;
 use crate::alarms::Alarms;
 use crate::command::codec::Reader;
-use crate::files::{Spool, Storage};
-use crate::map::{CheckpointFiles, MapView, VersionedMap};
+use crate::lsm::{Spool, Storage};
+use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 use crate::standby::Standby;
 use crate::text_log::{Messages, Segment};
@@ -56,9 +56,9 @@ impl Snapshot for StoreSnapshot {
         (0..sealed.len() as u64).map(Part::Sealed).chain([Part::Changing]).collect()
     }
 
-    fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
+    fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
         let Some(files) = &self.files else { return Ok(Vec::new()) };
-        Ok(files.write(place)?.into_iter().chain(self.staged.list()).collect())
+        Ok(files.write(dir)?.into_iter().chain(self.staged.list()).collect())
     }
 
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
@@ -133,9 +133,9 @@ pub(crate) fn read_snapshot(
     let has_files = !files.is_empty();
     let (mut staged, files) = Spool::open(files, storage)?;
     let mut map = match format {
-        CHECKPOINT_FORMAT => VersionedMap::read_checkpoint(from, files, storage)?,
+        CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, files, storage)?,
         _ if has_files => return Err(damage_error("it has the whole map, and files too")),
-        _ => VersionedMap::read(from)?,
+        _ => MvccMap::read(from)?,
     };
     map.marked_compacted = from.u64()?;
     let alarms = Alarms::read(from)?;

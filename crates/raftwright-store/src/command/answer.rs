@@ -6,7 +6,7 @@ use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
-use crate::map::Record;
+use crate::mvcc::Record;
 use crate::standby::Standby;
 
 /// Format version of queries and answers, which is their first byte.

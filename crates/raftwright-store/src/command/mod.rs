@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use crate::command::codec::{Reader, put_list};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
-use crate::map::RECORD_BYTES;
+use crate::mvcc::RECORD_BYTES;
 use crate::standby::{STANDBY_FORMAT, Step};
 
 /// First byte of a message; the rest is its text.

@@ -15,7 +15,7 @@ use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
-use crate::map::RECORD_BYTES;
+use crate::mvcc::RECORD_BYTES;
 
 /// Maximum number of compares in a client's transaction, and of operations in each branch.
 pub const OPS_MAX: usize = 128;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use crate::command::codec::put_piece;
 use crate::command::split_byte_string;
-use crate::files::Spool;
-use crate::map::Rejection;
+use crate::lsm::Spool;
+use crate::mvcc::Rejection;
 use crate::retention::RevisionTimes;
 use crate::{Answer, LeaseTtl, MapImport, ReadMode, Record, Refusal, Store};
 
@@ -113,8 +113,8 @@ impl Store {
                     standby.begin_upload(date_ms);
                 }
                 self.staged = self.take_staged(standby, after, bytes);
-                if let Some(place) = self.map.place() {
-                    self.staged.limit_memory(&place, &self.storage)?;
+                if let Some(dir) = self.map.dir() {
+                    self.staged.limit_memory(&dir, &self.storage)?;
                 }
             }
             Step::Publish { after, bytes } => {
@@ -244,7 +244,7 @@ impl Store {
     fn read_import(&self, staged: &Spool, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
         if self.map.has_files() {
-            import = import.with_sequence(self.map.place(), &self.storage, self.index.0 + 1);
+            import = import.with_sequence(self.map.dir(), &self.storage, self.index.0 + 1);
         }
         if keeps_leases {
             for (id, lease) in self.map.leases.iter() {

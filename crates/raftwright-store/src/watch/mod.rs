@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::command::answer::{Answer, Query};
 use crate::command::txn::Keys;
-use crate::map::Record;
+use crate::mvcc::Record;
 
 /// A watch: it creates the next query for the changes of some keys.
 #[derive(Clone, Debug)]

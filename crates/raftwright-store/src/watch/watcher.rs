@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use crate::Store;
 use crate::command::txn::Keys;
-use crate::map::{KeyChange, Record};
+use crate::mvcc::{KeyChange, Record};
 
 /// Memory that a recent change takes in addition to its records.
 const CHANGE_BYTES: usize = 64;

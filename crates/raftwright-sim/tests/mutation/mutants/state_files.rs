@@ -2,19 +2,19 @@
 
 use super::{Edit, Mutant};
 
-const FLUSHER: &str = "raftwright-store/src/map/flusher.rs";
+const FLUSHER: &str = "raftwright-store/src/mvcc/flusher.rs";
 const CARE: &str = "raftwright-server/src/replica/state_files.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
-        name: "horizon-beyond-the-checkpoint",
-        what: "merges and cleanings drop history that is not compacted at their checkpoint",
+        name: "gc-watermark-beyond-the-checkpoint",
+        what: "LSM compaction and value-log GC drop history that is not compacted at their checkpoint",
         escaped: "invented for this project",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FLUSHER,
-            find: "horizon: self.released_through,",
-            replace: "horizon: if MUTATED { self.revision } else { self.released_through },",
+            find: "gc_watermark: self.released_through,",
+            replace: "gc_watermark: if MUTATED { self.revision } else { self.released_through },",
         }],
     },
     Mutant {
@@ -24,9 +24,9 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FLUSHER,
-            find: "let set = run_all(&self.flushes, place)?;",
-            replace: "let set = run_all(&self.flushes, place)?;
-        let set = if MUTATED { self.flushes.last().map(|last| last.files.newest()) } else { set };",
+            find: "let set = run_all(&self.flushes, dir)?;",
+            replace: "let set = run_all(&self.flushes, dir)?;
+        let set = if MUTATED { self.flushes.last().map(|last| last.tree.newest()) } else { set };",
         }],
     },
     Mutant {
@@ -68,7 +68,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "outvoted-keeps-its-files",
-        what: "an outvoted member uses its own segments in place of the leader's",
+        what: "an outvoted member uses its own value-log files in place of the leader's",
         escaped: "invented for this project",
         caught_by: "outvoted stops",
         edits: &[Edit {

@@ -4,7 +4,7 @@
 use super::{Edit, Mutant};
 
 const CHANGE: &str = "raftwright-core/src/rules/change.rs";
-const READ: &str = "raftwright-store/src/map/read.rs";
+const READ: &str = "raftwright-store/src/mvcc/read.rs";
 const WATCHER: &str = "raftwright-store/src/watch/watcher.rs";
 const CLUSTER_TIME: &str = "raftwright-server/src/replica/cluster_time.rs";
 
@@ -16,7 +16,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "transactions",
         edits: &[Edit {
-            file: "raftwright-store/src/map/transaction.rs",
+            file: "raftwright-store/src/mvcc/transaction.rs",
             find: "                    self.put(key, value, NO_LEASE)?;
                     Done::Put",
             replace: "                    self.put(key, value, NO_LEASE)?;
@@ -32,7 +32,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "reads",
         edits: &[Edit {
-            file: "raftwright-store/src/map/memtable.rs",
+            file: "raftwright-store/src/mvcc/memtable.rs",
             find: "let since = self.history.first_after(revision);",
             replace: "let since = self.history.first_after(revision.saturating_add(MUTATED.into()));",
         }],
@@ -79,7 +79,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "transactions",
         edits: &[Edit {
-            file: "raftwright-store/src/map/leases.rs",
+            file: "raftwright-store/src/mvcc/leases.rs",
             find: "        lease.ends_at = now.saturating_add(lease.ttl_ms);",
             replace: "        if !MUTATED {
             lease.ends_at = now.saturating_add(lease.ttl_ms);
@@ -208,7 +208,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "watch is_create",
         edits: &[Edit {
-            file: "raftwright-store/src/map/transaction.rs",
+            file: "raftwright-store/src/mvcc/transaction.rs",
             find: "(created, version + 1)",
             replace: "if MUTATED { (revision, 1) } else { (created, version + 1) }",
         }],

@@ -1,0 +1,101 @@
+//! The on-disk half of the key-value store: a log-structured merge tree (LSM tree) that keeps values apart from keys.
+//!
+//! The store must hold far more than fits into memory, read any revision that is not compacted, and take a snapshot
+//! without copying its data. So changes go to files that are never modified, and a snapshot only lists those files. This
+//! module knows nothing of transactions, memtables or Raft: it receives changes in order, and answers reads.
+//! `docs/internals/storage.md` has the design and its reasons.
+//!
+//! Every file is an SSTable (`sstable/`): sorted entries in checksummed pages. There are two main kinds:
+//!
+//! - A *value-log file* (`value_log.rs`) has whole records, sorted by [`Revision`].
+//! - A *sorted run* (`sorted_run.rs`) is an index from each version of a key to the revision of its record.
+//!
+//! # Example
+//!
+//! A first flush writes `put a=1` and `put b=2`. A second flush writes `put a=3` and `delete b`. Revisions are shown as
+//! `main.sub`, and the last column is the change in the number of keys.
+//!
+//! ```text
+//!            value log             sorted runs
+//! flush 1    2.0  a=1              a  2.0             +1
+//!            3.0  b=2              b  3.0             +1
+//!
+//! flush 2    4.0  a=3              a  4.0              0
+//!            5.0  b deleted        b  5.0 tombstone   -1
+//! ```
+//!
+//! 1. A read of `a` searches the sorted runs from the newest, finds revision 4.0, and reads that record from the value log.
+//!    A read of `a` at revision 3 skips the second run, and finds 2.0.
+//! 2. A count of all keys adds up the last column, which gives 1. Inner pages store these sums, so no key is visited.
+//! 3. A client compacts the history up to revision 5. The next flush raises the *GC watermark* to 5, which promises that no
+//!    read will ask for an older revision.
+//! 4. *LSM compaction* (`compaction.rs`) merges the sorted runs into one, which has only `a 4.0 +1`. It copies no values.
+//! 5. *Value-log GC* (`value_log_gc.rs`) rewrites the value log without the dead records, and keeps only `4.0 a=3`. The index
+//!    stays as it is, because it refers to records by revision and not by file offset.
+//!
+//! # Types
+//!
+//! - [`FileSet`] is an immutable list of files, with the reads that span them.
+//! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work replaces some.
+//! - [`Storage`] has the settings and the cache.
+//! - A [`Spool`] keeps the records that a standby has received and not yet added to the store.
+
+mod compaction;
+mod file_set;
+mod flush;
+mod merge_iterator;
+mod sorted_run;
+mod spool;
+mod sstable;
+mod storage;
+mod tree;
+mod value_log;
+mod value_log_gc;
+
+pub(crate) use file_set::{FileSet, IndexKind};
+pub(crate) use flush::{Change, FlushPoint};
+pub(crate) use merge_iterator::MergeIterator;
+pub(crate) use sorted_run::{IndexEntry, checksum_of};
+pub(crate) use spool::Spool;
+pub use storage::{ReadMode, Storage, StorageOptions};
+pub(crate) use tree::LsmTree;
+
+/// The position of a change in the history, as in etcd. It is the same on all members, and says nothing about files.
+///
+/// A variable of this type is called `rev`. One that is called `revision` is a plain `main` revision, as clients see it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Revision {
+    /// Revision of the transaction that made the change.
+    pub(crate) main: u64,
+    /// Position of the change within that transaction, from 0.
+    pub(crate) sub: u32,
+}
+
+impl Revision {
+    /// Returns the lowest position after all changes of a main revision.
+    pub(crate) const fn after(main: u64) -> Self {
+        Self { main: main.saturating_add(1), sub: 0 }
+    }
+
+    /// Returns the position for a change of this main revision, if `self` is the lowest free position.
+    pub(crate) fn claim(self, main: u64) -> Self {
+        self.max(Self { main, sub: 0 })
+    }
+
+    pub(crate) const fn next(self) -> Self {
+        Self { sub: self.sub.saturating_add(1), ..self }
+    }
+
+    /// Returns a value that sorts in the opposite order.
+    const fn inverted(self) -> Self {
+        Self { main: !self.main, sub: !self.sub }
+    }
+
+    const fn to_number(self) -> u128 {
+        (self.main as u128) << 32 | self.sub as u128
+    }
+
+    const fn from_number(number: u128) -> Self {
+        Self { main: (number >> 32) as u64, sub: number as u32 }
+    }
+}
