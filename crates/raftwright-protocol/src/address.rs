@@ -289,6 +289,15 @@ impl AddressList {
     }
 }
 
+impl IntoIterator for AddressList {
+    type Item = Address;
+    type IntoIter = std::vec::IntoIter<Address>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.into_vec().into_iter()
+    }
+}
+
 impl FromStr for AddressList {
     type Err = AddressError;
 

@@ -71,7 +71,7 @@ impl Queries for Queue {
 }
 
 fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
-    let members = ":9990,:9991,:9992".parse::<AddressList>()?.into_vec();
+    let members = ":9990,:9991,:9992".parse::<AddressList>()?;
     if let ["serve", me] = words {
         let node = raftwright::node(format!("target/queue-{}", me.trim_start_matches(':')));
         let node = node.listen(me.parse()?).cluster(members).start(Queue::default)?;

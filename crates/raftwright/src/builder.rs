@@ -396,7 +396,7 @@ impl Builder {
         let files = layout::member_dir(&self.dir);
         let disk = RealDisk::open(&files)
             .and_then(RealDisk::keeping_owner)
-            .map_err(|error| Failure::of_directory("use", &self.dir, &error))?;
+            .map_err(|error| Failure::of_directory("use", &self.dir, error))?;
         let (dir, key) = open_data_dir(Arc::new(disk), holder, state_machine)?;
         if files != self.dir {
             match layout::write_guard(&**dir.disk()) {
@@ -513,7 +513,7 @@ impl Builder {
         if self.security.local_users.is_nobody() && lacks_secret {
             let what =
                 "no user of this machine may connect without the secret, and no secret is set";
-            return Err(Failure { class: FailureClass::Exposed, what: what.into() });
+            return Err(Failure::new(FailureClass::Exposed, what));
         }
         self.prepare_local_secret()
     }
@@ -567,14 +567,14 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
 
 /// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
 fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
-    let file = dir.fence_file().map_err(|error| Failure::of_directory("use", path, &error))?;
+    let file = dir.fence_file().map_err(|error| Failure::of_directory("use", path, error))?;
     let Some(file) = file else { return Ok(()) };
     let what = format!(
         "this server has stopped serving, because an older cluster has a member at its address; only if that \
          cluster is obsolete, stop its members and remove {}",
         file.display()
     );
-    Err(Failure { class: FailureClass::Identity, what })
+    Err(Failure::new(FailureClass::Identity, what))
 }
 
 /// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
@@ -586,12 +586,12 @@ fn open_data_dir(
     state_machine: &'static str,
 ) -> Result<(DataDir, TlsKey), Failure> {
     let path = disk.path("KEY");
-    let failed = |error: std::io::Error| Failure {
-        class: match error.kind() {
+    let failed = |error: std::io::Error| {
+        let class = match error.kind() {
             ErrorKind::PermissionDenied => FailureClass::Directory,
             _ => FailureClass::Identity,
-        },
-        what: format!("{}: {error}", path.display()),
+        };
+        Failure::new(class, format!("{}: {error}", path.display())).with_source(error)
     };
     let (new_key, new) = TlsKey::with_identity(state_machine).map_err(failed)?;
     let dir = DataDir::open_with(disk, holder, new)?;
@@ -606,7 +606,7 @@ impl From<OpenError> for Failure {
                 let what = format!(
                     "{error}; if that is a node of this program, call its `shutdown` first"
                 );
-                return Self { class: FailureClass::Locked, what };
+                return Self::new(FailureClass::Locked, what).with_source(error);
             }
             OpenError::Damaged { .. } => FailureClass::Damaged,
             OpenError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
@@ -621,7 +621,7 @@ impl From<OpenError> for Failure {
             OpenError::TooOld { .. } => FailureClass::TooOld,
             OpenError::TooNew { .. } => FailureClass::TooNew,
         };
-        Self { class, what: error.to_string() }
+        Self::from_error(class, error)
     }
 }
 
@@ -643,7 +643,7 @@ impl From<SnapshotError> for Failure {
                 FailureClass::Damaged
             }
         };
-        Self { class, what: error.to_string() }
+        Self::from_error(class, error)
     }
 }
 
@@ -657,7 +657,7 @@ impl From<LoadError> for Failure {
             LoadError::StateMachine(_) => FailureClass::StateMachine,
             LoadError::Mismatch(_) | LoadError::Recovered => FailureClass::OtherDatabase,
         };
-        Self { class, what: error.to_string() }
+        Self::from_error(class, error)
     }
 }
 
@@ -667,6 +667,6 @@ impl From<Unusable> for Failure {
             Unusable::Membership { .. } => FailureClass::TooNew,
             Unusable::LostTerm { .. } => FailureClass::Damaged,
         };
-        Self { class, what: error.to_string() }
+        Self::from_error(class, error)
     }
 }

@@ -1,6 +1,10 @@
 //! Streams of what a node knows about its cluster.
 
-use raftwright_protocol::{KnownMember, MembershipState};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+use raftwright_protocol::{Address, KnownMember, MembershipState, Term};
 use tokio::sync::mpsc;
 
 /// Role of a node, and the leader that it knows.
@@ -10,14 +14,15 @@ pub enum Leadership {
     /// This node leads.
     Leader {
         /// Its term.
-        term: u64,
+        term: Term,
     },
     /// Another member leads.
     Follower {
-        /// Address of the leader.
-        leader: String,
+        /// Address of the leader. It is `None` if this node has not yet received the configuration that added the
+        /// leader, which can happen while it catches up.
+        leader: Option<Address>,
         /// Its term.
-        term: u64,
+        term: Term,
     },
     /// No leader is known.
     Unknown,
@@ -36,6 +41,8 @@ pub struct Membership {
 
 /// Changes of a value of a node, in order. The first one is the value at the call that returned this stream, or later
 /// when the node begins to listen. Changes are kept until they are read.
+///
+/// It is a [`Stream`] that ends with the node. [`Self::next`] reads it without any other crate.
 #[derive(Debug)]
 pub struct Changes<T>(pub(crate) mpsc::UnboundedReceiver<T>);
 
@@ -43,6 +50,14 @@ impl<T> Changes<T> {
     /// Waits for the next change. Returns `None` when the node has ended.
     pub async fn next(&mut self) -> Option<T> {
         self.0.recv().await
+    }
+}
+
+impl<T> Stream for Changes<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        self.0.poll_recv(context)
     }
 }
 

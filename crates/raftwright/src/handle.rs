@@ -27,7 +27,7 @@ use crate::runtime::node_threads::End;
 use crate::runtime::stopping;
 use crate::security::policy::Security;
 use crate::workers::readers::Readers;
-use crate::{Changes, Failure, Leadership, Membership};
+use crate::{Changes, Failure, JoinToken, Leadership, Membership};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -263,9 +263,11 @@ impl<M: StateMachine> Node<M> {
     /// for a limited time: see [`Builder::join`](crate::Builder::join). It ends with this node.
     /// Returns `None` if the node has no secret.
     #[must_use]
-    pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
+    pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<JoinToken> {
         let SharedHandle { security, address, .. } = &*self.shared;
-        security.create_join_token(&address.to_string(), None, UserId::ROOT, uses, valid)
+        let text =
+            security.create_join_token(&address.to_string(), None, UserId::ROOT, uses, valid)?;
+        Some(text.parse().expect("a node can parse its own join token"))
     }
 
     /// Returns the version of the program's commands that the cluster has agreed on: every member
@@ -366,8 +368,8 @@ impl<M: StateMachine> Node<M> {
 impl<M> Node<M> {
     /// Lets the node end as after a failure of its disk: without any step of a clean stop.
     pub(crate) fn crash(&self) {
-        let what = "the test has crashed this node".into();
-        let failure = Failure { class: crate::FailureClass::Disk, what };
+        let what = "the test has crashed this node";
+        let failure = Failure::new(crate::FailureClass::Disk, what);
         // The node may have ended.
         let _sent = self.shared.events.send(ReactorEvent::WorkFailed { failure });
     }

@@ -4,7 +4,7 @@
 //! one. A join token may replace such a secret, but never that of a cluster. So a copy next to the file marks the
 //! secret as unused, until a node becomes a member with it.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -82,8 +82,8 @@ fn use_join_token(
         _ => None,
     };
     if received_secret.is_some_and(|received_secret| !secret.accepts(&received_secret)) {
-        let what = "this user has the secret of another cluster than that of the join token".into();
-        return Err(Failure { class: FailureClass::OtherSecret, what });
+        let what = "this user has the secret of another cluster than that of the join token";
+        return Err(Failure::new(FailureClass::OtherSecret, what));
     }
     Ok(())
 }
@@ -141,9 +141,14 @@ fn remove_if_exists(file: &Path) -> io::Result<()> {
     if file.exists() { fs::remove_file(file) } else { Ok(()) }
 }
 
-pub(crate) fn file_failure(action: &str, file: &Path, why: impl Display) -> Failure {
+pub(crate) fn file_failure(
+    action: &str,
+    file: &Path,
+    why: impl Into<Box<dyn Error + Send + Sync>>,
+) -> Failure {
+    let why = why.into();
     let what = format!("cannot {action} {}: {why}", file.display());
-    Failure { class: FailureClass::SecretFile, what }
+    Failure::new(FailureClass::SecretFile, what).with_source(why)
 }
 
 /// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster.
@@ -168,10 +173,7 @@ fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
         }
         thread::sleep(RETRY);
     };
-    Err(Failure {
-        class: FailureClass::JoinToken,
-        what: format!("cannot use the join token: {why}"),
-    })
+    Err(Failure::new(FailureClass::JoinToken, format!("cannot use the join token: {why}")))
 }
 
 impl Join {

@@ -89,6 +89,8 @@ mod workers;
 use std::io;
 use std::path::Path;
 
+use raftwright_protocol::ErrorSource;
+
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
 pub use changes::{Changes, Leadership, Membership};
@@ -186,6 +188,9 @@ pub mod state_machine {
 }
 
 /// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
+///
+/// [`Error::source`](std::error::Error::source) returns the underlying error, such as that of the file system or of
+/// [`StateMachine::apply`], if there is one. The message includes that error's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error("{what}")]
@@ -194,6 +199,7 @@ pub struct Failure {
     pub class: FailureClass,
     /// The failure and its cause, as text for people.
     pub what: String,
+    source: Option<ErrorSource>,
 }
 
 /// Classes of node failures, by what an operator has to do about them.
@@ -248,7 +254,21 @@ impl Failure {
     /// Creates a failure of this class.
     #[must_use]
     pub fn new(class: FailureClass, what: impl Into<String>) -> Self {
-        Self { class, what: what.into() }
+        Self { class, what: what.into(), source: None }
+    }
+
+    /// Returns this failure with an underlying error.
+    #[must_use]
+    pub fn with_source(self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self { source: Some(ErrorSource::new(source)), ..self }
+    }
+
+    /// Creates a failure that has the message of `error`, and `error` as its source.
+    fn from_error(
+        class: FailureClass,
+        error: impl std::error::Error + Send + Sync + 'static,
+    ) -> Self {
+        Self::new(class, error.to_string()).with_source(error)
     }
 
     fn usage(what: impl Into<String>) -> Self {
@@ -257,22 +277,21 @@ impl Failure {
 
     /// Returns a function that turns an error of the system into a failure. `doing` names the action that failed.
     fn cannot(doing: &str) -> impl FnOnce(io::Error) -> Self {
-        move |error| Self::new(FailureClass::Disk, format!("cannot {doing}: {error}"))
+        move |error| {
+            Self::new(FailureClass::Disk, format!("cannot {doing}: {error}")).with_source(error)
+        }
     }
 
     /// Returns the failure of an action on a data directory.
-    fn of_directory(action: &str, dir: &Path, error: &io::Error) -> Self {
+    fn of_directory(action: &str, dir: &Path, error: io::Error) -> Self {
         let what = format!("cannot {action} the data directory {}: {error}", dir.display());
-        Self::new(FailureClass::Directory, what)
+        Self::new(FailureClass::Directory, what).with_source(error)
     }
 
     /// Returns the failure of a node whose thread panicked.
     fn for_panicked_thread() -> Self {
-        Self {
-            class: FailureClass::Damaged,
-            what: "this server stopped because of an error in the program: the message above has \
-                   the details"
-                .into(),
-        }
+        let what = "this server stopped because of an error in the program: the message above has \
+                    the details";
+        Self::new(FailureClass::Damaged, what)
     }
 }

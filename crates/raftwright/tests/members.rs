@@ -84,8 +84,9 @@ fn failure_of(builder: Builder) -> FailureClass {
 }
 
 fn token_of(member: &Node<Echo>) -> JoinToken {
-    let text = member.create_join_token(1, Duration::from_secs(3600)).expect("a secret");
-    text.parse().expect("a join token")
+    let token = member.create_join_token(1, Duration::from_secs(3600)).expect("a secret");
+    // A token travels as text.
+    token.to_string().parse().expect("a join token")
 }
 
 /// Returns the first change that `is_wanted` accepts.

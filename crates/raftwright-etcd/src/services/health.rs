@@ -93,7 +93,7 @@ impl Etcd {
                 change = changes.next() => {
                     let Some(leadership) = change else { return };
                     if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
-                        self.term.store(term, Ordering::Relaxed);
+                        self.term.store(term.0, Ordering::Relaxed);
                         self.set_removed(false);
                     }
                     has_leader = leadership != Leadership::Unknown;

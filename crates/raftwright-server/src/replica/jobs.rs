@@ -13,8 +13,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raftwright_core::{Index, Input, LogId, Snapshot, Term, Time};
 use raftwright_log::Entry;
-use raftwright_protocol::Answer;
 use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::{Answer, ErrorSource};
 
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
@@ -88,9 +88,9 @@ pub enum Halt {
     /// This version does not understand the entry, which a newer one wrote. The text names the entry.
     #[error("{0}")]
     TooNew(String),
-    /// The state machine returned an error or panicked. The text names the entry and the error.
+    /// The state machine returned an error or panicked. The text names the entry and the error, which is the source.
     #[error("{0}")]
-    StateMachine(String),
+    StateMachine(String, #[source] Option<ErrorSource>),
     /// The entry needs a damaged file of the state, and no other member has replaced it. The text names both.
     #[error("{0}")]
     Damaged(String),
@@ -135,7 +135,9 @@ impl MachineJob {
         let unloaded = machine.unloaded.take();
         let work = || {
             if let Some(file) = &unloaded {
-                machine.fill_database(file).map_err(|why| Halt::StateMachine(why.to_string()))?;
+                machine.fill_database(file).map_err(|why| {
+                    Halt::StateMachine(why.to_string(), Some(ErrorSource::new(why)))
+                })?;
             }
             machine.apply_entries(entries, applied, lines)?;
             machine.refresh();
@@ -168,7 +170,10 @@ impl MachineJob {
         };
         match catch_unwind(AssertUnwindSafe(save)) {
             Ok(Ok(frozen)) => Ok(frozen),
-            Ok(Err(error)) => Err(Halt::StateMachine(format!("{what} failed: {error}"))),
+            Ok(Err(error)) => Err(Halt::StateMachine(
+                format!("{what} failed: {error}"),
+                Some(ErrorSource::new(error)),
+            )),
             Err(panic) => Err(Halt::for_panic(&what, &*panic)),
         }
     }
@@ -184,12 +189,12 @@ impl Halt {
     }
 
     /// Returns the reason for an error that the state machine returned for an entry.
-    pub(super) fn for_error(at: LogId, error: &io::Error) -> Self {
+    pub(super) fn for_error(at: LogId, error: io::Error) -> Self {
         let LogId { index, term } = at;
         let what = format!("applying entry {index} of term {term} failed: {error}");
         match error.kind() {
             io::ErrorKind::Unsupported => Self::TooNew(what),
-            _ => Self::StateMachine(what),
+            _ => Self::StateMachine(what, Some(ErrorSource::new(error))),
         }
     }
 
@@ -200,7 +205,7 @@ impl Halt {
             .map(String::as_str)
             .or_else(|| panic.downcast_ref::<&str>().copied())
             .unwrap_or("no message");
-        Self::StateMachine(format!("{what} failed: the state machine panicked: {message}"))
+        Self::StateMachine(format!("{what} failed: the state machine panicked: {message}"), None)
     }
 }
 

@@ -520,7 +520,7 @@ impl Machine {
                         NotApplied::Unknown(error) => {
                             Halt::for_unknown_entry(at, &format!("a command ({error})"))
                         }
-                        NotApplied::Failed(error) => Halt::for_error(at, &error),
+                        NotApplied::Failed(error) => Halt::for_error(at, error),
                     })
                 };
                 match session {
@@ -609,7 +609,7 @@ impl Machine {
             command: (),
             output,
         };
-        self.apply.wake(entry).map_err(|error| Halt::for_error(at, &error))
+        self.apply.wake(entry).map_err(|error| Halt::for_error(at, error))
     }
 
     /// Calls `apply` if a client's request is new, and stores its response. Otherwise returns the

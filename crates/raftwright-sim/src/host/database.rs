@@ -87,5 +87,5 @@ pub(crate) fn entry_in_database(disk: &dyn Disk) -> LogId {
 
 /// Returns `true` if a member stops because of a fault of its simulated disk, which the error then names.
 pub(super) fn is_disk_fault(why: &Halt) -> bool {
-    matches!(why, Halt::StateMachine(what) | Halt::Damaged(what) if what.contains("simulated"))
+    matches!(why, Halt::StateMachine(what, _) | Halt::Damaged(what) if what.contains("simulated"))
 }

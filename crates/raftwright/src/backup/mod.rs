@@ -142,13 +142,13 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Database(error) => return error.into(),
             RecoveryError::Log(_) | RecoveryError::Node(_) => FailureClass::Disk,
             RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::TooNew,
-            RecoveryError::Entry(Halt::StateMachine(_)) | RecoveryError::StateMachine(_) => {
+            RecoveryError::Entry(Halt::StateMachine(..)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }
             RecoveryError::Missing { .. } | RecoveryError::Entry(Halt::Damaged(_)) => {
                 FailureClass::Damaged
             }
         };
-        Self::new(class, error.to_string())
+        Self::from_error(class, error)
     }
 }

@@ -34,7 +34,7 @@ impl<'a> NewDataDir<'a> {
         term: Term,
         state: FirstState<'_>,
     ) -> Result<Self, Failure> {
-        let failed = |error| Failure::of_directory("create", &new.dir, &error);
+        let failed = |error| Failure::of_directory("create", &new.dir, error);
         if !new.dir.exists() {
             RealDisk::open(&new.dir).map_err(failed)?;
             AsOwner::of(parent_of(&new.dir), Some(&new.dir)).map_err(failed)?;
@@ -55,12 +55,12 @@ impl<'a> NewDataDir<'a> {
     pub(super) fn put_in_place(self) -> Result<(), Failure> {
         let put = fs::rename(&self.temporary, self.dir.join(MEMBER_DIR));
         let put = put.and_then(|()| File::open(self.dir)?.sync_all());
-        put.map_err(|error| Failure::of_directory("create", self.dir, &error))
+        put.map_err(|error| Failure::of_directory("create", self.dir, error))
     }
 
     /// Replaces the old files, whose lock the caller holds. Returns the path where they are kept.
     pub(super) fn replace_old(self) -> Result<PathBuf, Failure> {
-        self.swap().map_err(|error| Failure::of_directory("replace", self.dir, &error))?;
+        self.swap().map_err(|error| Failure::of_directory("replace", self.dir, error))?;
         let old = self.dir.join(NEW_MEMBER_DIR);
         let kept = self.dir.join(MEMBER_DIR).join(BEFORE_RECOVERY);
         Ok(if fs::rename(&old, &kept).is_ok() { kept } else { old })

@@ -173,7 +173,7 @@ fn lock_member_dir(dir: &Path, name: &'static str) -> Result<DataDir, Failure> {
     layout::settle(dir, &LockHolder { pid: process::id(), address: String::new() })?;
     // Opening for writing changes the directory: first make sure that it is a member's.
     let (me, _) = open_member_dir(dir)?;
-    let failed = |error| Failure::of_directory("open", dir, &error);
+    let failed = |error| Failure::of_directory("open", dir, error);
     let disk = RealDisk::open(layout::member_dir(dir))
         .and_then(RealDisk::keeping_owner)
         .map_err(failed)?;
@@ -192,7 +192,7 @@ fn inspect_survivor(
 ) -> Result<Inspection, Failure> {
     let mut inspection = inspect(locked.disk(), progress)?;
     inspection.log.diverged_at =
-        locked.diverged_at().map_err(|error| Failure::of_directory("read", dir, &error))?;
+        locked.diverged_at().map_err(|error| Failure::of_directory("read", dir, error))?;
     // A contradicted member may have the only copy of some writes, also after its removal.
     if let (Some(at), None) = (inspection.removed_at, inspection.log.diverged_at) {
         let what = format!(

@@ -191,14 +191,16 @@ pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
             FailureClass::NotFound,
             format!("{}: no snapshot there: {error}", file.display()),
         )
+        .with_source(error)
     })?;
     Ok(Snapshots::open_saved(Arc::new(disk), name)?)
 }
 
 /// Returns an error if a database has data.
 pub(super) fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
-    let unreadable = |error| {
+    let unreadable = |error: io::Error| {
         Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
+            .with_source(error)
     };
     if machine.committed().map_err(unreadable)?.is_some() {
         let what =
@@ -217,7 +219,7 @@ fn check_unused(dir: &Path) -> Result<(), Failure> {
             Err(Failure::new(FailureClass::Identity, what))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Failure::of_directory("create", dir, &error))
+            Err(Failure::of_directory("create", dir, error))
         }
         _ => Ok(()),
     }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::ReadProgress;
 use super::new_dir::parent_of;
 use crate::threads::lock;
-use crate::{Failure, FailureClass, Node, StateMachine};
+use crate::{ClientError, Failure, FailureClass, Node, StateMachine};
 
 /// A snapshot that was saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,15 +62,17 @@ impl<M: StateMachine> Node<M> {
     /// durable. Commands go on meanwhile, and the time limit does not count the writing.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`]: the file exists, there is no majority, the node's disk is full, or this handle acts
+    /// [`FailureClass::Refused`]: the file exists, there is no majority, the node's disk is full, the state cannot be encoded,
+    /// or this handle acts
     /// for a user who is no administrator. No backup was made, and the node goes on.
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
         let refused =
             |why: &str| Failure::new(FailureClass::Refused, format!("no backup was made: {why}"));
         // The snapshot must have the writes that other members have acknowledged.
-        self.ready().await.map_err(|error| refused(&error.what))?;
-        let (at, ..) = self.snapshot().await.map_err(|error| refused(&error.what))?;
+        let failed = |error: ClientError| refused(&error.what).with_source(error);
+        self.ready().await.map_err(failed)?;
+        let (at, ..) = self.snapshot().await.map_err(failed)?;
         let snapshots = self.snapshot_files().await.ok_or_else(|| refused("the node has ended"))?;
 
         let (done, result) = oneshot::channel();
@@ -106,6 +108,7 @@ pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots),
                 _ => FailureClass::Directory,
             };
             Failure::new(class, format!("{}: no log there: {error}", dir.display()))
+                .with_source(error)
         })?);
     Ok(snapshots_of(&disk)?)
 }
@@ -126,6 +129,7 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
     }
     let disk = RealDisk::open(parent).map_err(|error| {
         Failure::new(FailureClass::Directory, format!("{}: cannot open: {error}", parent.display()))
+            .with_source(error)
     })?;
     Ok((disk, name))
 }
@@ -140,7 +144,7 @@ impl From<InspectError> for Failure {
     fn from(error: InspectError) -> Self {
         match error {
             InspectError::Refused(refusal) => refusal.into(),
-            absent => Self::new(FailureClass::NotFound, absent.to_string()),
+            absent => Self::from_error(FailureClass::NotFound, absent),
         }
     }
 }

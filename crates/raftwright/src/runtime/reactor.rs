@@ -582,9 +582,10 @@ impl<'a> Reactor<'a> {
     /// Tells the program and its local clients about a change of leader, if the notice reports one.
     fn publish_leadership(&mut self, notice: &Notice) {
         if let Notice::Leads { ref address, term, own } = *notice {
+            let term = crate::Term(term);
             self.context.leadership.set(match own {
                 true => Leadership::Leader { term },
-                false => Leadership::Follower { leader: address.clone(), term },
+                false => Leadership::Follower { leader: address.parse().ok(), term },
             });
             self.context.clients.handle_new_leader(self.context.now());
         } else if let Notice::NoLeader { .. } = notice {

@@ -87,7 +87,7 @@ pub(crate) async fn run(
                         (Server::Member(Box::new(member)), Some(workers))
                     }
                     Ok(None) => return Ok(()),
-                    Err(Failure { class: FailureClass::Damaged, what }) => {
+                    Err(Failure { class: FailureClass::Damaged, what, .. }) => {
                         (await_repair(&context, &dir, me, &what)?, None)
                     }
                     Err(failure) => return Err(failure),
@@ -148,8 +148,8 @@ fn end_run(
         }
         Next::Mismatch(what) => Err(Failure::new(FailureClass::InitialMembers, what)),
         Next::Halted(Halt::TooNew(what)) => Err(Failure::new(FailureClass::TooNew, what)),
-        Next::Halted(Halt::StateMachine(what)) => {
-            Err(Failure::new(FailureClass::StateMachine, what))
+        Next::Halted(Halt::StateMachine(what, source)) => {
+            Err(Failure { class: FailureClass::StateMachine, what, source })
         }
         Next::Damaged(what) | Next::Halted(Halt::Damaged(what)) => {
             Err(Failure::new(FailureClass::Damaged, what))
@@ -190,7 +190,7 @@ async fn load_member(
     match load_state(&log.recovered, &log.snapshots, machine) {
         Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
         Err(error) if error.is_damage(&log.recovered) => {
-            return Err(Failure::new(FailureClass::Damaged, error.to_string()));
+            return Err(Failure::from_error(FailureClass::Damaged, error));
         }
         Err(error) => return Err(error.into()),
     }

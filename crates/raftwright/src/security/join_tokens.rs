@@ -19,9 +19,13 @@ const JOIN_TOKENS_MAX: usize = 100;
 /// Longest time for which a join token is valid: a year.
 const VALID_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A join token, parsed from its text: 32 digits and an address, such as `7c0d…@a:9990`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A join token, parsed from its text: 32 digits and an address, such as `7c0d…@a:9990`. `Display` writes that
+/// text, which is a secret.
+#[derive(Clone, derive_more::Debug, derive_more::Display, PartialEq, Eq)]
+#[display("{digits}@{server}")]
 pub struct JoinToken {
+    #[debug(skip)]
+    digits: String,
     pub(crate) secret: Secret,
     server: Address,
 }
@@ -43,7 +47,11 @@ impl FromStr for JoinToken {
         };
         let parts = text.trim().split_once('@').filter(|(secret, _)| is_whole(secret));
         let parsed = parts.and_then(|(secret, server)| {
-            Some(Self { secret: Secret::single(secret), server: server.parse().ok()? })
+            Some(Self {
+                digits: secret.into(),
+                secret: Secret::single(secret),
+                server: server.parse().ok()?,
+            })
         });
         let what = "a join token has 32 digits and an address, such as 7c0d…@a:9990";
         parsed.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, what))

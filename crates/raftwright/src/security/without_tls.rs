@@ -57,14 +57,14 @@ impl Security {
     /// Checks that a node that listens at this address, and perhaps `joins` with a token, needs no TLS.
     pub(crate) fn check_without_tls(&self, open: &Address, joins: bool) -> Result<(), Failure> {
         if joins {
-            return Err(Failure { class: FailureClass::Usage, what: needs_tls("a join token") });
+            return Err(Failure::new(FailureClass::Usage, needs_tls("a join token")));
         }
         if !self.secret.is_empty() || self.secret_file.is_some() {
-            return Err(Failure { class: FailureClass::Usage, what: needs_tls("a secret") });
+            return Err(Failure::new(FailureClass::Usage, needs_tls("a secret")));
         }
         if !open.is_loopback() && !self.trusts_everybody() {
             let what = needs_tls(&format!("{open} can be reached from other machines: that"));
-            return Err(Failure { class: FailureClass::Exposed, what });
+            return Err(Failure::new(FailureClass::Exposed, what));
         }
         Ok(())
     }

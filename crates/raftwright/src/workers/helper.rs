@@ -66,9 +66,9 @@ impl Helper {
             // The entries were removed after they were requested. The requester then asks for what
             // is there.
             Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
-            Err(error @ ReadError::Io { .. }) => ReactorEvent::WorkFailed {
-                failure: Failure::new(FailureClass::Disk, error.to_string()),
-            },
+            Err(error @ ReadError::Io { .. }) => {
+                ReactorEvent::WorkFailed { failure: Failure::from_error(FailureClass::Disk, error) }
+            }
             Err(error @ ReadError::Corrupt { .. }) => ReactorEvent::LogDamaged(error.to_string()),
         }
     }

@@ -79,7 +79,7 @@ impl Wal {
         }
         let report = lock(&self.shared.commits).take_report();
         match report.failed {
-            Some(what) => Err(Failure { class: FailureClass::Disk, what }),
+            Some(what) => Err(Failure::new(FailureClass::Disk, what)),
             None => Ok(report),
         }
     }

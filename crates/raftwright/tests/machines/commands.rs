@@ -1,11 +1,13 @@
 //! Commands that take long or fail. A slow one must not disturb the cluster: the leader stays, and all other
 //! functions of the node answer. A failed one stops the member, and a repaired program applies it.
 
+use std::error::Error;
 use std::io::{self, Read};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use raftwright::client::{Client, ClientOptions, Reason, RequestToken, WriteResult};
 use raftwright::testing::{Cluster, FreePort};
 use raftwright::{
@@ -30,7 +32,7 @@ struct GateState {
 }
 
 /// A state machine that counts commands. The command `wait` is applied when the gate is open, and the
-/// command `half` only by a repaired program.
+/// command `half` only by a repaired program. The command `fail` is never applied.
 struct Counter {
     count: u64,
     gate: Gate,
@@ -69,6 +71,9 @@ impl StateMachine for Counter {
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
         if entry.command == "wait" {
             self.gate.pass();
+        }
+        if entry.command == "fail" {
+            return Err(io::ErrorKind::StorageFull.into());
         }
         if entry.command == "half" {
             assert!(self.is_repaired, "half a command");
@@ -116,6 +121,29 @@ fn a_slow_command_costs_no_election() {
     for node in cluster.nodes() {
         assert_eq!(block_on(node.shutdown()), Ok(()));
     }
+}
+
+#[test]
+fn changes_of_leadership_are_a_stream_that_ends_with_the_node() {
+    let cluster = Cluster::start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
+    let follower = cluster.node((cluster.leader() + 1) % 3);
+    let changes = follower.leadership();
+    let status = follower.status().wait().expect("a status");
+    block_on(follower.shutdown()).expect("stopped");
+
+    let changes: Vec<_> = block_on(changes.collect());
+    let leader = status.leader.map(|(_, address)| address.parse().expect("an address"));
+    assert!(changes.contains(&Leadership::Follower { leader, term: status.term }), "{changes:?}");
+}
+
+#[test]
+fn a_failure_has_the_error_of_the_state_machine_as_its_source() {
+    let create = || Counter { count: 0, gate: Gate::default(), is_repaired: true };
+    let cluster = Cluster::start_with(1, move |builder, _| builder.start(create));
+    cluster.node(0).write("fail".into()).wait().expect_err("no response");
+    let failure = block_on(cluster.node(0).ended()).expect_err("a failure");
+    let source = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
+    assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::StorageFull), "{failure:?}");
 }
 
 #[test]

@@ -226,7 +226,7 @@ fn half_of_a_failed_command_is_never_committed() {
     fixture.ask(write(2, 2, b"fail"));
     fixture.persisted();
     fixture.matched(N2, 4);
-    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(..))));
     fixture.pass(1000);
     assert_eq!(data.tally.last_commit(), None);
 }
@@ -237,7 +237,7 @@ fn no_client_reads_what_a_failed_commit_has_left() {
     data.tally.is_disk_full.store(true, Ordering::Relaxed);
     fixture.now += 1000;
     let origin = fixture.ask(read(Consistency::Local));
-    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    assert!(matches!(fixture.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(..))));
     assert_eq!(fixture.answer(origin), None);
 }
 

@@ -81,7 +81,7 @@ fn a_panic_of_the_state_machine_names_the_entry_and_stops_the_member() {
     fixture.matched(N3, 3);
     let halt = fixture.find(|ready| ready.halt.clone());
     let what = "applying entry 3 of term 1 failed: the state machine panicked: no such command";
-    assert_eq!(halt, Some(Halt::StateMachine(what.into())));
+    assert_eq!(halt, Some(Halt::StateMachine(what.into(), None)));
     assert_eq!((fixture.answer(origin), fixture.replica.applied_index()), (None, Index(2)));
     assert!(!fixture.replica.has_backlog(), "nothing after the entry is applied");
 }

@@ -56,6 +56,7 @@ impl BackupKey {
             let exists = error.kind() == io::ErrorKind::AlreadyExists;
             let class = if exists { FailureClass::Refused } else { FailureClass::SecretFile };
             Failure::new(class, format!("cannot create {}: {error}", file.display()))
+                .with_source(error)
         })
     }
 

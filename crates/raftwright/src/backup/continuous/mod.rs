@@ -140,6 +140,6 @@ impl From<Error> for Failure {
             Error::OtherKey { .. } => FailureClass::OtherSecret,
             Error::Missing(_) | Error::Damaged { .. } | Error::Gap { .. } => FailureClass::Damaged,
         };
-        Self::new(class, error.to_string())
+        Self::from_error(class, error)
     }
 }

@@ -73,7 +73,7 @@ impl Builder {
     ) -> Result<(Restore, RestoreReport), BackupError> {
         let finish = self.begin_restore(token)?;
         let place = self.scratch_files();
-        let place = &place.map_err(|error| Failure::of_directory("create", &self.dir, &error))?;
+        let place = &place.map_err(|error| Failure::of_directory("create", &self.dir, error))?;
         let empty = self.offline_machine(state, Membership::default());
         let new_machine = &|| empty.fresh();
         let request = RestoreRequest { id: &backup.id, until, new_machine, place, progress };
