@@ -18,6 +18,7 @@ use axum::extract::{Path as Name, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use clap::{Parser, Subcommand};
+use raftwright::backup::Source;
 use raftwright::{Address, Consistency, JoinToken, Membership, MembershipState, Node, Outcome};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -126,12 +127,15 @@ async fn main() -> anyhow::Result<()> {
     match repair {
         None => serve(builder.start_on_disk(database)?, http, &dir).await?,
         Some(Repair::Restore { file }) => {
-            println!("restored {}", builder.restore_on_disk(file, "", &database)?.create()?);
+            let restore = builder.restore_on_disk(Source::file(&file), database)?;
+            println!("restored {}", restore.create()?);
         }
         Some(Repair::Recover { id }) => {
-            let recovery = builder.recover_on_disk(database)?;
-            let Some(id) = id else { anyhow::bail!("nothing was changed: add the id\n{recovery}") };
-            println!("recovered, and kept {:?}", recovery.confirm(&id)?);
+            let restore = builder.restore_on_disk(Source::survivor(), database)?;
+            let survivor = restore.survivor.as_ref().expect("the source is a survivor");
+            let Some(id) = id else { anyhow::bail!("nothing was changed: add the id\n{survivor}") };
+            let new = restore.confirm(&id)?.create()?;
+            println!("recovered, and kept {:?}", new.old_files.unwrap_or_default());
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::time::Instant;
 
-use raftwright::backup::{BackupTarget, Until};
+use raftwright::backup::{BackupTarget, Source, Until};
 use raftwright::{Address, Codec, Entry, Snapshot, StateMachine, block_on};
 use raftwright_store::{COMMANDS_VERSION, MapImport};
 use serde_json::Value;
@@ -61,8 +61,8 @@ fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
     let restored = || {
         let backup = target.backups().ok()?.pop()?;
         let builder = raftwright::node(test_dir.join("new")).listen(addresses[0].clone());
-        let restored = builder.restore_backup(&backup, Until::Newest, "", || Number(0), &|_| {});
-        restored.ok()?.0.edit(|state: &mut Number| state.0)
+        let restored = builder.restore(Source::backup(&backup, Until::Newest), || Number(0));
+        restored.ok()?.edit(|state: &mut Number| state.0)
     };
     let [_first, second, _wrong] =
         [start(0, 7, None), start(1, 7, None), start(2, 8, Some(&target))];

@@ -1,11 +1,12 @@
 //! `raft recover`: creates a new cluster from one member of a cluster that lost its majority for
 //! good.
 
+use std::cell::RefCell;
 use std::io::{self, BufRead, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftwright::backup::Recovery;
+use raftwright::backup::{Progress, Restore, Source, Survivor};
 use raftwright::budget::raise_open_files_limit;
 use raftwright::{Failure, FailureClass};
 use raftwright_store::COMMANDS_VERSION;
@@ -47,20 +48,24 @@ impl RecoverArgs {
         let builder = raftwright::node(&self.dir)
             .commands_version(COMMANDS_VERSION)
             .keep_revisions(self.revisions.keep_revisions);
-        let mut meter = ProgressLine::new("reading");
-        let read = builder.recover_with_progress(offline_store, &mut |read| meter.show(read));
-        meter.clear();
+        let meter = RefCell::new(ProgressLine::new("reading"));
+        let progress = |step| {
+            if let Progress::Reading(bytes) = step {
+                meter.borrow_mut().show(bytes);
+            }
+        };
+        let read = builder.restore(Source::survivor().progress(&progress), offline_store);
+        meter.borrow_mut().clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
-        let new = recovery.new.clone();
-        let others = recovery.other_voters.clone();
+        let Survivor { old_id, other_voters: others, committed, has_diverged, .. } =
+            recovery.survivor.clone().expect("the source is a survivor");
         describe_recovery(&recovery).iter().for_each(|fact| output.write_note(fact));
         confirm_recovery(&self, output)?;
 
-        let old_id = format!("{:032x}", recovery.old_id);
-        let committed = recovery.committed;
-        let has_diverged = recovery.has_diverged;
-        let kept = recovery.confirm(&old_id)?;
+        let old_id = format!("{old_id:032x}");
+        let new = recovery.confirm(&old_id)?.create()?;
+        let kept = new.old_files.clone().expect("a survivor's files are kept");
         let object = json!({
             "directory": new.dir.display().to_string(),
             "kept": kept.display().to_string(),
@@ -98,9 +103,9 @@ impl RecoverArgs {
 }
 
 /// Returns what an operator must know about a recovery: whose data it is, what is lost, and what clients will see.
-pub(super) fn describe_recovery(recovery: &Recovery) -> Vec<String> {
+pub(super) fn describe_recovery(recovery: &Restore) -> Vec<String> {
     let holding = ItemCounts::of(|query| recovery.query(query));
-    let mut facts = recovery.warnings.clone();
+    let mut facts = recovery.survivor.clone().expect("the source is a survivor").warnings;
     facts.insert(1, format!("it holds {holding}; its last entry is {}", recovery.new.at));
     facts.insert(facts.len() - 1, describe_revisions(&recovery.new, holding));
     facts

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use anstream::adapter::strip_str;
 use clap::Args;
 use raftwright::backup::{
-    Backup, BackupError, BackupKey, BackupSummary, BackupTarget, Point, Restore, RestoreReport,
-    RestoreStep, Until,
+    Backup, BackupKey, BackupSummary, BackupTarget, Point, Progress, Restore, RestoreReport,
+    Source, Until,
 };
 use raftwright::{Builder, Failure, FailureClass};
 use raftwright_log::is_data_dir;
@@ -109,15 +109,17 @@ impl PointArgs {
         let meters =
             RefCell::new([ProgressLine::new("downloading"), ProgressLine::new("applying")]);
         let progress = |step| match step {
-            RestoreStep::Checkpoint(bytes) => meters.borrow_mut()[0].show(bytes),
-            RestoreStep::Entries(entries) => {
+            Progress::Reading(bytes) => meters.borrow_mut()[0].show(bytes),
+            Progress::Applying(entries) => {
                 let all = format!("{} entries", entries.total);
                 meters.borrow_mut()[1].show_count(entries.done, entries.total, &all);
             }
         };
-        let read = builder.restore_backup(&backup, until, token, offline_store, &progress);
+        let source = Source::backup(&backup, until).token(token).progress(&progress);
+        let read = builder.restore(source, offline_store);
         meters.into_inner().iter_mut().for_each(ProgressLine::clear);
-        let (restore, report) = read.map_err(|error| restore_problem(error, &target))?;
+        let mut restore = read.map_err(|failure| restore_problem(failure, &target))?;
+        let report = restore.report.take().expect("a continuous backup has a report");
         if report.is_newest && self.to_time.is_some_and(|ms| ms > report.point.date_ms) {
             output.write_note(
                 "warning: this backup ends before that time. Any later change is not in it, but may be in another: see raft backup ls",
@@ -181,12 +183,9 @@ impl PointArgs {
     }
 }
 
-fn restore_problem(
-    BackupError { failure, last_good, .. }: BackupError,
-    target: &BackupTarget,
-) -> Problem {
+fn restore_problem(failure: Failure, target: &BackupTarget) -> Problem {
     let list = format!("raft backup ls {target} shows what can be restored");
-    let hint = match (failure.class, last_good) {
+    let hint = match (failure.class, failure.last_good_point()) {
         (_, Some(point)) => format!(
             "nothing was changed. The last good point is {}; to use it: --to-index {}",
             describe_point(&point),

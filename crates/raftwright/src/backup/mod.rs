@@ -2,10 +2,10 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | lose only the last second | `Builder::backup`, and later `Builder::restore_backup`; they need the feature `backup` |
+//! | lose only the last second | `Builder::backup`, and later [`Builder::restore`] with `Source::backup`; they need the feature `backup` |
 //! | make a backup as one file | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
-//! | start again from such a file | [`Builder::restore`] on each new member |
-//! | go on with the last member of a cluster | [`Builder::recover`] |
+//! | start again from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
+//! | go on with the last member of a cluster | [`Builder::restore`] with [`Source::survivor`] |
 //! | move in from another system | [`Builder::import`] |
 //!
 //! The result is always a new cluster with another id, so that members of the old one can never join it. The
@@ -18,9 +18,10 @@
 pub(crate) mod continuous;
 mod new_dir;
 mod owner;
-mod recover;
 mod restore;
 mod save;
+mod source;
+mod survivor;
 
 use std::io;
 use std::path::PathBuf;
@@ -37,18 +38,17 @@ use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 use crate::{Builder, Failure, FailureClass};
 
 #[cfg(feature = "backup")]
-pub use continuous::{Backup, BackupError, BackupKey, BackupTarget};
+pub use continuous::{Backup, BackupKey, BackupTarget};
 pub use owner::AsOwner;
 #[cfg(feature = "backup")]
-pub use raftwright_backup::{
-    BackupSummary, HashComparison, Point, RestoreReport, RestoreStep, Until,
-};
+pub use raftwright_backup::{BackupSummary, HashComparison, Point, RestoreReport, Until};
 pub use raftwright_log::ReadProgress;
-pub use recover::Recovery;
 pub use restore::{Restore, open_saved};
 pub use save::{Saved, save_newest_snapshot};
+pub use source::{Progress, Source};
+pub use survivor::Survivor;
 
-/// The cluster that a [`Restore`] or a [`Recovery`] creates, and one of its members.
+/// The cluster that a [`Restore`] creates, and one of its members.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 #[display("member n{member_id} {address} of the new cluster {id:032x}")]
@@ -67,6 +67,9 @@ pub struct NewCluster {
     pub address: String,
     /// Data directory of this member.
     pub dir: PathBuf,
+    /// Where [`Restore::create`] has put the old files of a [survivor](Source::survivor), normally
+    /// `DIR/member/before-recovery`. It is `None` before that call, and for other sources.
+    pub old_files: Option<PathBuf>,
 }
 
 impl NewCluster {
@@ -80,6 +83,7 @@ impl NewCluster {
             member_id: me.id.0,
             address: me.address.clone(),
             dir,
+            old_files: None,
         }
     }
 }

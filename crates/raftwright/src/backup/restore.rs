@@ -1,4 +1,4 @@
-//! A new cluster from a saved snapshot, or from the state of another system.
+//! A new cluster from the data of an old one, or from the state of another system.
 
 use std::fs;
 use std::io::{self, Read};
@@ -16,7 +16,9 @@ use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::{NewDataDir, parent_of};
 use super::save::file_name;
-use super::{AsOwner, NewCluster, random_token};
+use super::source::SourceKind;
+use super::survivor::OldDir;
+use super::{AsOwner, NewCluster, Source, Survivor, random_token};
 use crate::join::file_failure;
 use crate::users::Users;
 use crate::{
@@ -24,58 +26,84 @@ use crate::{
     Snapshot, StateMachine,
 };
 
-/// A state that was read and checked, for a member of a new cluster. Nothing is written yet.
+/// A state that was read and checked, for a member of a new cluster. No data directory is changed yet.
 #[derive(Debug)]
 #[must_use = "nothing is restored before `create`"]
 pub struct Restore {
     /// The cluster that [`Self::create`] makes.
     pub new: NewCluster,
+    /// What was restored from a [continuous backup](Source::backup); `None` for other sources.
+    #[cfg(feature = "backup")]
+    pub report: Option<super::RestoreReport>,
+    /// What a [survivor](Source::survivor) knows of its lost cluster; `None` for other sources.
+    pub survivor: Option<Survivor>,
     initial_members: InitialMembers,
     machine: Machine,
     /// File from which the state is copied, if the machine has not loaded it.
-    source: Option<SnapshotReader>,
+    unloaded: Option<SnapshotReader>,
     /// File for a new secret. A member that has data never creates one at its start.
     secret_file: Option<PathBuf>,
+    /// The directory that is replaced. Callers can change `survivor`, so the safety checks do not rely on that.
+    pub(super) old_dir: Option<OldDir>,
 }
 
 impl Builder {
-    /// Reads and checks a [backup](crate::Node::save_snapshot), to make this node a member of a new cluster with that
-    /// state. [`Restore::create`] then writes the data directory, and the node starts as usual.
+    /// Reads and checks `source`, to make this node a member of a new cluster with that state. [`Restore::create`] then
+    /// writes the data directory, and the node starts as usual. `create` is the same as for [`Self::start`].
     ///
-    /// Do this on each member in [`Self::cluster`], with the same file, list and `token`. Members that differ in one
-    /// of them refuse each other. The token is any word that no other restore has used, such as the date. Without
-    /// a list, this node is the only member, and the token is ignored.
+    /// To begin with several members, restore the same file or backup on each member in [`Self::cluster`], with the same
+    /// list and [token](Source::token). Members that differ in one of them refuse each other. Without a list, this node
+    /// is the only member.
     ///
     /// Restore when an operator asks for it, never at each start. A member that has lost its data while its cluster
     /// works is replaced, not restored.
     ///
     /// # Errors
-    /// [`FailureClass::Identity`] if the directory has a member's files; the file is missing, damaged, too new or of another
-    /// state machine; the list lacks this node, or the token is empty. Nothing was changed.
+    /// Nothing was changed. The source is missing, corrupt, too new or of another state machine, or:
+    /// - [`FailureClass::Usage`]: the list lacks this node, or several members have no token;
+    /// - [`FailureClass::Identity`]: the directory is not empty, or the survivor was removed from its cluster;
+    /// - [`FailureClass::Locked`]: the survivor still runs;
+    /// - [`FailureClass::Refused`]: the continuous backup does not have the point;
+    /// - [`FailureClass::OtherSecret`]: the continuous backup needs another key.
     pub fn restore<M: StateMachine>(
         &self,
-        file: impl AsRef<Path>,
-        token: &str,
+        source: Source<'_>,
         create: impl Fn() -> M + Send + Sync + 'static,
     ) -> Result<Restore, Failure> {
-        Ok(self.read_backup(file.as_ref(), token, Hosted::new(create))?.0)
+        let state = Hosted::new(create);
+        match source.kind {
+            SourceKind::File(file) => Ok(self.read_file(file, source.token, state)?.0),
+            #[cfg(feature = "backup")]
+            SourceKind::Backup(backup, until) => self.read_backup(backup, until, source, state),
+            SourceKind::Survivor => self.read_survivor(state, source.progress),
+        }
     }
 
-    /// Like [`Self::restore`], for [`Self::start_on_disk`]. The state is copied, and never held in memory. The first
-    /// start restores the database from that copy.
+    /// Like [`Self::restore`], for [`Self::start_on_disk`]. Each [`Source`] says what it does to the database. Open the
+    /// database again for the first start.
     ///
     /// # Errors
-    /// The same as for [`Self::restore`]; [`FailureClass::OtherDatabase`] if the database is not new.
+    /// The same as for [`Self::restore`]; [`FailureClass::OtherDatabase`] if the database is not new, or does not
+    /// belong to the survivor's directory.
     pub fn restore_on_disk<M: DiskStateMachine>(
         &self,
-        file: impl AsRef<Path>,
-        token: &str,
-        machine: &M,
+        source: Source<'_>,
+        machine: M,
     ) -> Result<Restore, Failure> {
-        check_new_database(machine)?;
-        let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
-        let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;
-        Ok(Restore { source: Some(source), ..restore })
+        match source.kind {
+            SourceKind::File(file) => {
+                check_new_database(&machine)?;
+                let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
+                let (restore, reader) = self.read_file(file, source.token, skipper)?;
+                Ok(Restore { unloaded: Some(reader), ..restore })
+            }
+            #[cfg(feature = "backup")]
+            SourceKind::Backup(backup, until) => {
+                check_new_database(&machine)?;
+                self.read_backup(backup, until, source, Hosted::on_disk(machine))
+            }
+            SourceKind::Survivor => self.read_survivor(Hosted::on_disk(machine), source.progress),
+        }
     }
 
     /// Like [`Self::restore`], for a state from another system. `load` returns it with its users, and with a hash of
@@ -96,7 +124,7 @@ impl Builder {
         Ok(finish(machine.with_users(users), origin)?)
     }
 
-    fn read_backup(
+    fn read_file(
         &self,
         file: &Path,
         token: &str,
@@ -143,33 +171,83 @@ impl Builder {
             let initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
             let new = NewCluster::from_members(&initial_members, origin.at, dir);
-            Ok(Restore { new, initial_members, machine, source: None, secret_file })
+            Ok(Restore { secret_file, ..Restore::new(new, initial_members, machine) })
         })
     }
 }
 
 impl Restore {
-    /// Asks the state that was read: see [`query`](crate::state_machine::Queries::query). The answer is empty for a state on disk.
+    pub(super) const fn new(
+        new: NewCluster,
+        initial_members: InitialMembers,
+        machine: Machine,
+    ) -> Self {
+        Self {
+            new,
+            #[cfg(feature = "backup")]
+            report: None,
+            survivor: None,
+            initial_members,
+            machine,
+            unloaded: None,
+            secret_file: None,
+            old_dir: None,
+        }
+    }
+
+    /// Asks the state that was read: see [`query`](crate::state_machine::Queries::query). The answer is empty for a
+    /// state on disk that comes from a file.
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
         self.machine.query(query)
     }
 
     /// Changes the state before the cluster begins with it, for example to undo a mistake. All members must make the
-    /// same change, so let their token name it. Returns `None` if the state is no `M`, or is on disk.
+    /// same change, so let their token name it. Returns `None` if the state is not an `M`, or is a state on disk
+    /// that comes from a file.
     pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
         self.machine.edit(edit)
     }
 
-    /// Creates the data directory. For the only member of a cluster, also creates a missing [`Builder::secret_file`].
+    /// Allows [`Self::create`] to replace the data directory of a [survivor](Source::survivor).
+    ///
+    /// `old_id` is the id of the lost cluster in 32 hexadecimal digits. Let the operator supply it: then a setting
+    /// that is left behind cannot split the recovered cluster at a later start. Show the [warnings](Survivor::warnings)
+    /// only to an operator who has named no id yet, because after a recovery they contain that of the healthy cluster.
     ///
     /// # Errors
-    /// The directory cannot be written, or now has a member's files. The new ones have not appeared then, or are complete.
+    /// [`FailureClass::Refused`] for another id, or another source. Nothing was changed.
+    pub fn confirm(mut self, old_id: &str) -> Result<Self, Failure> {
+        match &mut self.old_dir {
+            Some(old) if old_id == format!("{:032x}", old.cluster) => old.is_confirmed = true,
+            _ => {
+                let what = format!(
+                    "{}: does not belong to the cluster {old_id:?}; nothing was changed. If it is recovered \
+                     already, start it as usual",
+                    self.new.dir.display()
+                );
+                return Err(Failure::new(FailureClass::Refused, what));
+            }
+        }
+        Ok(self)
+    }
+
+    /// Creates the data directory, or replaces that of a survivor. For a cluster of one member from a file or a backup,
+    /// also creates a missing [`Builder::secret_file`].
+    ///
+    /// # Errors
+    /// [`FailureClass::Refused`] for a survivor that is not [confirmed](Self::confirm). The directory cannot be written,
+    /// or now has a member's files. The new files are then either absent or complete, and a survivor's are kept.
     pub fn create(self) -> Result<NewCluster, Failure> {
-        let Self { new, initial_members, machine, source, secret_file } = self;
+        let Self { new, initial_members, machine, unloaded, secret_file, old_dir, .. } = self;
+        if let Some(old) = old_dir {
+            let old_files = old.replace(&new, &initial_members, &machine)?;
+            return Ok(NewCluster { old_files: Some(old_files), ..new });
+        }
+
         // It is opened now, because the owner of the directory may have no access to it.
-        let mut source = source.as_ref().map(SnapshotReader::contents).transpose()?;
-        let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
+        let mut contents = unloaded.as_ref().map(SnapshotReader::contents).transpose()?;
+        let state = contents.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
         let new_dir = NewDataDir::create(&new, &initial_members, &machine, new.at.term, state)?;
         if let Some(file) = secret_file {
             let failed = |error| file_failure("create", &file, error);
@@ -197,7 +275,7 @@ pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
 }
 
 /// Returns an error if a database has data.
-pub(super) fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
+fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
     let unreadable = |error: io::Error| {
         Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
             .with_source(error)

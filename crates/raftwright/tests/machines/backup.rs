@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use bytes::Bytes;
-use raftwright::backup::{BackupTarget, Recovery, Restore, Until};
+use raftwright::backup::{BackupTarget, Restore, Source, Until};
 use raftwright::testing::FreePort;
 use raftwright::{
     Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
@@ -151,17 +151,18 @@ impl Member {
     }
 
     fn restore(&self, file: &Path, cluster: &[&Self], token: &str) -> Result<Restore, Failure> {
-        let builder = self.builder(cluster);
-        match self.state {
-            State::InMemory => builder.restore(file, token, Sum::default),
-            State::OnDisk => builder.restore_on_disk(file, token, &self.open_database()),
-        }
+        self.restore_from(Source::file(file).token(token), cluster)
     }
 
-    fn recover(&self) -> Result<Recovery, Failure> {
+    fn recover(&self) -> Result<Restore, Failure> {
+        self.restore_from(Source::survivor(), &[])
+    }
+
+    fn restore_from(&self, source: Source<'_>, cluster: &[&Self]) -> Result<Restore, Failure> {
+        let builder = self.builder(cluster);
         match self.state {
-            State::InMemory => self.builder(&[]).recover(Sum::default),
-            State::OnDisk => self.builder(&[]).recover_on_disk(self.open_database()),
+            State::InMemory => builder.restore(source, Sum::default),
+            State::OnDisk => builder.restore_on_disk(source, self.open_database()),
         }
     }
 
@@ -270,16 +271,10 @@ fn a_continuous_backup_is_restored(state: State) {
     stop([node]);
 
     let [backup] = &target.backups().expect("listed")[..] else { panic!("not one backup") };
-    let foreign = new.builder(&[]).restore_backup(backup, Until::Newest, "", || Other, &|_| {});
+    let foreign = new.builder(&[]).restore(Source::backup(backup, Until::Newest), || Other);
     assert!(foreign.is_err(), "it is of another state machine");
-    let (builder, until) = (new.builder(&[]), Until::Newest);
-    let restored = match state {
-        State::InMemory => builder.restore_backup(backup, until, "", Sum::default, &|_| {}),
-        State::OnDisk => {
-            builder.restore_backup_on_disk(backup, until, "", new.open_database(), &|_| {})
-        }
-    };
-    let (restore, report) = restored.expect("restored");
+    let restore = new.restore_from(Source::backup(backup, Until::Newest), &[]).expect("restored");
+    let report = restore.report.as_ref().expect("a report");
     assert!(report.hash.is_some_and(|hash| hash.recorded == hash.restored), "{report:?}");
     restore.create().expect("created");
     for expected in [BUMP + 28, BUMP + 29] {
@@ -292,13 +287,13 @@ fn a_continuous_backup_is_restored(state: State) {
 fn a_restore_that_could_do_harm_is_refused(state: State) {
     let (old, new, other) = (Member::new(state), Member::new(state), Member::new(state));
     let file = old.back_up();
-    let used = old.builder(&[]).restore(&file, "", Sum::default);
+    let used = old.builder(&[]).restore(Source::file(&file), Sum::default);
     assert_eq!(refusal(used), FailureClass::Identity);
     assert_eq!(refusal(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
     assert_eq!(refusal(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
     assert_eq!(refusal(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
     assert_eq!(refusal(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
-    let foreign = new.builder(&[]).restore(&file, "", || Other);
+    let foreign = new.builder(&[]).restore(Source::file(&file), || Other);
     assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
     let bytes = fs::read(&file).expect("read");
     for place in (0..bytes.len()).step_by(7) {
@@ -308,7 +303,7 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
         assert!(new.restore(&old.path("damaged"), &[], "").is_err(), "byte {place}");
     }
     if state == State::OnDisk {
-        let used = new.builder(&[]).restore_on_disk(&file, "", &old.open_database());
+        let used = new.builder(&[]).restore_on_disk(Source::file(&file), old.open_database());
         assert_eq!(refusal(used), FailureClass::OtherDatabase);
     }
     assert!(new.names().is_empty());
@@ -342,11 +337,13 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     }
 
     let recovery = survivor.recover().expect("read");
-    assert_eq!(recovery.other_voters, [lost.port.address().to_string()]);
-    let old_id = format!("{:032x}", recovery.old_id);
+    let facts = recovery.survivor.clone().expect("a survivor");
+    assert_eq!(facts.other_voters, [lost.port.address().to_string()]);
+    let old_id = format!("{:032x}", facts.old_id);
     let new_id = format!("{:032x}", recovery.new.id);
-    assert!(recovery.to_string().contains(&old_id));
-    let kept = recovery.confirm(&old_id).expect("recovered");
+    assert!(facts.to_string().contains(&old_id));
+    let new = recovery.confirm(&old_id).and_then(Restore::create).expect("recovered");
+    let kept = new.old_files.expect("the old files");
     assert!(kept.ends_with("data/member/before-recovery") && kept.join("NODE").exists());
     let first = survivor.start(&both);
     assert_eq!(add(&first, 1), BUMP + 8);
@@ -373,13 +370,14 @@ fn a_recovery_that_could_do_harm_is_refused(state: State) {
     add(&node, 3);
     assert_eq!(refusal(member.recover()), FailureClass::Locked);
     stop([node]);
-    let foreign = member.builder(&[]).recover(|| Other);
+    let foreign = member.builder(&[]).restore(Source::survivor(), || Other);
     assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
     let unconfirmed = member.recover().and_then(|recovery| recovery.confirm(""));
     assert_eq!(refusal(unconfirmed), FailureClass::Refused);
+    assert_eq!(refusal(member.recover().and_then(Restore::create)), FailureClass::Refused);
     if state == State::OnDisk {
         other.back_up();
-        let mixed = member.builder(&[]).recover_on_disk(other.open_database());
+        let mixed = member.builder(&[]).restore_on_disk(Source::survivor(), other.open_database());
         assert_eq!(refusal(mixed), FailureClass::OtherDatabase);
     }
     assert!(!member.names().iter().any(|name| name.starts_with("data.")));

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
 use raftwright::report::ProblemKind;
 use raftwright::state_machine::{Extensions, Queries};
@@ -260,7 +261,7 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
     block_on(node.save_snapshot(&file)).expect("a backup");
     mode.store(RESTORE_FAILS, Ordering::Relaxed);
     let builder = self::node(dir.path().join("new")).listen(cluster.address(0).clone());
-    let failure = builder.restore(&file, "", create_keys(&mode)).expect_err("no restore");
+    let failure = builder.restore(Source::file(&file), create_keys(&mode)).expect_err("no restore");
     assert_eq!(failure.class, FailureClass::StateMachine, "{failure}");
     assert!(failure.what.contains("unknown key"), "{failure}");
 }

@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use raftwright::backup::Recovery;
+use raftwright::backup::{Restore, Source, Survivor};
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{FailureClass, Node};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
@@ -75,19 +75,21 @@ fn recover(config: &ServerConfig, dir: &Path, notices: &Notices) -> Result<(), P
     let builder =
         raftwright::node(dir).listen(config.listen.clone()).commands_version(COMMANDS_VERSION);
     let storage = Storage::new(storage_options(&config.options));
-    let recovery = match builder.recover(move || Store::default().with_storage(&storage)) {
+    let recovery = match builder
+        .restore(Source::survivor(), move || Store::default().with_storage(&storage))
+    {
         // The server has never been a member, so it starts like a new one.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),
         read => read.map_err(|failure| survivor_problem(failure, dir))?,
     };
-    refuse_serving_cluster(&ask_former_peers(config, &recovery)?, config)?;
+    let survivor = recovery.survivor.clone().expect("the source is a survivor");
+    refuse_serving_cluster(&ask_former_peers(config, &recovery, &survivor)?, config)?;
     for fact in describe_recovery(&recovery) {
         notices.note(format!("warning: --force-new-cluster: {fact}"));
     }
 
-    let new = recovery.new.clone();
-    let old_id = format!("{:032x}", recovery.old_id);
-    let kept = recovery.confirm(&old_id)?;
+    let new = recovery.confirm(&format!("{:032x}", survivor.old_id))?.create()?;
+    let kept = new.old_files.clone().expect("a survivor's files are kept");
     // If the start fails, for example at a port in use, the next one must not keep yet another old directory.
     record(dir, true)?;
     notices.note(format!("recovered {}: {new}; the old data is now in {}", new.at, kept.display()));
@@ -98,9 +100,10 @@ fn recover(config: &ServerConfig, dir: &Path, notices: &Notices) -> Result<(), P
 /// configuration are asked, too. So is the old address of this member, because the directory may be a copy.
 fn ask_former_peers(
     config: &ServerConfig,
-    recovery: &Recovery,
+    recovery: &Restore,
+    survivor: &Survivor,
 ) -> Result<Vec<NodeStatus>, Problem> {
-    let logged = recovery.other_voters.iter().chain([&recovery.new.address]).cloned();
+    let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
     let configured = config.cluster.iter().flatten().map(Address::to_string);
     let mut probes = Vec::new();
     for address in logged.chain(configured).collect::<BTreeSet<_>>() {
@@ -112,7 +115,7 @@ fn ask_former_peers(
     }
     let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
     let is_member = |status: &NodeStatus| {
-        status.cluster == Some(recovery.old_id)
+        status.cluster == Some(survivor.old_id)
             && status.membership_state == MembershipState::Member
     };
     Ok(statuses.filter(is_member).collect())

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
-use raftwright::backup::{NewCluster, Restore, RestoreReport};
+use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_store::{COMMANDS_VERSION, Store};
@@ -121,7 +121,7 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<Restore
     }
     args.backup.refuse_for_file(&args.file)?;
     let Some(file) = open_etcd_file(&args.file) else {
-        return Ok((builder.restore(&args.file, token, offline_store)?, None));
+        return Ok((builder.restore(Source::file(&args.file).token(token), offline_store)?, None));
     };
     let restore = builder.import(token, || {
         let quota = quota_on_disk(args.quota, &args.data_dir);

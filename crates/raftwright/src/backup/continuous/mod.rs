@@ -13,7 +13,6 @@ use crate::{Builder, Failure, FailureClass};
 
 pub use key::BackupKey;
 use objects::Objects;
-pub use restore::BackupError;
 
 /// Default of [`BackupTarget::retention`].
 const RETENTION: Duration = Duration::from_secs(2 * 86_400);
@@ -121,7 +120,7 @@ impl Backup {
 
 impl Builder {
     /// Writes a continuous backup while this node leads: the committed entries every second, and a checkpoint every hour in
-    /// which something has changed. Give all members the same target. [`Self::restore_backup`] reads it.
+    /// which something has changed. Give all members the same target. [`Self::restore`] reads it.
     ///
     /// No write waits for the target. If that is down for long, the backup gets a gap, which a new checkpoint closes.
     /// `stats.backup` in the [status](crate::Admin::status) of the leader says how far it is behind.

@@ -7,28 +7,24 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftwright_core::{Index, Term};
 use raftwright_log::{DataDir, Inspection, LockHolder, NewIdentity, RealDisk, inspect, layout};
+use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin, apply_whole_log};
-use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::NewDataDir;
 use super::save::open_member_dir;
-use super::{NewCluster, ReadProgress, random_token};
+use super::{NewCluster, Progress, ReadProgress, Restore, random_token};
 use crate::runtime::stopping;
-use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
+use crate::{Builder, Failure, FailureClass};
 
-/// All that the survivor of a cluster has. Its directory is locked, and nothing is changed yet. It is displayed as
-/// its warnings.
-#[derive(Debug, derive_more::Display)]
-#[must_use = "nothing is recovered before `confirm`"]
+/// What the [survivor](super::Source::survivor) of a cluster knows. It is displayed as its warnings.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[non_exhaustive]
 #[display("{}", warnings.join("\n"))]
-pub struct Recovery {
-    /// The cluster that [`Self::confirm`] makes.
-    pub new: NewCluster,
+pub struct Survivor {
     /// Id of the lost cluster.
     pub old_id: u128,
     /// Addresses of its other voters.
@@ -39,63 +35,32 @@ pub struct Recovery {
     pub has_diverged: bool,
     /// What an operator must know before the confirmation: whose data this is, what is lost, and what must not be done.
     pub warnings: Vec<String>,
-    initial_members: InitialMembers,
-    machine: Machine,
+}
+
+/// The data directory of a survivor, which stays locked until it is replaced.
+#[derive(Debug)]
+pub(super) struct OldDir {
+    pub(super) cluster: u128,
+    pub(super) is_confirmed: bool,
     term: Term,
     _locked: DataDir,
 }
 
 impl Builder {
-    /// Reads the data directory of a stopped member, to make it the only voter of a new cluster, at the same address.
-    /// This is for a cluster that has lost its majority for good. [`Recovery::confirm`] then replaces the directory,
-    /// the node starts as usual, and the others join it without their data.
-    ///
-    /// Recover only one member, the one with the longest log. Writes that only the others had are lost.
-    ///
-    /// # Errors
-    /// [`FailureClass::Locked`] if the node runs; the directory is missing, damaged, of a removed member or of another
-    /// state machine; a command fails. Nothing was changed.
-    pub fn recover<M: StateMachine>(
-        &self,
-        create: impl Fn() -> M + Send + Sync + 'static,
-    ) -> Result<Recovery, Failure> {
-        self.recover_with_progress(create, &mut |_| {})
-    }
-
-    /// Like [`Self::recover`], and reports how much of the log was read.
-    ///
-    /// # Errors
-    /// The same as for [`Self::recover`].
-    pub fn recover_with_progress<M: StateMachine>(
-        &self,
-        create: impl Fn() -> M + Send + Sync + 'static,
-        progress: &mut dyn FnMut(ReadProgress),
-    ) -> Result<Recovery, Failure> {
-        self.read_survivor(Hosted::new(create), progress)
-    }
-
-    /// Like [`Self::recover`], for [`Self::start_on_disk`]. The end of the log is applied to the database, and
-    /// [`Recovery::confirm`] commits that: copy the database first if you want a way back to the old cluster. It then
-    /// writes a snapshot, from which the first start fills the database again. Open the database anew for that start.
-    ///
-    /// # Errors
-    /// The same as for [`Self::recover`]; [`FailureClass::OtherDatabase`] if the database does not fit the directory.
-    pub fn recover_on_disk<M: DiskStateMachine>(&self, machine: M) -> Result<Recovery, Failure> {
-        self.read_survivor(Hosted::on_disk(machine), &mut |_| {})
-    }
-
-    fn read_survivor(
+    /// Locks the data directory, and applies its whole log to `state`.
+    pub(super) fn read_survivor(
         &self,
         state: impl DynStateMachine + 'static,
-        progress: &mut dyn FnMut(ReadProgress),
-    ) -> Result<Recovery, Failure> {
+        progress: &dyn Fn(Progress),
+    ) -> Result<Restore, Failure> {
         stopping::wait_for(&self.dir);
         let dir = self.canonical_dir();
         let locked = lock_member_dir(&dir, state.name())?;
         let absent =
             || Failure::new(FailureClass::NotFound, format!("{}: no member", dir.display()));
         let snapshots = locked.snapshots().ok_or_else(absent)?;
-        let inspection = inspect_survivor(&dir, &locked, progress)?;
+        let inspection =
+            inspect_survivor(&dir, &locked, &mut |read| progress(Progress::Reading(read)))?;
         let old = &inspection.identity;
         let at = inspection.last();
         let machine = self.offline_machine(state, initial_membership(old));
@@ -116,54 +81,44 @@ impl Builder {
         let initial_members = initial_members.ok_or_else(absent)?;
         let others = membership.members.iter();
         let others = others.filter(|(id, _)| **id != old.id && membership.voters.contains(id));
-        Ok(Recovery {
-            new: NewCluster::from_members(&initial_members, at, dir),
+        let survivor = Survivor {
             old_id: old.cluster,
             other_voters: others.map(|(_, member)| member.address.clone()).collect(),
             committed: inspection.log.commit_hint,
             has_diverged: inspection.log.diverged_at.is_some(),
             warnings: warnings(&inspection, &machine, &notices),
-            initial_members,
-            machine,
+        };
+
+        let new = NewCluster::from_members(&initial_members, at, dir);
+        let mut restore = Restore::new(new, initial_members, machine);
+        restore.survivor = Some(survivor);
+        restore.old_dir = Some(OldDir {
+            cluster: old.cluster,
+            is_confirmed: false,
             term: inspection.log.hard_state.term,
             _locked: locked,
-        })
+        });
+        Ok(restore)
     }
 }
 
-impl Recovery {
-    /// Asks the recovered state: see [`query`](crate::state_machine::Queries::query).
-    #[must_use]
-    pub fn query(&self, query: &[u8]) -> Bytes {
-        self.machine.query(query)
-    }
-
-    /// Changes the state before the cluster begins with it, for example to undo a mistake. Returns `None` if the
-    /// state is no `M`.
-    pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
-        self.machine.edit(edit)
-    }
-
-    /// Replaces the data directory, and returns the path where the old one is kept, `DIR/member/before-recovery`.
-    ///
-    /// `old_id` is the id of the lost cluster in 32 hexadecimal digits. Let the operator supply it: then a setting
-    /// that is left behind cannot split the recovered cluster at a later start. Show the warnings only to one who has
-    /// named no id yet, because after a recovery they have that of the healthy cluster.
-    ///
-    /// # Errors
-    /// [`FailureClass::Refused`] for another id; the new directory cannot be written. The old one is never changed, and
-    /// the recovery can be repeated.
-    pub fn confirm(self, old_id: &str) -> Result<PathBuf, Failure> {
-        let Self { new, initial_members, machine, term, .. } = &self;
-        if old_id != format!("{:032x}", self.old_id) {
+impl OldDir {
+    /// Replaces the directory with that of the new cluster. Returns the path where the old files are kept.
+    pub(super) fn replace(
+        self,
+        new: &NewCluster,
+        initial_members: &InitialMembers,
+        machine: &Machine,
+    ) -> Result<PathBuf, Failure> {
+        if !self.is_confirmed {
             let what = format!(
-                "{}: does not belong to the cluster {old_id:?}; nothing was changed. If it is recovered \
-                 already, start it as usual",
+                "{}: the recovery is not confirmed, so nothing was changed; call Restore::confirm with the id \
+                 of the lost cluster",
                 new.dir.display()
             );
             return Err(Failure::new(FailureClass::Refused, what));
         }
-        NewDataDir::create(new, initial_members, machine, *term, FirstState::Snapshot)?
+        NewDataDir::create(new, initial_members, machine, self.term, FirstState::Snapshot)?
             .replace_old()
     }
 }
