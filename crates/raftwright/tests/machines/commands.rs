@@ -262,3 +262,43 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
     let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
     assert_eq!(u64::decode(&response), Ok(1));
 }
+
+/// A state machine that doubles numbers in an async task, as the guide advises for an async database.
+struct Doubler(tokio::runtime::Handle);
+
+impl StateMachine for Doubler {
+    const NAME: &str = "doubler";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, Entry { command, .. }: Entry<'_, u64>) -> io::Result<u64> {
+        let query = async move {
+            // A timer works only on a runtime that goes on while `apply` blocks.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            command * 2
+        };
+        Ok(block_on(self.0.spawn(query))?)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_command_may_wait_for_a_task_of_the_program() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let handle = runtime.handle().clone();
+    let cluster = Cluster::start(move || Doubler(handle.clone()));
+    // Each member waits for the runtime, so it must run until all have applied the command.
+    runtime.block_on(async {
+        assert_eq!(cluster.node(0).write(21).await, Ok(42));
+        for node in cluster.nodes() {
+            node.ready().await.expect("applied");
+        }
+    });
+}

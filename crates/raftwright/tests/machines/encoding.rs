@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use raftwright::backup::Source;
 use raftwright::client::{Client, ClientOptions, TypedClient};
 use raftwright::report::ProblemKind;
-use raftwright::state_machine::{Extensions, Queries};
+use raftwright::state_machine::{Extensions, Maintenance, Queries};
 use raftwright::testing::{Cause, Cluster, check};
 use raftwright::{
-    Codec, CodecError, Consistency, Entry, FailureClass, Node, Outcome, Snapshot, SnapshotLimits,
-    StateMachine, Verdict, block_on, json_codec, node,
+    Bytes, Codec, CodecError, Consistency, DiskStateMachine, Entry, FailureClass, Node, Outcome,
+    Snapshot, SnapshotLimits, StateMachine, Verdict, block_on, json_codec, node,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -48,7 +48,7 @@ fn bad_numbers() -> Numbers {
 
 impl StateMachine for Jobs {
     const NAME: &str = "jobs";
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries();
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_queries().with_maintenance();
     type Command = Command;
     type Response = Numbers;
 
@@ -82,6 +82,24 @@ impl Queries for Jobs {
 
     fn query(&self, (): &()) -> Numbers {
         bad_numbers()
+    }
+}
+
+/// A database that stores nothing, which is enough for a node that is not restarted.
+impl DiskStateMachine for Jobs {
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        Ok(None)
+    }
+
+    fn commit(&mut self, _checkpoint: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Maintenance for Jobs {
+    /// Proposes a command that cannot be encoded, as long as the cost is negative.
+    fn leader_proposal(&self, _time_ms: u64) -> Option<Command> {
+        (self.cost < 0.0).then_some(Command::Charge(f64::NAN))
     }
 }
 
@@ -186,6 +204,31 @@ fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
         verification.members.iter().all(|it| it.verdict == Verdict::Agrees),
         "{verification:?}"
     );
+}
+
+#[test]
+fn a_database_that_cannot_be_encoded_goes_on_serving() {
+    let cluster = Cluster::start_with(1, |builder, _| builder.start_on_disk(Jobs::default()));
+    let node = cluster.node(0);
+    node.write(Command::PushByPriority(Value::Null)).wait().expect("written");
+    let error = node.snapshot().wait().expect_err("no snapshot");
+    assert!(error.what.contains("key must be a string"), "{error}");
+    assert!(snapshot_problem(node).is_some());
+
+    node.write(Command::Clear).wait().expect("written");
+    node.snapshot().wait().expect("a snapshot");
+    assert_eq!(snapshot_problem(node), None);
+}
+
+#[test]
+fn a_command_of_the_leader_that_cannot_be_encoded_is_not_proposed() {
+    let cluster = Cluster::start(Jobs::default);
+    for cost in [-1.0, -1.0, 5.0] {
+        cluster.node(0).write(Command::Charge(cost)).wait().expect("written");
+    }
+    for node in cluster.nodes() {
+        assert_eq!(state_of(node), Jobs { cost: 3.0, ..Jobs::default() });
+    }
 }
 
 const CORRECT: u8 = 0;
