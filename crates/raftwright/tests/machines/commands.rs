@@ -132,8 +132,14 @@ fn changes_of_leadership_are_a_stream_that_ends_with_the_node() {
     block_on(follower.shutdown()).expect("stopped");
 
     let changes: Vec<_> = block_on(changes.collect());
-    let leader = status.leader.map(|(_, address)| address.parse().expect("an address"));
-    assert!(changes.contains(&Leadership::Follower { leader, term: status.term }), "{changes:?}");
+    // On a busy machine, there may have been an election meanwhile.
+    let term = status.term;
+    let expected = match status.leader {
+        None => Leadership::Unknown,
+        Some(_) if status.role == ServerRole::Leader => Leadership::Leader { term },
+        Some((_, address)) => Leadership::Follower { leader: Some(address.parse().unwrap()), term },
+    };
+    assert!(changes.contains(&expected), "{changes:?}");
 }
 
 #[test]
