@@ -47,7 +47,7 @@ pub use method::Method;
 pub use metric_names::metrics_page;
 pub use options::ApiOptions;
 pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password};
-pub use refusal_log::log_refusal;
+pub use refusal_log::RefusalLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
 pub use services::auth::new_token_key;

@@ -13,9 +13,12 @@ const CAUSES_MAX: usize = 20;
 /// Maximum characters of a line. Parts of it come from the client.
 const LINE_CHARS_MAX: usize = 600;
 
-/// The process has one log, and so one limit.
-static LIMIT: Mutex<RateLimit> = Mutex::new(RateLimit::new());
+/// Logs the refusals of one server. Each server has its own rate limit, so that a flood at one server does not hide the
+/// refusals of another server in the same process.
+#[derive(Debug, Default)]
+pub struct RefusalLog(Mutex<RateLimit>);
 
+#[derive(Debug, Default)]
 struct RateLimit {
     period_began: Option<Instant>,
     causes: BTreeSet<String>,
@@ -23,16 +26,20 @@ struct RateLimit {
     skipped: u64,
 }
 
-/// Reports a refusal as a `tracing` event with the target `raft`. `what` names the call or connection, and
-/// `cause` includes the remedy.
-pub fn log_refusal(what: impl Display, cause: &str) {
-    let mut limit = crate::locked(&LIMIT);
-    let Some(skipped) = limit.admit(Instant::now(), cause) else { return };
-    drop(limit);
-    let line = printable(&format!("refused {what}: {cause}"));
-    match skipped {
-        0 => tracing::warn!(target: "raft", "{line}"),
-        _ => tracing::warn!(target: "raft", "{line} ({skipped} earlier refusals are not shown)"),
+impl RefusalLog {
+    /// Reports a refusal as a `tracing` event with the target `raft`. `what` names the call or connection, and
+    /// `cause` includes the remedy.
+    pub fn log(&self, what: impl Display, cause: &str) {
+        let mut limit = crate::locked(&self.0);
+        let Some(skipped) = limit.admit(Instant::now(), cause) else { return };
+        drop(limit);
+        let line = printable(&format!("refused {what}: {cause}"));
+        match skipped {
+            0 => tracing::warn!(target: "raft", "{line}"),
+            _ => {
+                tracing::warn!(target: "raft", "{line} ({skipped} earlier refusals are not shown)")
+            }
+        }
     }
 }
 
@@ -42,10 +49,6 @@ fn printable(text: &str) -> String {
 }
 
 impl RateLimit {
-    const fn new() -> Self {
-        Self { period_began: None, causes: BTreeSet::new(), skipped: 0 }
-    }
-
     /// If this refusal gets a line, returns the number of those that got none since the last one.
     fn admit(&mut self, now: Instant, cause: &str) -> Option<u64> {
         if self.period_began.is_none_or(|began| now >= began + PERIOD) {
@@ -66,7 +69,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_refusals_takes_few_lines() {
-        let mut limit = RateLimit::new();
+        let mut limit = RateLimit::default();
         let now = Instant::now();
         assert_eq!(["a", "a", "b"].map(|cause| limit.admit(now, cause)), [Some(0), None, Some(1)]);
         let lines = (0..100).filter_map(|number| limit.admit(now, &number.to_string()));

@@ -19,6 +19,7 @@ use crate::budget::Budget;
 use crate::clients::remote_client::{Written, written_from};
 pub use crate::clients::tunnel::{Tunnel, TunnelConnection, TunnelFuture};
 use crate::event::NodeRequest;
+pub use crate::health::BoundedRequests;
 use crate::monitor::Monitor;
 pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;

@@ -2,7 +2,7 @@
 //!
 //! The timeouts of a node are kept by its event loop, so they do not help if that hangs. These have their own.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_protocol::{Consistency, NodeStatus, Outcome};
@@ -29,19 +29,19 @@ pub(crate) struct Checks {
     /// Runs the timeouts of the checks. The event loop may hang, and the program may have no
     /// runtime.
     pub(crate) runtime: Handle,
-    status_permits: Arc<Semaphore>,
+    status_requests: BoundedRequests,
     /// Reads that wait for a quorum must not take the permits of questions for the status.
-    read_permits: Arc<Semaphore>,
+    read_requests: BoundedRequests,
 }
 
 impl Checks {
     pub(crate) fn new(runtime: Handle) -> Self {
-        Self { runtime, status_permits: new_permits(), read_permits: new_permits() }
+        Self {
+            runtime,
+            status_requests: BoundedRequests::default(),
+            read_requests: BoundedRequests::default(),
+        }
     }
-}
-
-fn new_permits() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(UNANSWERED_MAX))
 }
 
 impl<M: StateMachine> Node<M> {
@@ -66,7 +66,7 @@ impl<M: StateMachine> Node<M> {
         status.leader.ok_or("this server knows no leader")?;
 
         let barrier = |node: &Self| node.read_barrier(Consistency::Linearizable);
-        let read = self.check(&self.checks().read_permits, READ_TIMEOUT, barrier).await;
+        let read = self.check(&self.checks().read_requests, READ_TIMEOUT, barrier).await;
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 
@@ -87,65 +87,66 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The same as for [`Node::liveness`].
     pub async fn checked_status(&self) -> Result<NodeStatus, String> {
-        let status = self.check(&self.checks().status_permits, TIMEOUT, |node| node.status()).await;
+        let status =
+            self.check(&self.checks().status_requests, TIMEOUT, |node| node.status()).await;
         status.map_err(|why| format!("this server does not answer: {why}"))
     }
 
     async fn check<T: Send + 'static>(
         &self,
-        permits: &Arc<Semaphore>,
+        requests: &BoundedRequests,
         limit: Duration,
         ask: fn(&Self) -> Pending<T>,
     ) -> Result<T, String> {
         let node = self.urgent().with_timeout(limit);
-        let permits = Arc::clone(permits);
-        let answer = answer_with_permit(permits, limit, move || ask(&node));
+        let requests = requests.clone();
+        let answer = async move { requests.answer_within(limit, move || ask(&node)).await };
         let answer = self.checks().runtime.spawn(answer).await.or(Err("the node has ended"))?;
         answer.map_err(|error| error.what)
     }
 }
 
-/// Sends a request with `ask`, and waits for its answer at most for this time, even if the node hangs. Must be called
-/// within a tokio runtime with time.
+/// Sends requests to a node that may hang, and limits how many of them have no answer yet. Clones share the limit.
 ///
-/// At most 64 such requests of a process have no answer. Each counts also after its caller has gone, so that they
-/// cannot pile up.
-///
-/// # Errors
-/// The request has failed, or the time is over. Use it only for requests that change nothing.
-pub async fn answer_within<T: Send + 'static, F>(
-    limit: Duration,
-    ask: impl FnOnce() -> F,
-) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>> + Send + 'static,
-{
-    static UNANSWERED: LazyLock<Arc<Semaphore>> = LazyLock::new(new_permits);
-    answer_with_permit(Arc::clone(&UNANSWERED), limit, ask).await
+/// The limit is 64. A request still counts after its caller has given up, so that requests cannot pile up at the node.
+#[derive(Clone, Debug)]
+pub struct BoundedRequests(Arc<Semaphore>);
+
+impl Default for BoundedRequests {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(UNANSWERED_MAX)))
+    }
 }
 
-async fn answer_with_permit<T: Send + 'static, F>(
-    permits: Arc<Semaphore>,
-    limit: Duration,
-    ask: impl FnOnce() -> F,
-) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>> + Send + 'static,
-{
-    let answer = async {
-        let permit = permits.acquire_owned().await;
-        let answer = ask();
-        let keep_permit_until_answered = async move {
-            let _permit = permit;
-            answer.await
+impl BoundedRequests {
+    /// Sends a request with `ask`, and waits at most `limit` for its answer, even if the node hangs. Must be called within
+    /// a tokio runtime with time.
+    ///
+    /// # Errors
+    /// The request has failed, or the time is over. Use this only for requests that change nothing.
+    pub async fn answer_within<T: Send + 'static, F>(
+        &self,
+        limit: Duration,
+        ask: impl FnOnce() -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>> + Send + 'static,
+    {
+        let answer = async {
+            let permit = Arc::clone(&self.0).acquire_owned().await;
+            let answer = ask();
+            let keep_permit_until_answered = async move {
+                let _permit = permit;
+                answer.await
+            };
+            tokio::spawn(keep_permit_until_answered).await
         };
-        tokio::spawn(keep_permit_until_answered).await
-    };
-    if let Ok(Ok(answer)) = timeout(limit, answer).await {
-        return answer;
+        if let Ok(Ok(answer)) = timeout(limit, answer).await {
+            return answer;
+        }
+        let what = format!("no answer within {} ms", limit.as_millis());
+        Err(ClientError::new(Outcome::NotApplied, None, what))
     }
-    let what = format!("no answer within {} ms", limit.as_millis());
-    Err(ClientError::new(Outcome::NotApplied, None, what))
 }
 
 #[cfg(test)]
@@ -156,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
-        let permits = Arc::new(Semaphore::new(3));
+        let requests = BoundedRequests(Arc::new(Semaphore::new(3)));
         let mut sent = 0;
         for _ in 0..6 {
             let ask = || {
@@ -164,7 +165,7 @@ mod tests {
                 pending::<Result<(), ClientError>>()
             };
             let limit = Duration::from_millis(1);
-            assert!(answer_with_permit(Arc::clone(&permits), limit, ask).await.is_err());
+            assert!(requests.answer_within(limit, ask).await.is_err());
         }
         assert_eq!(sent, 3);
     }

@@ -148,7 +148,6 @@ pub mod client {
     pub use crate::clients::join_tokens::{create_join_token, redeem_join_token};
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
     pub use crate::clients::typed_client::TypedClient;
-    pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
 }
 

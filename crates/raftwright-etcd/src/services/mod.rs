@@ -46,6 +46,7 @@ use crate::messages::ResponseHeader;
 use crate::method::{Method, Service};
 use crate::options::ApiOptions;
 use crate::password::PasswordHashes;
+use crate::refusal_log::RefusalLog;
 use crate::services::admin::AdminService;
 use crate::services::auth::AuthService;
 use crate::services::auth::login::UsedTokens;
@@ -136,6 +137,8 @@ pub struct Shared {
     is_in_memory: AtomicBool,
     /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
+    /// Logs refused calls and connections, at a limited rate.
+    pub refusals: Arc<RefusalLog>,
     /// Hashes and verifies passwords, one at a time.
     pub(crate) passwords: PasswordHashes,
     /// Last use of each login token, which extends its validity.
@@ -214,6 +217,7 @@ impl Etcd {
             is_in_memory: AtomicBool::new(true),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
+            refusals: Arc::default(),
             used_tokens: Mutex::default(),
             own_token_key: auth::new_token_key(),
             is_current: AtomicBool::new(false),

@@ -12,7 +12,6 @@ use tokio::time::timeout;
 
 use crate::call_counts::CountedCall;
 use crate::caller::RENEWALS_MAX;
-use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::HealthCheckRequest;
 use crate::method::{Method, Shape};
@@ -143,7 +142,7 @@ async fn answer_stream(
         let _charged_until_stream_ends = &charge;
         frames_of(&etcd, responses).unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
-                log_refusal("the rest of a stream", reason);
+                etcd.refusals.log("the rest of a stream", reason);
             }
             stream::iter([Ok(Frame::trailers(status_headers(Some(&status))))]).boxed()
         })

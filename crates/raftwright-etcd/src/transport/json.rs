@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
-use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::WatchRequest;
 use crate::method::Method;
@@ -289,14 +288,14 @@ fn stream_response(
             }
             Err(status) => Err(status),
         };
-        let rest = line.is_ok().then_some((messages, etcd, kind));
+        let continues = line.is_ok();
         let line = line.unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
-                log_refusal("the rest of a stream", reason);
+                etcd.refusals.log("the rest of a stream", reason);
             }
             Bytes::from(stream_error(&status) + "\n").into()
         });
-        Some((io::Result::Ok(Frame::data(line)), rest))
+        Some((io::Result::Ok(Frame::data(line)), continues.then_some((messages, etcd, kind))))
     });
     json_response(200, Chunk::default()).map(|_| StreamBody::new(lines).boxed_unsync())
 }

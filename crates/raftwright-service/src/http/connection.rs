@@ -52,7 +52,7 @@ const CATCH_UP_SECONDS: u32 = 15;
 
 /// An open HTTP connection.
 pub(crate) struct Connection {
-    endpoint: Arc<Endpoint>,
+    pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) permit: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
@@ -157,7 +157,8 @@ async fn open(
     let mut proof = Proof::default();
     if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
         let (encrypted, proved) =
-            tls::accept(endpoint.tls.as_ref(), stream, peer, offers_http2).await?;
+            tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
+                .await?;
         // The session has a buffer of its own. This one only shows the first bytes.
         stream = BufReader::with_capacity(2, encrypted);
         proof = proved;

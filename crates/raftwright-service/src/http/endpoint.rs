@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use raftwright::UserId;
 use raftwright_etcd::{
-    Api, Call, Chunk, Client, Code, Etcd, Protocol, Response, Status, error_response, log_refusal,
+    Api, Call, Chunk, Client, Code, Etcd, Protocol, RefusalLog, Response, Status, error_response,
     refuse,
 };
 use tower_service::Service;
@@ -38,6 +38,7 @@ pub(crate) struct Endpoint {
     filter: RequestFilter,
     pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
+    pub(crate) refusals: Arc<RefusalLog>,
     /// `None` at the address of `--health`, and for the page of `raft dev`.
     etcd: Option<Arc<Etcd>>,
     routes: Router,
@@ -57,6 +58,7 @@ impl Endpoint {
             own_host: address.own_host().map(Into::into),
             policy: address.policy.clone(),
             tls,
+            refusals: Arc::clone(&app.refusals),
             etcd: app.etcd.clone().filter(|_| is_for_clients),
             routes: routes::router(Arc::clone(app), address.content()),
         }
@@ -208,7 +210,10 @@ fn add_host(connection: &Connection, head: &mut Parts) {
 /// Logs a refusal, and adds the headers for browsers.
 fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Response {
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
-        log_refusal(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
+        connection
+            .endpoint
+            .refusals
+            .log(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
     }
     // Browsers cannot make gRPC calls.
     if Protocol::of(head) != Protocol::Grpc {

@@ -14,7 +14,7 @@ use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
 use raftwright::UserId;
 use raftwright::budget::Budget;
-use raftwright_etcd::{Etcd, READY_CHECKS};
+use raftwright_etcd::{Etcd, READY_CHECKS, RefusalLog};
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
@@ -40,6 +40,7 @@ pub(crate) struct App {
     /// etcd's API, if this process runs a server.
     pub(crate) etcd: Option<Arc<Etcd>>,
     pub(crate) filter: RequestFilter,
+    pub(crate) refusals: Arc<RefusalLog>,
     budget: Arc<Budget>,
     other_routes: Router,
 }
@@ -52,6 +53,7 @@ impl App {
     ) -> io::Result<Self> {
         Ok(Self {
             watch: Arc::new(ClusterMonitor::new(source, source.admin(TIMEOUT)?, etcd.clone())),
+            refusals: etcd.as_ref().map(|etcd| Arc::clone(&etcd.refusals)).unwrap_or_default(),
             etcd,
             filter: source.filter.clone(),
             budget,

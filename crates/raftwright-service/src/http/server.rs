@@ -15,7 +15,7 @@ use raftwright::budget::Budget;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::Frontend;
 use raftwright_etcd::client::ClientUrl;
-use raftwright_etcd::{Etcd, Phase, log_refusal};
+use raftwright_etcd::{Etcd, Phase};
 use raftwright_migrate::etcd::ClientListener;
 use raftwright_protocol::fill;
 use raftwright_store::Store;
@@ -231,7 +231,7 @@ impl Acceptor {
             };
             let Some(permit) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
             else {
-                log_refusal(
+                self.endpoint.refusals.log(
                     "a connection",
                     "this process has too few free file descriptors; raise ulimit -n",
                 );

@@ -10,8 +10,8 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use raftwright::client::{Client, ClientOptions, answer_within};
-use raftwright::frontend::Frontend;
+use raftwright::client::{Client, ClientOptions};
+use raftwright::frontend::{BoundedRequests, Frontend};
 use raftwright::{Admin, Node, UserId};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, fill};
@@ -50,6 +50,7 @@ struct Api {
     asked: String,
     /// The server of this process, or any server of the cluster.
     node: Admin,
+    requests: BoundedRequests,
     writer: Writer,
     room: Semaphore,
     /// Held while the members are asked, which takes a thread for each.
@@ -80,6 +81,7 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
             .own
             .map_or_else(|| join_addresses(source.known), |own| own.address.to_string()),
         node: source.admin(READ_TIMEOUT)?,
+        requests: BoundedRequests::default(),
         writer: match source.own {
             Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
             None => {
@@ -101,7 +103,7 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
 }
 
 async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
-    match answer_within(READ_TIMEOUT, || api.node.status()).await {
+    match api.requests.answer_within(READ_TIMEOUT, || api.node.status()).await {
         Ok(status) => json_response(StatusCode::OK, member_object(own, status)),
         Err(error) => failed_request_response(&error, READ, &api.asked),
     }
@@ -109,7 +111,7 @@ async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
 
 async fn get_members(State(api): State<Arc<Api>>) -> Response {
     // The error after the first timeout says why there is no leader.
-    match answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
+    match api.requests.answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
         Ok(view) => json_response(StatusCode::OK, members_object(&view)),
         Err(error) => failed_request_response(&error, READ, &api.asked),
     }
@@ -126,7 +128,8 @@ async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
         (_, Err(why)) => return invalid(format!("depth {why}")),
     };
     let turn = Arc::clone(&api.survey).lock_owned().await;
-    let report = match answer_within(READ_TIMEOUT, || api.node.report(sections)).await {
+    let report = match api.requests.answer_within(READ_TIMEOUT, || api.node.report(sections)).await
+    {
         Ok(report) => report,
         Err(error) => return failed_request_response(&error, READ, &api.asked),
     };

@@ -23,7 +23,6 @@ use raftwright_store::watcher::{
 use raftwright_store::{KeyChange, Keys, ReadError, ReadView, Record, Refusal, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
-use crate::log_refusal;
 use crate::message::Message;
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
@@ -289,11 +288,11 @@ impl WatchStream {
             return Err("mvcc: watcher range is empty");
         }
         if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
-            log_refusal("a watch", status.reason().unwrap_or_default());
+            self.etcd.refusals.log("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
         }
         if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
-            log_refusal("a watch", &format!("{error}; watch prefixes instead of keys"));
+            self.etcd.refusals.log("a watch", &format!("{error}; watch prefixes instead of keys"));
             return Err("etcdserver: too many requests");
         }
 

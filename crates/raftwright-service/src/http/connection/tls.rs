@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{ServerCertificates, common_name_in_certificate, name_in_certificate};
-use raftwright_etcd::{Client, log_refusal};
+use raftwright_etcd::{Client, RefusalLog};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::Error as TlsError;
@@ -49,7 +49,7 @@ impl Tls {
 }
 
 /// Logs why a TLS handshake failed, unless the client just left.
-fn log_failed_handshake(peer: IpAddr, error: &io::Error) {
+fn log_failed_handshake(refusals: &RefusalLog, peer: IpAddr, error: &io::Error) {
     let remedy = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return,
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
@@ -59,19 +59,20 @@ fn log_failed_handshake(peer: IpAddr, error: &io::Error) {
         Some(TlsError::PeerIncompatible(_)) => "the client must speak TLS 1.2 or 1.3",
         Some(_) => "check that the client trusts the issuer of --cert, and uses a name in it",
     };
-    log_refusal(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
+    refusals.log(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
 }
 
 /// Does the handshake. Returns the encrypted stream, and what it proves about the client.
 pub(super) async fn accept(
     tls: Option<&Tls>,
+    refusals: &RefusalLog,
     mut stream: impl Stream + 'static,
     peer: IpAddr,
     offers_http2: bool,
 ) -> Option<(Box<dyn Stream>, Proof)> {
     let Some(tls) = tls else {
         let cause = "this server has no certificate; use http, or give --cert and --key";
-        log_refusal(format_args!("a TLS connection from {peer}"), cause);
+        refusals.log(format_args!("a TLS connection from {peer}"), cause);
         // From this answer, clients can tell that the address has no TLS.
         let _told =
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").await;
@@ -82,7 +83,7 @@ pub(super) async fn accept(
         Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
     }
     let accepted = TlsAcceptor::from(config).accept(stream).await;
-    let stream = accepted.inspect_err(|error| log_failed_handshake(peer, error)).ok()?;
+    let stream = accepted.inspect_err(|error| log_failed_handshake(refusals, peer, error)).ok()?;
     let (_, session) = stream.get_ref();
     let client = tls.client_of(session.peer_certificates().and_then(<[_]>::first));
     let server_name = session.server_name().and_then(|name| name.parse().ok());

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
-use raftwright::client::{Client, ClientOptions, answer_within};
+use raftwright::client::{Client, ClientOptions};
+use raftwright::frontend::BoundedRequests;
 use raftwright_etcd::Etcd;
 use raftwright_protocol::{Sections, ServerReport, fill};
 use tokio::sync::{broadcast, mpsc};
@@ -51,6 +52,7 @@ pub(crate) struct ClusterMonitor {
     etcd: Option<Arc<Etcd>>,
     known: Vec<String>,
     client_options: fn() -> ClientOptions,
+    requests: BoundedRequests,
     shared: Mutex<MonitorState>,
 }
 
@@ -70,7 +72,15 @@ impl ClusterMonitor {
             changes: broadcast::channel(CHANGES_MAX).0,
             running: false,
         };
-        Self { own, asked, etcd, known, client_options, shared: Mutex::new(shared) }
+        Self {
+            own,
+            asked,
+            etcd,
+            known,
+            client_options,
+            requests: BoundedRequests::default(),
+            shared: Mutex::new(shared),
+        }
     }
 
     /// Returns the console's current state and a channel for updates. Starts the monitor if it
@@ -160,7 +170,7 @@ impl ClusterMonitor {
             ticks.tick().await;
             let sections =
                 fill!(Sections { events_after: Some(after), tail: TAIL, diagnosis: false });
-            let mut answer = answer_within(TIMEOUT, || member.report(sections)).await;
+            let mut answer = self.requests.answer_within(TIMEOUT, || member.report(sections)).await;
             if let Ok(report) = &mut answer {
                 let now = report.status.stats.uptime_ms;
                 let last = report.events.last().map_or(after, |event| event.number);
