@@ -25,7 +25,6 @@ use crate::clients::admin::{PROGRAM, timeout_ms};
 use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::{Join, prepare_secret};
-use crate::net::foreign_peers::ForeignPeers;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::notice;
 use crate::observe::Observed;
@@ -61,7 +60,9 @@ pub struct Builder {
     is_address_unconfirmed: bool,
     member_data: MemberData,
     lines: Lines,
-    budget: Option<Arc<Budget>>,
+    pub(crate) budget: Option<Arc<Budget>>,
+    /// Returns `true` if a start should give up waiting.
+    pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(crate) commands_version: u32,
     pub(crate) revisions: Revisions,
     #[cfg(feature = "backup")]
@@ -93,6 +94,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
         budget: None,
+        is_cancelled: Box::new(|| false),
         commands_version: 0,
         revisions: Revisions::Bump,
         #[cfg(feature = "backup")]
@@ -141,13 +143,6 @@ impl Builder {
     #[must_use]
     pub fn peers(mut self, peers: PeerTrust) -> Self {
         self.security.peers = peers;
-        self
-    }
-
-    /// Names a system that the program replaces. If one of its members dials this node, both are told why that fails.
-    #[must_use]
-    pub const fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
-        self.security.foreign_peers = Some(peers);
         self
     }
 
@@ -285,13 +280,6 @@ impl Builder {
     #[must_use]
     pub fn leader_priority(self, priority: u32) -> Self {
         self.member_data(LEADER_PRIORITY, priority.to_string())
-    }
-
-    /// Sets the [budget](crate::budget) for clients. By default it follows from the limits of the process.
-    #[must_use]
-    pub fn budget(mut self, budget: Arc<Budget>) -> Self {
-        self.budget = Some(budget);
-        self
     }
 
     /// Sets the function that receives the output lines of the state machine.
@@ -500,7 +488,7 @@ impl Builder {
         let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(address))
             && self.cluster_state != Some(ClusterState::Existing);
         let is_new = !is_data_dir(&self.dir);
-        prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
+        prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone, &self.is_cancelled)?;
 
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();

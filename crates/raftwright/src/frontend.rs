@@ -1,11 +1,15 @@
 //! What a program needs that serves many clients at a port of its own: fair turns, batches, a budget and monitoring.
 //!
-//! Most programs need none of it. Import [`Frontend`] to get these methods on a [`Node`].
+//! Most programs need none of it. Import [`Frontend`] to get these methods on a [`Node`], and [`FrontendBuilder`] for those on a
+//! [`Builder`].
 
+use std::io::{self, Read};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use raftwright_log::{RealDisk, StateFiles};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::users::Permissions;
 use raftwright_protocol::wire::Frame;
@@ -14,6 +18,7 @@ use raftwright_server::StateMachine;
 use raftwright_server::replica::URGENT;
 use tokio::sync::mpsc;
 
+use crate::backup::Restore;
 use crate::batch;
 use crate::budget::Budget;
 use crate::clients::remote_client::{Written, written_from};
@@ -25,8 +30,10 @@ pub use crate::net::dial::DialError;
 pub use crate::net::foreign_peers::ForeignPeers;
 pub use crate::net::handshake_socket::HTTP_AT_ENDPOINT;
 pub use crate::net::rendezvous::{Met, Rendezvous};
+pub use crate::notice::spawn as spawn_thread;
 pub use crate::system::set_user_timeout;
-use crate::{Faults, Node, PeerTrust, Pending};
+use crate::users::Users;
+use crate::{Builder, Failure, Faults, Node, PeerTrust, Pending};
 
 /// The methods of a [`Node`] for a front end.
 pub trait Frontend<M: StateMachine>: Sized {
@@ -227,4 +234,86 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
             Ok(Frame::Reply { id: 0, reply }.to_bytes())
         }))
     }
+}
+
+/// The methods of a [`Builder`] for a front end, and for a program that replaces another system.
+pub trait FrontendBuilder: Sized {
+    /// Sets the [budget](crate::budget) for clients. By default it follows from the limits of the process.
+    #[must_use]
+    fn budget(self, budget: Arc<Budget>) -> Self;
+
+    /// Names a system that the program replaces. If one of its members dials this node, both are told why that fails.
+    #[must_use]
+    fn foreign_peers(self, peers: &'static ForeignPeers) -> Self;
+
+    /// Lets a start give up its wait for the server of a [join token](Builder::join). The start calls `is_cancelled` after
+    /// each attempt, and fails with [`FailureClass::Refused`](crate::FailureClass::Refused) if that returns `true`.
+    #[must_use]
+    fn cancel_when(self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self;
+
+    /// Listens at this node's address without starting it, so that the members of a future cluster can agree on its
+    /// first state. Only those who could act as members get an `answer`, which should not block for long. Returns
+    /// `None` while the host name of the address does not resolve.
+    ///
+    /// # Errors
+    /// The address is missing or cannot be used.
+    fn rendezvous(
+        self,
+        answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
+    ) -> Result<Option<Rendezvous>, Failure>;
+
+    /// Like [`Builder::restore`], for a state from another system. `load` returns it with its users, and with a hash of
+    /// its source, so that members with different states refuse each other.
+    ///
+    /// # Errors
+    /// The same as for [`Builder::restore`], before `load` is called; any error of `load`.
+    fn import<M: StateMachine + Default, E: From<Failure>>(
+        &self,
+        token: &str,
+        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+    ) -> Result<Restore, E>;
+}
+
+impl FrontendBuilder for Builder {
+    fn budget(mut self, budget: Arc<Budget>) -> Self {
+        self.budget = Some(budget);
+        self
+    }
+
+    fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
+        self.security.foreign_peers = Some(peers);
+        self
+    }
+
+    fn cancel_when(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
+        self.is_cancelled = Box::new(is_cancelled);
+        self
+    }
+
+    fn rendezvous(
+        self,
+        answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
+    ) -> Result<Option<Rendezvous>, Failure> {
+        Rendezvous::open(self, Box::new(answer))
+    }
+
+    fn import<M: StateMachine + Default, E: From<Failure>>(
+        &self,
+        token: &str,
+        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+    ) -> Result<Restore, E> {
+        self.restore_loaded(token, load)
+    }
+}
+
+/// Returns a place for the [files](crate::state_machine::FileStorage) of a state that is built for
+/// [`FrontendBuilder::import`]. The place is on the volume that has `data_dir`, or
+/// will have it. The files have no names, so nothing stays there.
+///
+/// # Errors
+/// No directory on the way to `data_dir` can be opened.
+pub fn scratch_files(data_dir: &Path) -> io::Result<StateFiles> {
+    let dir = std::path::absolute(data_dir)?;
+    let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);
+    Ok(raftwright_log::scratch_files(Arc::new(RealDisk::open(existing)?)))
 }

@@ -39,6 +39,7 @@ pub(crate) fn prepare_secret(
     join: Option<&Join>,
     is_new: bool,
     is_alone: bool,
+    is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
     let secret = &security.secret;
     let file = security.secret_file.as_deref();
@@ -53,7 +54,7 @@ pub(crate) fn prepare_secret(
         read_into(secret, file)?;
     }
     match join {
-        Some(join) => use_join_token(&join.token, secret, file, is_new),
+        Some(join) => use_join_token(&join.token, secret, file, is_new, is_cancelled),
         None => Ok(()),
     }
 }
@@ -64,10 +65,11 @@ fn use_join_token(
     secret: &Secret,
     file: Option<&Path>,
     is_new: bool,
+    is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
     let received_secret = match file {
         Some(file) if secret.is_empty() || is_unused(file) => {
-            let received_secret = redeem(token)?;
+            let received_secret = redeem(token, is_cancelled)?;
             store_secret(&received_secret, file)
                 .map_err(|error| file_failure("create", file, error))?;
             read_into(secret, file)?;
@@ -78,7 +80,10 @@ fn use_join_token(
             return Err(Failure::usage(what));
         }
         // The join token may have been used before.
-        _ if is_new => redeem(token).ok(),
+        _ if is_new => match redeem(token, is_cancelled) {
+            Err(failure) if failure.class == FailureClass::JoinToken => None,
+            redeemed => Some(redeemed?),
+        },
         _ => None,
     };
     if received_secret.is_some_and(|received_secret| !secret.accepts(&received_secret)) {
@@ -152,7 +157,7 @@ pub(crate) fn file_failure(
 }
 
 /// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster.
-fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
+fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, Failure> {
     let mut is_logged = false;
     let why = loop {
         match redeem_join_token(token) {
@@ -170,6 +175,10 @@ fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
                 notice::emit(&Notice::Fact(what));
             }
             Err(_) => {}
+        }
+        if is_cancelled() {
+            let what = "the start was cancelled before the server of the join token answered";
+            return Err(Failure::new(FailureClass::Refused, what));
         }
         thread::sleep(RETRY);
     };

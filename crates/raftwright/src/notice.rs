@@ -61,7 +61,10 @@ pub(crate) fn emit_event(kind: &str, text: &str) {
 }
 
 /// Starts a thread whose `tracing` events go to the subscriber of the current thread.
-pub(crate) fn spawn<T: Send + 'static>(
+///
+/// # Errors
+/// The operating system cannot provide another thread.
+pub fn spawn<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {

@@ -24,6 +24,7 @@ use std::time::Duration;
 use std::{env, process, thread};
 
 use raftwright::budget::{Budget, available_memory};
+use raftwright::frontend::FrontendBuilder;
 use raftwright::{
     Builder, CertificateFiles, Failure, FailureClass, Node, PeerTrust, ServerCertificates, block_on,
 };

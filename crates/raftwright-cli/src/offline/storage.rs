@@ -22,7 +22,7 @@ pub(crate) fn offline_store() -> Store {
 
 /// Returns a place for files without names, on the volume that has this directory, or will have it.
 pub(crate) fn scratch_files(dir: &Path) -> Result<StateFiles, Problem> {
-    raftwright::node(dir).scratch_files().map_err(|error| {
+    raftwright::frontend::scratch_files(dir).map_err(|error| {
         Problem::new(Exit::Io, format!("{}: cannot open: {error}", dir.display()))
             .hint("check the owner and permissions of the directory, and of its parent")
     })

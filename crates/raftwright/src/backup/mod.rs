@@ -6,7 +6,7 @@
 //! | make a backup as one file | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
 //! | start again from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
 //! | go on with the last member of a cluster | [`Builder::restore`] with [`Source::survivor`] |
-//! | move in from another system | [`Builder::import`] |
+//! | move in from another system | [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import) |
 //!
 //! The result is always a new cluster with another id, so that members of the old one can never join it. The
 //! first step only reads and checks. The second writes a new `member/` in the data directory under another name, and
@@ -23,18 +23,16 @@ mod save;
 mod source;
 mod survivor;
 
-use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Membership};
 use raftwright_log::layout::{MEMBER_DIR, has_old_layout, member_dir};
-use raftwright_log::{RealDisk, StateFiles, scratch_files};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Halt, Machine, Revisions};
 use raftwright_server::storage::recovery::{InitialMembers, RecoveryError};
 
+use crate::frontend::scratch_files;
 use crate::{Builder, Failure, FailureClass};
 
 #[cfg(feature = "backup")]
@@ -115,21 +113,10 @@ impl Builder {
     ) -> Machine {
         let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial)
             .with_newest_format(newest_format(self.commands_version));
-        if let Ok(scratch) = self.scratch_files() {
+        if let Ok(scratch) = scratch_files(&self.dir) {
             machine.set_files(scratch);
         }
         machine
-    }
-
-    /// Returns a place for the [files](crate::state_machine::FileStorage) of a state that is built for
-    /// [`Self::import`]. It is on the volume of the data directory, and nothing stays there.
-    ///
-    /// # Errors
-    /// No directory on the way to the data directory can be opened.
-    pub fn scratch_files(&self) -> io::Result<StateFiles> {
-        let dir = std::path::absolute(&self.dir)?;
-        let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);
-        Ok(scratch_files(Arc::new(RealDisk::open(existing)?)))
     }
 }
 

@@ -106,12 +106,8 @@ impl Builder {
         }
     }
 
-    /// Like [`Self::restore`], for a state from another system. `load` returns it with its users, and with a hash of
-    /// its source, so that members with different states refuse each other.
-    ///
-    /// # Errors
-    /// The same as for [`Self::restore`], before `load` is called; any error of `load`.
-    pub fn import<M: StateMachine + Default, E: From<Failure>>(
+    /// See [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import).
+    pub(crate) fn restore_loaded<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
         load: impl FnOnce() -> Result<(M, Users, u128), E>,

@@ -42,7 +42,8 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 /// Gives the answer to a question.
 type Answerer = dyn Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync;
 
-/// Answers the questions of future members until it is dropped, and asks them. See [`Builder::rendezvous`].
+/// Answers the questions of future members until it is dropped, and asks them. See
+/// [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
 #[derive(Debug)]
 pub struct Rendezvous {
     thread: RuntimeThread,
@@ -58,37 +59,26 @@ pub enum Met {
     Node(Option<u128>),
 }
 
-impl Builder {
-    /// Listens at this node's address without starting it, so that the members of a future cluster can agree on its
-    /// first state. Only those who could act as members get an `answer`, which should not block for long. Returns
-    /// `None` while the host name of the address does not resolve.
-    ///
-    /// # Errors
-    /// The address is missing or cannot be used.
-    pub fn rendezvous(
-        self,
-        answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
-    ) -> Result<Option<Rendezvous>, Failure> {
-        let own = self.own_address()?.clone();
-        let Some(listeners) = ListenAddress::open(&own, self.bind)?.listeners else {
+impl Rendezvous {
+    /// See [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
+    pub(crate) fn open(builder: Builder, answer: Box<Answerer>) -> Result<Option<Self>, Failure> {
+        let own = builder.own_address()?.clone();
+        let Some(listeners) = ListenAddress::open(&own, builder.bind)?.listeners else {
             return Ok(None);
         };
         let thread =
             RuntimeThread::start("raft-rendezvous").map_err(Failure::cannot("start a thread"))?;
-        let security = Arc::new(self.security);
-        let host =
-            Arc::new(Host { security: Arc::clone(&security), own, answer: Box::new(answer) });
+        let security = Arc::new(builder.security);
+        let host = Arc::new(Host { security: Arc::clone(&security), own, answer });
         for listener in listeners {
             let _runtime = thread.runtime.enter();
             let listener =
                 TcpListener::from_std(listener).map_err(Failure::cannot("watch sockets"))?;
             tokio::spawn(Arc::clone(&host).accept_from(listener));
         }
-        Ok(Some(Rendezvous { thread, security }))
+        Ok(Some(Self { thread, security }))
     }
-}
 
-impl Rendezvous {
     /// Asks the server at an address a short question, and writes its answer to `to`. This blocks.
     ///
     /// # Errors

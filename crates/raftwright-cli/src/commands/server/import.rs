@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
+use raftwright::frontend::FrontendBuilder;
 use raftwright::{Address, Builder};
 use raftwright_etcd::{Database, Imported};
 use raftwright_log::{LockHolder, is_data_dir, layout, member_dir};

@@ -6,6 +6,7 @@ use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
 use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
+use raftwright::frontend::FrontendBuilder;
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
 use raftwright_store::{COMMANDS_VERSION, Store};

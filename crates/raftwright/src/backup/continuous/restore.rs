@@ -22,7 +22,7 @@ impl Builder {
         state: impl DynStateMachine + 'static,
     ) -> Result<Restore, Failure> {
         let finish = self.begin_restore(source.token)?;
-        let place = self.scratch_files();
+        let place = crate::frontend::scratch_files(&self.dir);
         let place = &place.map_err(|error| Failure::of_directory("create", &self.dir, error))?;
         let empty = self.offline_machine(state, Membership::default());
         let new_machine = &|| empty.fresh();

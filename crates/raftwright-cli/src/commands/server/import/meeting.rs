@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use raftwright::Builder;
-use raftwright::frontend::{Met, Rendezvous};
+use raftwright::frontend::{FrontendBuilder, Met, Rendezvous};
 use raftwright_migrate::import::{Offer, Status};
 
 use crate::errors::Problem;
