@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::process;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftwright::Pending;
 use raftwright::client::{Client, ClientOptions, Served};
+use raftwright::{Pending, StateMachine};
 use raftwright_protocol::client_core::{ClientError, ClientNotice};
 use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, fill};
+use raftwright_service::Credentials;
+use raftwright_store::Store;
 use serde_json::Value;
 
 use crate::context::Context;
@@ -19,6 +22,7 @@ use crate::host::environment::or_variable;
 use crate::host::signals;
 use crate::local_cluster::{default_endpoints, is_listening, is_unanswered_default};
 use crate::output::Printer;
+use crate::route::Route;
 use crate::secret;
 use crate::values::{duration, join_addresses, named};
 
@@ -49,13 +53,15 @@ pub(crate) struct EndpointArgs {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// Servers that a command contacts, and its timeout.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Servers that a command contacts, how it reaches them, and its timeout.
+#[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Addresses of the servers; at least one.
     pub endpoints: Vec<Address>,
     /// Timeout of a request, if it is not the default one.
     pub timeout: Option<Duration>,
+    pub(crate) credentials: Credentials,
+    pub(crate) route: Route,
 }
 
 impl ClientArgs {
@@ -78,7 +84,7 @@ impl ClientArgs {
         if let Some(endpoints) = for_clients {
             config.endpoints = endpoints.addresses();
             config.timeout = or_variable(config.timeout, "ETCDCTL_COMMAND_TIMEOUT", duration)?;
-            endpoints.open_tunnel(self.credentials)?;
+            config.route = Route::through(endpoints.open_tunnel(self.credentials)?);
         }
         Ok(config)
     }
@@ -93,25 +99,53 @@ impl EndpointArgs {
     /// Loads the secret of this user, for the port of the members.
     pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let secret_file = context.secret_file.as_deref();
-        secret::load(secret_file)?;
+        let credentials = secret::load(secret_file)?;
         let endpoints = self
             .endpoints
             .map_or_else(|| default_endpoints(secret_file), |named| named.addresses());
-        Ok(ClientConfig { endpoints, timeout: self.timeout })
+        Ok(ClientConfig { endpoints, timeout: self.timeout, credentials, route: Route::default() })
     }
 }
 
 impl ClientConfig {
+    /// Returns the configuration for servers that need no credentials, such as those of `raft dev`.
+    pub fn without_credentials(endpoints: Vec<Address>, timeout: Option<Duration>) -> Self {
+        Self { endpoints, timeout, credentials: Credentials::default(), route: Route::default() }
+    }
+
+    /// Returns the configuration for other servers of the same cluster.
+    #[must_use]
+    pub fn with_endpoints(&self, endpoints: Vec<Address>) -> Self {
+        Self { endpoints, ..self.clone() }
+    }
+
+    /// Returns this configuration with another timeout.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns the default options of a client, with the credentials and the route of this command.
+    pub(crate) fn options(&self) -> ClientOptions {
+        let tunnel = self.route.tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
+        fill!(ClientOptions { tunnel, ..self.credentials.client_options() })
+    }
+
+    /// Returns the options of a client that sends commands or queries of the built-in store.
+    pub fn store_options(&self) -> ClientOptions {
+        fill!(ClientOptions { state_machine: Some(Store::NAME), ..self.options() })
+    }
+
     /// Creates a client for one request of a command. A membership change may take longer than the
     /// timeout: the client waits as long as the server that handles it responds.
     pub(crate) fn client(&self, output: &Printer) -> Result<Client, Problem> {
-        self.client_with_notices(output, secret::client_options())
+        self.client_with_notices(output, self.options())
     }
 
     /// Creates a client for the commands and queries of the built-in store. Servers of another state
     /// machine refuse it.
     pub(crate) fn store_client(&self, output: &Printer) -> Result<Client, Problem> {
-        self.client_with_notices(output, secret::store_client_options())
+        self.client_with_notices(output, self.store_options())
     }
 
     fn client_with_notices(
@@ -145,12 +179,12 @@ impl ClientConfig {
 
     /// Describes a failed client request. `action` is the effect that it may have had.
     pub fn problem(&self, error: &ClientError, action: &str) -> Problem {
-        Problem::of_request(error, action, &join_addresses(&self.endpoints))
+        Problem::of_request(error, action, &join_addresses(&self.endpoints), &self.route)
     }
 
     /// Creates a client that shows no notices about unreachable, slow or busy servers.
     pub fn client_without_notices(&self) -> Result<Client, Problem> {
-        self.client_from(secret::client_options())
+        self.client_from(self.options())
     }
 
     fn client_from(&self, options: ClientOptions) -> Result<Client, Problem> {

@@ -9,7 +9,6 @@ use raftwright_protocol::Address;
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_path_variable, or_variable};
 use crate::input::ask_for_password;
-use crate::route::set_tunnel;
 use crate::values::addresses;
 
 const HEADING: &str = "Options for client URLs";
@@ -65,9 +64,9 @@ impl Endpoints {
         }
     }
 
-    /// Lets all clients of this process go through these endpoints as client URLs. As in `etcdctl`, one without a scheme
+    /// Returns a tunnel through these endpoints as client URLs. As in `etcdctl`, one without a scheme
     /// has TLS if there is an option for that.
-    pub(crate) fn open_tunnel(self, args: CredentialArgs) -> Result<(), Problem> {
+    pub(crate) fn open_tunnel(self, args: CredentialArgs) -> Result<AdminTunnel, Problem> {
         let credentials = args.load()?;
         let is_tls = credentials.ca.is_some()
             || credentials.certificate.is_some()
@@ -78,12 +77,10 @@ impl Endpoints {
                 addresses.into_iter().map(|address| ClientUrl { address, is_tls }).collect()
             }
         };
-        let tunnel = AdminTunnel::new(urls, credentials).map_err(|why| {
+        AdminTunnel::new(urls, credentials).map_err(|why| {
             Problem::usage(format!("cannot use {why}"))
                 .hint("correct --cacert, --cert and --key, or their variables ETCDCTL_*")
-        })?;
-        set_tunnel(tunnel);
-        Ok(())
+        })
     }
 }
 

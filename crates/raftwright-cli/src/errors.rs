@@ -11,7 +11,7 @@ use raftwright_protocol::{Address, Outcome, Reason, RequestToken};
 use serde_json::{Value, json};
 
 use crate::exit::Exit;
-use crate::route::endpoints_option;
+use crate::route::Route;
 
 pub(crate) use hints::{
     OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, accept_loss_command, add_command, how_to_join,
@@ -79,7 +79,7 @@ impl Problem {
 
     /// Describes a failed client request. `action` is its effect, as in "it may have been
     /// `appended`", or [`READ`]; `endpoints` are the servers that were asked.
-    pub fn of_request(error: &ClientError, action: &str, endpoints: &str) -> Self {
+    pub fn of_request(error: &ClientError, action: &str, endpoints: &str, route: &Route) -> Self {
         let is_read = action == READ;
         // A read changes nothing, so its outcome does not matter.
         let is_denied = matches!(error.reason, Some(Reason::Denied { .. }));
@@ -90,14 +90,14 @@ impl Problem {
                 Some(request) => format!(
                     "it may have been {action}, now or later; to find out: raft result \
                      {request} {}",
-                    endpoints_option(endpoints)
+                    route.endpoints_option(endpoints)
                 ),
                 None => {
                     format!("it may have been {action}, now or later: look before you repeat it")
                 }
             },
-            (_, None) => hints::hint_without_leader(endpoints),
-            (_, Some(reason)) => hints::hint_after_refusal(reason, action, endpoints),
+            (_, None) => hints::hint_without_leader(endpoints, route),
+            (_, Some(reason)) => hints::hint_after_refusal(reason, action, endpoints, route),
         };
         let request = error.request.as_ref().map(ToString::to_string);
         let problem = Self::new(Exit::of_request(error, is_read), what).hint(hint);
@@ -106,9 +106,14 @@ impl Problem {
 
     /// Describes why the server at `address` could not start or had to stop. `others` are the
     /// cluster's other servers by its command line.
-    pub fn of_server(failure: &Failure, address: &Address, others: &[Address]) -> Self {
+    pub fn of_server(
+        failure: &Failure,
+        address: &Address,
+        others: &[Address],
+        route: &Route,
+    ) -> Self {
         let Failure { class, what, .. } = failure;
-        let hint = hints::hint_after_server_failure(*class, address, others);
+        let hint = hints::hint_after_server_failure(*class, address, others, route);
         Self::new(Exit::of_server(*class), what).hint(hint)
     }
 

@@ -14,9 +14,9 @@ use std::{env, fs, io};
 
 use raftwright::Faults;
 use raftwright_protocol::{Address, fill};
+use raftwright_service::host::hostname;
 use serde::{Deserialize, Serialize};
 
-use crate::host::machine;
 use crate::secret;
 use crate::values::{addresses, join_addresses};
 
@@ -51,7 +51,7 @@ pub(crate) fn default_endpoints(secret_file: Option<&Path>) -> Vec<Address> {
         .iter()
         .find_map(|(socket, _)| listed(socket))
         .or_else(|| secret::known_endpoints(secret_file))
-        .unwrap_or_else(|| listening_servers(&machine::hostname(), is_listening))
+        .unwrap_or_else(|| listening_servers(&hostname(), is_listening))
 }
 
 /// Writes the servers' addresses to a file next to the cluster's control socket, where clients find

@@ -4,55 +4,28 @@
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 use std::{env, fs};
 
-use raftwright::client::{ClientCertificate, ClientOptions};
-use raftwright::{PeerTrust, Secret, StateMachine};
-use raftwright_protocol::{Address, fill};
-use raftwright_store::Store;
+use raftwright::Secret;
+use raftwright::client::ClientCertificate;
+use raftwright_protocol::Address;
+use raftwright_service::Credentials;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment;
-use crate::route;
 use crate::values::addresses;
 
 /// Name of the file in the home directory that contains the secret.
 const DEFAULT_FILE: &str = ".goraft/secret";
 
-/// Login of this process to servers on other machines.
-static LOGIN: OnceLock<ClientLogin> = OnceLock::new();
-
-/// How the server of this process is recognised by the other members.
-pub(crate) static PEERS: OnceLock<PeerTrust> = OnceLock::new();
-
-#[derive(Debug, Default)]
-struct ClientLogin {
-    secret: Secret,
-    /// Certificate with which this user logs in, instead of a secret.
-    certificate: Option<ClientCertificate>,
-    insecure: bool,
-}
-
-/// Reads the secret of the cluster or the certificate of this user, once for this process: from `file`, as
-/// given on the command line, from the environment, or from the home directory. Without any of them there is
-/// no secret.
-pub(crate) fn load(file: Option<&Path>) -> Result<(), Problem> {
+/// Reads the secret of the cluster or the certificate of this user: from `file`, as given on the command line, from the
+/// environment, or from the home directory. Without any of them there is no secret.
+pub(crate) fn load(file: Option<&Path>) -> Result<Credentials, Problem> {
     let certificate = find_certificate(file)?;
     let secret = if certificate.is_some() { Secret::default() } else { find(file)? };
-    set_login(certificate, secret)
-}
-
-/// Sets the login of this process. A node fills an empty secret in place, because clones share their contents.
-pub(crate) fn set_login(
-    certificate: Option<ClientCertificate>,
-    secret: Secret,
-) -> Result<(), Problem> {
     let insecure = environment::is_on("RAFT_INSECURE")?;
-    // Nobody else sets it.
-    let _set = LOGIN.set(ClientLogin { secret, certificate, insecure });
-    Ok(())
+    Ok(Credentials { secret, certificate, insecure, ..Credentials::default() })
 }
 
 /// Returns the certificate of this user, if it stands in the place of the secret.
@@ -96,13 +69,8 @@ pub(crate) fn is_set(named: Option<&Path>) -> bool {
     is_given || file_from_environment(named).or_else(default_file).is_some_and(|file| file.exists())
 }
 
-/// Returns the file from which the secret of this process was read, if there is one.
-pub(crate) fn file_in_use(named: Option<&Path>) -> Option<PathBuf> {
-    file_to_read(named).filter(|_| !cluster_secret().is_empty())
-}
-
 /// Returns the named file, or else the default one, unless the secret is in `RAFT_SECRET`.
-fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
+pub(crate) fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
     let is_in_variable = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
     file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable))
 }
@@ -167,24 +135,4 @@ pub(crate) fn endpoints_file(secret_file: &Path) -> PathBuf {
 pub(crate) fn known_endpoints(named: Option<&Path>) -> Option<Vec<Address>> {
     let file = file_from_environment(named).or_else(default_file)?;
     addresses(fs::read_to_string(endpoints_file(&file)).ok()?.trim()).ok()
-}
-
-/// Returns the secret of the cluster; it may be empty.
-pub(crate) fn cluster_secret() -> Secret {
-    LOGIN.get().map(|login| login.secret.clone()).unwrap_or_default()
-}
-
-/// Returns the default options of a client, with the login of this process.
-pub(crate) fn client_options() -> ClientOptions {
-    let insecure = LOGIN.get().is_some_and(|login| login.insecure);
-    let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
-    let cluster_secret = cluster_secret();
-    let peers = PEERS.get().cloned().unwrap_or_default();
-    let tunnel = route::tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
-    fill!(ClientOptions { cluster_secret, certificate, insecure, peers, tunnel })
-}
-
-/// Returns the options of a client that sends commands or queries of the built-in store.
-pub fn store_client_options() -> ClientOptions {
-    fill!(ClientOptions { state_machine: Some(Store::NAME), ..client_options() })
 }

@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use raftwright_etcd::client::ClientUrl;
 use raftwright_migrate::etcd::SourceConfig;
-use raftwright_service::http::HttpAddress;
 
 use crate::errors::Problem;
-use crate::host::machine::{HostLocation, locate_host};
 
 type SourceUrls = Vec<ClientUrl>;
 
@@ -47,10 +45,6 @@ fn both<A, B>(pair: (Option<A>, Option<B>), names: &str) -> Result<Option<(A, B)
 }
 
 impl SourceArgs {
-    pub(crate) const fn is_given(&self) -> bool {
-        self.source.is_some()
-    }
-
     /// Returns the source, if there is one, and checks its files.
     pub(crate) fn load(self) -> Result<Option<SourceConfig>, Problem> {
         let ca = self.source_ca;
@@ -74,13 +68,4 @@ impl SourceArgs {
         config.check().map_err(|why| Problem::usage(format!("cannot use the source: {why}")))?;
         Ok(Some(config))
     }
-}
-
-/// Returns `true` if the source has the port of this address on this machine.
-pub(crate) fn is_at_source(address: &HttpAddress, source: Option<&SourceConfig>) -> bool {
-    let mut urls = source.into_iter().flat_map(|source| &source.urls);
-    urls.any(|url| {
-        address.tcp().is_some_and(|own| own.port() == url.address.port())
-            && matches!(locate_host(url.host()), HostLocation::Here)
-    })
 }

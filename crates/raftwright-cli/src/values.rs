@@ -7,10 +7,9 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use raftwright_protocol::{Address, Consistency, MemberName, NodeId};
+use raftwright_service::host::is_wildcard;
 
 use crate::errors::Problem;
-
-use crate::host::machine::is_wildcard;
 
 /// List of addresses in one argument. With `Vec` in its place, the parser would expect several.
 pub type Addresses = Vec<Address>;

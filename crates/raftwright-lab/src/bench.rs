@@ -90,8 +90,10 @@ impl BenchArgs {
 /// Returns the members of the cluster to be measured. A new local cluster first needs time to elect
 /// a leader.
 fn ask_members_when_ready(config: &ClientConfig, local: bool) -> Result<MembersView, Problem> {
-    let timeout = if local { config.timeout.or(Some(READY_MAX)) } else { config.timeout };
-    let client = ClientConfig { timeout, ..config.clone() }.client_without_notices()?;
+    let client = match config.timeout {
+        None if local => config.with_timeout(READY_MAX).client_without_notices()?,
+        _ => config.client_without_notices()?,
+    };
     config.wait(client.members(), READ)
 }
 
@@ -110,26 +112,27 @@ fn run_load_and_measure(
     output: &Printer,
 ) -> Result<BenchReport, Problem> {
     let (members, requests) = (addresses_leader_first(view), Requests::new(load));
-    let timeout = config.timeout.unwrap_or(load::TIMEOUT);
+    let target = config.with_endpoints(members.clone());
     if load.work.gets() {
-        load::write_all_keys(load, &requests, timeout, &members)
+        load::write_all_keys(load, &requests, &target)
             .map_err(|error| config.problem(&error, "prepared"))?;
     }
     // Waiting for a silent member under load would add work to the others' counters that was not measured.
-    let looked_at: Vec<_> = request_statuses(&members)?.into_iter().map(|(at, _)| at).collect();
+    let looked_at: Vec<_> =
+        request_statuses(config, &members)?.into_iter().map(|(at, _)| at).collect();
     let tally = Arc::new(Tally::new());
-    let generator = load::start(load, requests, timeout, members.clone(), Arc::clone(&tally))
+    let generator = load::start(load, requests, target, Arc::clone(&tally))
         .map_err(|error| Problem::of_thread(&error))?;
     let begin = Instant::now();
     let mut interrupted = wait_until(begin + load.warm_up, stop, &tally, "warm-up");
-    let before = request_statuses(&looked_at)?;
+    let before = request_statuses(config, &looked_at)?;
     let worked = machine::processor_time();
     tally.measure_from_now();
     let until = Instant::now() + load.duration;
     interrupted = interrupted || wait_until(until, stop, &tally, "measuring");
     tally.end_now();
     let worked = machine::processor_time() - worked;
-    let after = request_statuses(&looked_at)?;
+    let after = request_statuses(config, &looked_at)?;
     show_progress("");
     // Waits for the last answers. The thread itself has reported a panic.
     let _ended = generator.join();

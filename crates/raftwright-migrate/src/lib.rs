@@ -6,6 +6,7 @@
 //! [`Source`] and [`Operator`], so the simulator runs them, too. The module `etcd` has the real input and output.
 //!
 //! [`import`] has the decisions of the other way to move: a start on the data directories of a stopped etcd.
+//! `etcd::import` carries them out.
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 #![allow(async_fn_in_trait, reason = "each of these futures stays on one thread")]
 

@@ -26,5 +26,6 @@ pub use host_check::{check_host, cross_site_refusal};
 pub use listen::{BindError, Content, HttpAddress, HttpListeners, ListenUrl, bind, bind_health};
 pub use page::{inline_module, page_file};
 pub use raftwright_etcd::{MEMBER_CLIENT_URLS, MEMBER_NAME};
+pub(crate) use server::serve_on_threads;
 pub use server::{HttpServer, serve};
 pub use source::{HttpSource, OwnServer};

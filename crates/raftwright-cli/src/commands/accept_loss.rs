@@ -14,7 +14,7 @@ use crate::values::address;
 pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let mut config = client.load(context)?;
     let output = &context.output;
-    let report = StatusReport::of(survey_servers(&config, Sections::STATUS)?);
+    let report = StatusReport::of(survey_servers(&config, Sections::STATUS)?, &config.route);
     if let Some(problem) = report.overriding_problem() {
         return Err(problem);
     }

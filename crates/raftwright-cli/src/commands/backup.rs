@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use raftwright::FailureClass;
 use raftwright::backup::BackupKey;
 use raftwright::budget::raise_open_files_limit;
+use raftwright_service::recovery::ItemCounts;
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::{Value, json};
 
@@ -17,7 +18,6 @@ use crate::offline::backup::{
     KeyArgs, PointArgs, backup_table, describe_point, find_backups, open_target, report_object,
     summarize, summary_object,
 };
-use crate::offline::open::ItemCounts;
 use crate::output::Printer;
 use crate::output::text::format_count;
 use crate::values::address;

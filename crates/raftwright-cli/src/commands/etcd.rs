@@ -4,7 +4,7 @@
 //! configuration of the server from them, with `api` for the settings of etcd's API.
 
 mod api;
-pub(crate) mod peers;
+mod peers;
 mod settings;
 pub mod table;
 mod translate;
@@ -39,7 +39,8 @@ impl EtcdArgs {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         });
         settings.complete(variables)?;
-        translate::server_config(settings)?.run(context)
+        let (process, config) = translate::translate(&mut settings, context)?;
+        process.run(config, &settings.notes)
     }
 }
 

@@ -8,7 +8,6 @@ use super::join_token::{JOIN_TOKEN_VALID, describe_start};
 use crate::client::EndpointArgs;
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::secret;
 
 /// Number of servers that can join with the printed join token: with the first one they are three.
 const JOINERS: u16 = 2;
@@ -22,7 +21,7 @@ pub(crate) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem
             .hint("start the first server, and name it: raft init --endpoints HOST:PORT"));
     };
     let cluster = config.wait(config.client(output)?.init(), "created")?;
-    let options = secret::client_options();
+    let options = config.options();
     let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
     let mut text = format!("created cluster {cluster:032x} at {server}");
     if let Ok(join_token) = &join_token {

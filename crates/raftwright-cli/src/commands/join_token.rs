@@ -37,8 +37,7 @@ fn join_token_problem(error: io::Error) -> Problem {
 
 /// Returns how to start a server that joins the cluster of `server`, with the same program.
 pub(super) fn describe_start(join_token: &str, server: &Address, config: &ClientConfig) -> String {
-    let client =
-        ClientConfig { endpoints: vec![server.clone()], ..*config }.client_without_notices();
+    let client = config.with_endpoints(vec![server.clone()]).client_without_notices();
     let status = client.ok().and_then(|client| client.status().wait().ok());
     match status.as_ref().and_then(other_program) {
         Some(name) => format!("the program of `{name}`, and the join token '{join_token}'"),
@@ -85,7 +84,7 @@ impl JoinTokenArgs {
         let user = &self.user;
         let uses = self.uses;
         let valid = self.valid.unwrap_or(JOIN_TOKEN_VALID);
-        let client = secret::client_options();
+        let client = config.options();
         let id = match user {
             Some(name) => user_id(config, name, output)?,
             None => UserId::ROOT,

@@ -19,7 +19,6 @@ use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
-use crate::route::endpoints_option;
 use crate::values::{address, join_addresses, named, parse_member};
 use dry_run::{show_dry_run, unreachable_server_problem};
 
@@ -192,7 +191,9 @@ fn add_leader_hint(config: &ClientConfig, problem: Problem) -> Problem {
     if problem.exit != Exit::NotSent {
         return problem;
     }
-    let report = survey::survey_servers(config, Sections::STATUS).ok().map(StatusReport::of);
+    let report = survey::survey_servers(config, Sections::STATUS)
+        .ok()
+        .map(|seen| StatusReport::of(seen, &config.route));
     match report.and_then(|report| report.problem()?.hint) {
         Some(hint) => problem.hint(hint),
         None => problem,
@@ -209,7 +210,7 @@ fn change_failed_problem(
 ) -> Problem {
     match (error.outcome, &error.reason) {
         (Outcome::NotApplied, Some(Reason::Unreachable { address, error })) => {
-            unreachable_server_problem(address, error, members)
+            unreachable_server_problem(address, error, members, &config.route)
         }
         (Outcome::NotApplied, Some(Reason::AddressTaken { address }))
             if let MemberChange::Replace { old, .. } = change
@@ -220,7 +221,7 @@ fn change_failed_problem(
                 "{address} is a member already; remove the old one: raft member remove '{}' \
                  {}",
                 old.address,
-                endpoints_option(&join_addresses(&config.endpoints))
+                config.route.endpoints_option(&join_addresses(&config.endpoints))
             ))
         }
         _ => config.problem(error, effect_participle(change)),
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn the_cluster_is_called_unchanged_only_if_that_is_certain() {
         let config =
-            ClientConfig { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
+            ClientConfig::without_credentials(vec![":9990".parse().expect("an address")], None);
         let change = MemberChange::Add(":9993".into());
         let members = MembersView::default();
         let told = |outcome| {

@@ -6,17 +6,18 @@ use std::io::{self, BufRead, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftwright::backup::{Progress, Restore, Source, Survivor};
+use raftwright::backup::{Progress, Source, Survivor};
 use raftwright::budget::raise_open_files_limit;
 use raftwright::{Failure, FailureClass};
+use raftwright_service::recovery::describe_recovery;
 use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::offline::open::{ItemCounts, with_data_dirs};
-use crate::offline::revisions::{RevisionArgs, describe_revisions};
+use crate::offline::open::with_data_dirs;
+use crate::offline::revisions::RevisionArgs;
 use crate::offline::storage::offline_store;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
@@ -58,9 +59,9 @@ impl RecoverArgs {
         meter.borrow_mut().clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
         recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
-        let Survivor { old_id, other_voters: others, committed, has_diverged, .. } =
-            recovery.survivor.clone().expect("the source is a survivor");
-        describe_recovery(&recovery).iter().for_each(|fact| output.write_note(fact));
+        let survivor = recovery.survivor.clone().expect("the source is a survivor");
+        describe_recovery(&recovery, &survivor).iter().for_each(|fact| output.write_note(fact));
+        let Survivor { old_id, other_voters: others, committed, has_diverged, .. } = survivor;
         confirm_recovery(&self, output)?;
 
         let old_id = format!("{old_id:032x}");
@@ -100,15 +101,6 @@ impl RecoverArgs {
         }
         Ok(())
     }
-}
-
-/// Returns what an operator must know about a recovery: whose data it is, what is lost, and what clients will see.
-pub(super) fn describe_recovery(recovery: &Restore) -> Vec<String> {
-    let holding = ItemCounts::of(|query| recovery.query(query));
-    let mut facts = recovery.survivor.clone().expect("the source is a survivor").warnings;
-    facts.insert(1, format!("it holds {holding}; its last entry is {}", recovery.new.at));
-    facts.insert(facts.len() - 1, describe_revisions(&recovery.new, holding));
-    facts
 }
 
 /// Describes why the member in `dir` cannot be recovered.

@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_refused_question_says_nothing_of_the_write() {
         let config =
-            ClientConfig { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
+            ClientConfig::without_credentials(vec![":9990".parse().expect("an address")], None);
         let reasons = [
             None,
             Some(Reason::NoLeader),

@@ -23,6 +23,7 @@ use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::output::{Format, Printer};
+use crate::route::Route;
 use crate::values::parse_interval;
 use report::StatusReport;
 use store::StoreState;
@@ -58,14 +59,16 @@ impl StatusArgs {
 }
 
 fn read_report(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
-    let report = StatusReport::of(survey::survey_servers(config, Sections::STATUS)?);
-    Ok(StatusReport { store: StoreState::of(&report, config, output), ..report })
+    let mut report =
+        StatusReport::of(survey::survey_servers(config, Sections::STATUS)?, &config.route);
+    report.store = StoreState::of(&report, config, output);
+    Ok(report)
 }
 
 /// Returns the status of one server that answered, as a JSON object.
-pub(crate) fn member_object(address: &Address, status: NodeStatus) -> Value {
+pub(crate) fn member_object(address: &Address, status: NodeStatus, route: &Route) -> Value {
     let answer = Ok(ServerReport::of(status, Sections::STATUS));
-    let report = StatusReport::of(vec![SurveyedServer { address: address.clone(), answer }]);
+    let report = StatusReport::of(vec![SurveyedServer { address: address.clone(), answer }], route);
     // The other rows are members that were not asked.
     let own = report.rows.iter().find(|row| row.answer.is_ok());
     own.map(view::row_object).unwrap_or_default()

@@ -25,6 +25,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::{Format, with_format_version};
+use crate::route::Route;
 use crate::values::parse_interval;
 
 pub(super) use view::{describe_client, describe_prefix, format_share};
@@ -129,7 +130,7 @@ impl TopArgs {
         let output = &context.output;
         let ask = || survey_servers(&config, sections(self.last));
         // Only the first look must succeed: a cluster may be away for a moment.
-        let first = ClusterTop::with_sizes(ask, self.depth)?;
+        let first = ClusterTop::with_sizes(ask, self.depth, &config.route)?;
         let layout = view::Layout { order: self.sort, rows: self.rows, fits_height: false };
         let document = |top: &ClusterTop| match output.format {
             Format::Table => layout.format(top),
@@ -188,13 +189,14 @@ impl ClusterTop {
     pub(super) fn with_sizes(
         ask: impl Fn() -> Result<Vec<SurveyedServer>, Problem>,
         depth: Option<usize>,
+        route: &Route,
     ) -> Result<Self, Problem> {
         let mut top = Self::default();
         for _ in 0..ATTEMPTS_MAX {
             let heard = ask()?;
             top = Self::of(&heard, depth);
             if top.members.is_empty() {
-                return Err(top.problem(heard));
+                return Err(top.problem(heard, route));
             }
             if top.report.sizes.is_some() {
                 break;
@@ -204,9 +206,9 @@ impl ClusterTop {
     }
 
     /// Returns the error for answers of which none has a report.
-    fn problem(&self, heard: Vec<SurveyedServer>) -> Problem {
+    fn problem(&self, heard: Vec<SurveyedServer>, route: &Route) -> Problem {
         let (address, why) = self.missing.first().cloned().unwrap_or_default();
-        match StatusReport::of(heard).overriding_problem() {
+        match StatusReport::of(heard, route).overriding_problem() {
             Some(problem) if problem.exit == Exit::Denied => {
                 let what = format!("{}; raft top needs the role root", problem.what);
                 problem.with_description(what)

@@ -22,7 +22,7 @@ use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::text::format_timestamp;
 use crate::output::{Printer, Table};
-use crate::route::uses_client_urls;
+use crate::route::Route;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum UserCommand {
@@ -198,7 +198,7 @@ pub(super) fn view(
 
 fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
     let text = command.to_string();
-    let next = next_step(&command);
+    let next = next_step(&command, &config.route);
     let client = config.client(output)?;
     let (result, served) = config.wait(client.administer(command), "changed")?;
     client::note_forwarded(&served, output);
@@ -216,11 +216,11 @@ fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Res
     Ok(())
 }
 
-fn next_step(command: &AdminCommand) -> Option<String> {
+fn next_step(command: &AdminCommand, route: &Route) -> Option<String> {
     match command {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
             Some(name) => format!("programs with a certificate for {name} have these roles now"),
-            None if uses_client_urls() => {
+            None if route.uses_client_urls() => {
                 format!("to let {name} log in, set a password: raft user password '{name}'")
             }
             None => format!(

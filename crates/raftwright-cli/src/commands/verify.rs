@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::errors::{Problem, READ, refill_command};
 use crate::exit::Exit;
 use crate::output::Table;
-use crate::route::endpoints_option;
+use crate::route::Route;
 use crate::values::{address, join_addresses};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
@@ -27,17 +27,17 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let objects = result.members.iter().map(|member| json!(member)).collect();
     output.write_table(&table, "members", objects, json!(result))?;
     output.write_note(&format!("compared the states at index {}", result.index));
-    find_problem(&result, &join_addresses(&config.endpoints)).map_or(Ok(()), Err)
+    find_problem(&result, &join_addresses(&config.endpoints), &config.route).map_or(Ok(()), Err)
 }
 
 /// Returns the worst finding, if a member does not agree.
-fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
+fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option<Problem> {
     let with = |verdict| result.members.iter().filter(move |member| member.verdict == verdict);
     let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
     let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
         let names = names(Verdict::Outvoted);
         let what = format!("{names} stopped serving, because a majority has another state");
-        (what, refill_command(&first.address, endpoints))
+        (what, refill_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
         let hint =
@@ -45,8 +45,11 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
         (format!("the states differ, and none has a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
-        let hint =
-            format!("{}: {why}; see raft why {}", silent.address, endpoints_option(endpoints));
+        let hint = format!(
+            "{}: {why}; see raft why {}",
+            silent.address,
+            route.endpoints_option(endpoints)
+        );
         (format!("no hash from {}", names(Verdict::NoAnswer)), hint)
     } else {
         with(Verdict::NotCompared).next()?;

@@ -23,21 +23,24 @@ use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::output::{Format, json_line};
+use crate::route::Route;
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load(context)?;
     let heard = survey_servers(&config, Sections::DIAGNOSIS)?;
-    let store = StoreState::of(&StatusReport::of(heard.clone()), &config, &context.output);
+    let store =
+        StoreState::of(&StatusReport::of(heard.clone(), &config.route), &config, &context.output);
     // A request of its own, so that the diagnosis never waits for it.
     let answering = heard.iter().filter(|seen| seen.answer.is_ok());
     let answering: Vec<_> = answering.map(|seen| seen.address.clone()).collect();
-    let ask = || ask_servers(&answering, top::sections(top::SECONDS), config.timeout);
+    let ask = || ask_servers(&config, &answering, top::sections(top::SECONDS));
     let mut reports = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let top = match reports.any(load::is_full_of_keys) {
-        true => ClusterTop::with_sizes(ask, None).unwrap_or_default(),
+        true => ClusterTop::with_sizes(ask, None, &config.route).unwrap_or_default(),
         false => ClusterTop::of(&ask()?, None),
     };
-    let (text, problem) = explain_with(&heard, &store, &top.report, context.output.format);
+    let (text, problem) =
+        explain_with(&heard, &store, &top.report, &config.route, context.output.format);
     context.output.write_text(&text)?;
     if top.needs_secret() {
         context.output.write_note(
@@ -49,16 +52,17 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
 
 /// Returns the output of `raft why` for these answers, and its error if anything is wrong.
 pub fn explain(heard: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
-    explain_with(heard, &StoreState::default(), &Report::default(), format)
+    explain_with(heard, &StoreState::default(), &Report::default(), &Route::default(), format)
 }
 
 fn explain_with(
     heard: &[SurveyedServer],
     store: &StoreState,
     top: &Report,
+    route: &Route,
     format: Format,
 ) -> (String, Option<Problem>) {
-    let verdict = findings::find_problems(heard, store, top);
+    let verdict = findings::find_problems(heard, store, top, route);
     let text = match format {
         Format::Table => view::format_findings(&verdict),
         Format::Plain => view::format_findings_plain(&verdict),

@@ -9,7 +9,7 @@ use raftwright_log::OpenError;
 use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
 use raftwright_store::Store;
 
-use crate::route::{bind_option, endpoints_option, uses_client_urls};
+use crate::route::Route;
 use crate::values::join_addresses;
 
 /// Returns the name of a server's state machine, if the server is another program than `raft server`.
@@ -33,31 +33,34 @@ pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String
 }
 
 /// Returns the command that adds the server at `address`, sent to the member at `contact`.
-pub(crate) fn add_command(address: &str, contact: &str) -> String {
-    match uses_client_urls() {
-        true => format!("raft member add '{address}' {}", endpoints_option(contact)),
+pub(crate) fn add_command(address: &str, contact: &str, route: &Route) -> String {
+    match route.uses_client_urls() {
+        true => format!("raft member add '{address}' {}", route.endpoints_option(contact)),
         false => format!("raft -C addserver -m '{address}' -S '{contact}'"),
     }
 }
 
 /// Returns the command that replaces the member `old`, given by id or address, by the server at `address`.
-pub(crate) fn replace_command(old: &str, address: &str, contact: &str) -> String {
-    format!("raft member replace '{old}' '{address}' {}", endpoints_option(contact))
+pub(crate) fn replace_command(old: &str, address: &str, contact: &str, route: &Route) -> String {
+    format!("raft member replace '{old}' '{address}' {}", route.endpoints_option(contact))
 }
 
 /// Returns the command that changes the address of a member.
-pub(crate) fn update_command(member: &str, address: &str) -> String {
-    format!("raft member update '{member}' '{address}' {}", endpoints_option("ADDRESS OF A MEMBER"))
+pub(crate) fn update_command(member: &str, address: &str, route: &Route) -> String {
+    format!(
+        "raft member update '{member}' '{address}' {}",
+        route.endpoints_option("ADDRESS OF A MEMBER")
+    )
 }
 
 /// Returns the command line that gives up the lost entries of a cluster.
-pub(crate) fn accept_loss_command(endpoint: &str) -> String {
-    format!("raft member accept-loss {}", endpoints_option(endpoint))
+pub(crate) fn accept_loss_command(endpoint: &str, route: &Route) -> String {
+    format!("raft member accept-loss {}", route.endpoints_option(endpoint))
 }
 
 /// Returns the command that refills a member.
-pub(crate) fn refill_command(member: &str, contact: &str) -> String {
-    format!("raft member refill '{member}' {}", endpoints_option(contact))
+pub(crate) fn refill_command(member: &str, contact: &str, route: &Route) -> String {
+    format!("raft member refill '{member}' {}", route.endpoints_option(contact))
 }
 
 /// Next step for data in a format that is no longer read.
@@ -69,22 +72,27 @@ pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
     "nothing was changed; only the program that wrote this data can use it";
 
 /// Returns the next step for the user if no server answers, or none that leads.
-pub(super) fn hint_without_leader(endpoints: &str) -> String {
+pub(super) fn hint_without_leader(endpoints: &str, route: &Route) -> String {
     format!(
         "check that a majority of the servers is running: raft status {}",
-        endpoints_option(endpoints)
+        route.endpoints_option(endpoints)
     )
 }
 
 /// Returns the next step for the user after a refused request. `action` is the effect of the
 /// request, and `endpoints` are the servers that were asked.
 #[warn(clippy::wildcard_enum_match_arm)]
-pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str) -> String {
-    let status = format!("raft status {}", endpoints_option(endpoints));
-    let list = format!("raft member list {}", endpoints_option(endpoints));
+pub(super) fn hint_after_refusal(
+    reason: &Reason,
+    action: &str,
+    endpoints: &str,
+    route: &Route,
+) -> String {
+    let status = format!("raft status {}", route.endpoints_option(endpoints));
+    let list = format!("raft member list {}", route.endpoints_option(endpoints));
     let text = match reason {
         Reason::NoLeader | Reason::NotLeader { .. } | Reason::LeaderLost => {
-            return hint_without_leader(endpoints);
+            return hint_without_leader(endpoints, route);
         }
         Reason::Busy { .. }
         | Reason::LeaderNotReady
@@ -117,12 +125,12 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
         Reason::NotVoter { .. } => "remove it, then add the other one",
         Reason::LastMember => "add another one first, or stop the server",
         Reason::AddressTaken { address } => {
-            let replace = replace_command(address, address, endpoints);
+            let replace = replace_command(address, address, endpoints, route);
             return format!(
                 "choose another address, or replace the member by the server: {replace}"
             );
         }
-        Reason::Denied { .. } => hint_after_denial(),
+        Reason::Denied { .. } => hint_after_denial(route),
         Reason::HasData { .. } => {
             "stop it, keep its data, start it with an empty data directory, then ask again"
         }
@@ -132,7 +140,7 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
         }
         Reason::Removed { .. } => {
             let own = if endpoints.contains(',') { "ITS ADDRESS" } else { endpoints };
-            let add = add_command(own, "ADDRESS OF A MEMBER");
+            let add = add_command(own, "ADDRESS OF A MEMBER", route);
             return format!("ask a member, or add it again: {add}");
         }
         Reason::NotReady => return format!("to see what it waits for: {status}"),
@@ -149,8 +157,8 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
     text.into()
 }
 
-fn hint_after_denial() -> &'static str {
-    match uses_client_urls() {
+fn hint_after_denial(route: &Route) -> &'static str {
+    match route.uses_client_urls() {
         true => {
             "give the credentials that etcdctl needs for this: --cacert, --cert and --key, or --user"
         }
@@ -169,6 +177,7 @@ pub(super) fn hint_after_server_failure(
     class: FailureClass,
     address: &Address,
     others: &[Address],
+    route: &Route,
 ) -> String {
     let text = match class {
         FailureClass::Usage | FailureClass::NotFound | FailureClass::Refused => {
@@ -183,8 +192,8 @@ pub(super) fn hint_after_server_failure(
         FailureClass::OtherSecret => {
             "choose another file for the secret of this one: --secret-file FILE"
         }
-        FailureClass::Address(error) => return hint_cannot_listen(error, address.port()),
-        FailureClass::Damaged => return hint_after_damage(address, others),
+        FailureClass::Address(error) => return hint_cannot_listen(error, address.port(), route),
+        FailureClass::Damaged => return hint_after_damage(address, others, route),
         FailureClass::Directory => {
             "check its owner and permissions, or use another directory with --data-dir"
         }
@@ -241,7 +250,7 @@ fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
 }
 
 /// Returns the next step if a server cannot listen at its address.
-fn hint_cannot_listen(error: io::ErrorKind, port: u16) -> String {
+fn hint_cannot_listen(error: io::ErrorKind, port: u16, route: &Route) -> String {
     let text = match error {
         io::ErrorKind::AddrInUse => {
             "another process listens there: stop it, or choose another port"
@@ -250,7 +259,7 @@ fn hint_cannot_listen(error: io::ErrorKind, port: u16) -> String {
             return format!(
                 "this machine does not have that address: correct it, or, if others connect to it \
                  (NAT, containers), add the local address: {}",
-                bind_option(&format!("0.0.0.0:{port}"))
+                route.bind_option(&format!("0.0.0.0:{port}"))
             );
         }
         io::ErrorKind::PermissionDenied => {
@@ -262,7 +271,7 @@ fn hint_cannot_listen(error: io::ErrorKind, port: u16) -> String {
 }
 
 /// Returns the next step for a server with damaged data. The other members still have what it lost.
-fn hint_after_damage(address: &Address, others: &[Address]) -> String {
+fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> String {
     if others.is_empty() {
         return "keep the directory, and do not start it again: no other server has its data; \
                 restore the file from the disk that it came from"
@@ -272,7 +281,7 @@ fn hint_after_damage(address: &Address, others: &[Address]) -> String {
     format!(
         "keep the directory, and do not start it again. While a majority of the members is up \
          without this one: start this server with an empty directory (--data-dir), then {}",
-        replace_command(&own, &own, &join_addresses(others))
+        replace_command(&own, &own, &join_addresses(others), route)
     )
 }
 

@@ -5,9 +5,9 @@
 //! identity, or to wait to be added although the server is an initial member.
 
 use raftwright_protocol::Address;
+use raftwright_service::host::{HostLocation, is_wildcard};
 
 use crate::errors::Problem;
-use crate::host::machine::{HostLocation, is_wildcard};
 use crate::values::join_addresses;
 
 /// Names of the flags for the cluster and for the server's own address, which depend on the syntax
@@ -137,8 +137,9 @@ fn check_initial_members(cluster: &[Address], flag: &str) -> Result<(), Problem>
 
 #[cfg(test)]
 mod tests {
+    use raftwright_service::host::is_loopback;
+
     use super::*;
-    use crate::host::machine::is_loopback;
     use crate::values::{address, addresses};
 
     /// Host `a` is this machine, also known as 10.0.0.1; `b` and `c` are others; `x` is unknown.

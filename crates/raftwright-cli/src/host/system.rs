@@ -1,8 +1,6 @@
 //! What differs between operating systems.
 
-use std::ffi::OsStr;
 use std::io::{self, Write};
-use std::os::unix::net::SocketAddr;
 use std::path::PathBuf;
 
 use rustix::fs::StatFs;
@@ -17,8 +15,6 @@ mod linux {
     use std::env;
     use std::fs::File;
     use std::os::fd::IntoRawFd;
-    use std::os::linux::net::SocketAddrExt;
-    use std::os::unix::ffi::OsStrExt;
 
     use rustix::fs::{FsWord, MemfdFlags, memfd_create};
 
@@ -35,14 +31,6 @@ mod linux {
         const TMPFS_MAGIC: FsWord = 0x0102_1994;
         const RAMFS_MAGIC: FsWord = 0x8584_58f6;
         matches!(status.f_type, TMPFS_MAGIC | RAMFS_MAGIC)
-    }
-
-    /// Returns the address of a unix socket as systemd names it: by a path, or by `@` and an abstract name.
-    pub(crate) fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
-        match name.as_bytes() {
-            [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
-            _ => SocketAddr::from_pathname(name),
-        }
     }
 
     /// Returns the path of a private file with these contents. It is in memory, and lasts as long as the process.
@@ -64,10 +52,6 @@ mod macos {
 
     pub(crate) fn is_ram_disk(status: &StatFs) -> bool {
         status.f_fstypename.map(i8::cast_unsigned).starts_with(b"tmpfs\0")
-    }
-
-    pub(crate) fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
-        SocketAddr::from_pathname(name)
     }
 
     /// The file is in the user's own temporary directory, which the system cleans.

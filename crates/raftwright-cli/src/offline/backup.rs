@@ -21,6 +21,10 @@ use crate::output::text::{format_count, format_date, format_size_or_dash};
 use crate::output::{Printer, Table};
 use crate::values::parse_time;
 
+/// Next step if the key of a backup cannot be read.
+pub(crate) const BACKUP_KEY_HINT: &str =
+    "name the key that the backup has. For a new backup: raft backup keygen FILE";
+
 /// The backup in a target, and the point of it.
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct PointArgs {
@@ -52,10 +56,10 @@ pub(crate) fn as_backup_target(source: &Path) -> Option<&str> {
 
 pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTarget, Problem> {
     let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
-    let key = key.map(BackupKey::read).transpose().map_err(|failure| {
-        Problem::usage(failure.what)
-            .hint("name the key that the backup has. For a new backup: raft backup keygen FILE")
-    })?;
+    let key = key
+        .map(BackupKey::read)
+        .transpose()
+        .map_err(|failure| Problem::usage(failure.what).hint(BACKUP_KEY_HINT))?;
     Ok(key.into_iter().fold(target, BackupTarget::key))
 }
 

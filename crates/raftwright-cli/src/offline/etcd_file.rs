@@ -6,6 +6,7 @@ use std::path::Path;
 
 use raftwright::state_machine::StateFiles;
 use raftwright_etcd::{Database, Imported, is_database};
+use raftwright_migrate::etcd::import::CORRUPT_WARNING;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -13,8 +14,6 @@ use crate::offline::storage::offline_storage;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::format_size;
-
-pub(crate) const CORRUPT_WARNING: &str = "warning: etcd has the alarm CORRUPT: the data of its members differ, and this may be the wrong copy";
 
 /// Opens a file if it is one of etcd. Whoever opens it as something else reports any error.
 pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
@@ -46,7 +45,7 @@ pub(crate) fn read_etcd_file(
     meter.clear();
     let imported = read.map_err(|error| import_problem(path, &error))?;
     if imported.has_corrupt_alarm {
-        output.write_note(CORRUPT_WARNING);
+        output.write_note(&format!("warning: {CORRUPT_WARNING}"));
     }
     if !imported.file.is_checked {
         output.write_note(

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
-use bytes::Bytes;
 use raftwright::{Failure, FailureClass};
 use raftwright_log::{
     Disk, InspectError, Inspection, OtherStateMachine, RealDisk, SnapshotError, SnapshotReader,
@@ -16,14 +15,12 @@ use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{Hosted, StateMachine};
-use raftwright_store::standby::Phase;
-use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
+use raftwright_store::{COMMANDS_VERSION, Store};
 
 use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
 use crate::exit::Exit;
 use crate::offline::storage::{offline_store, temporary_files};
 use crate::output::progress_line::ProgressLine;
-use crate::output::text;
 
 /// Opens a data directory read-only.
 fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
@@ -158,43 +155,4 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
 fn empty_machine(initial: Membership) -> Machine {
     Machine::new(Box::new(Hosted::new(offline_store)), Index(u64::MAX), initial)
         .with_newest_format(newest_format(COMMANDS_VERSION))
-}
-
-/// Numbers of items that the state machine in a snapshot contains.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ItemCounts {
-    pub(crate) messages: u64,
-    pub(crate) keys: u64,
-    pub(crate) revision: u64,
-    /// Phase of a standby that is not promoted.
-    pub(crate) standby: Option<Phase>,
-}
-
-impl ItemCounts {
-    /// `ask` answers queries of the store.
-    pub(crate) fn of(ask: impl Fn(&[u8]) -> Bytes) -> Self {
-        let ask = |query: Query| Answer::decode(&ask(&query.encode()));
-        let messages = match ask(Query::Count) {
-            Ok(Answer::Count(count)) => count,
-            _ => 0,
-        };
-        let keys = Keys::prefix(Vec::new());
-        let range = Range { keys, revision: 0, limit: 0, only: Only::Count };
-        let (keys, revision) = match ask(Query::Range(range)) {
-            Ok(Answer::Range { revision, found }) => (found.count, revision),
-            _ => (0, 0),
-        };
-        let standby = match ask(Query::Standby) {
-            Ok(Answer::Standby(Some(state))) if state.phase != Phase::Promoted => Some(state.phase),
-            _ => None,
-        };
-        Self { messages, keys, revision, standby }
-    }
-}
-
-impl fmt::Display for ItemCounts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let messages = text::format_count(self.messages, "message");
-        write!(f, "{messages} and {}", text::format_count(self.keys, "key"))
-    }
 }

@@ -3,14 +3,11 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
-use raftwright::backup::NewCluster;
 use raftwright_server::StateMachine;
-use raftwright_store::standby::Phase;
 use raftwright_store::{ReadError, Store};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::offline::open::ItemCounts;
 use crate::output::Printer;
 use crate::output::text::format_count;
 
@@ -64,26 +61,4 @@ impl RevisionArgs {
 
 pub(crate) fn describe_range(revisions: &RangeInclusive<u64>) -> String {
     format!("revisions {} to {}", revisions.start(), revisions.end())
-}
-
-/// Tells the user how a new cluster continues with this state, and what that means for clients.
-pub(crate) fn describe_revisions(new: &NewCluster, holding: ItemCounts) -> String {
-    let revision = holding.revision;
-    match new.keeps_revisions {
-        _ if holding.standby == Some(Phase::Importing) => {
-            "it is a standby without data: its first import had not finished".into()
-        }
-        _ if holding.standby.is_some() => format!(
-            "it remains a standby at revision {revision}, and refuses writes. Start it with --source to follow \
-             again, or promote it: raft take-over --source-lost"
-        ),
-        false => format!(
-            "revision {revision} is raised by at least a billion, and all older ones are compacted: \
-             watches end with an error, and clients read again"
-        ),
-        true => format!(
-            "the revision stays {revision}. Restart all clients that have seen a higher one: their \
-             watches would miss changes without an error"
-        ),
-    }
 }

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use raftwright::Failure;
 use raftwright::FailureClass;
+use raftwright_cli::Route;
 use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::output::with_format_version;
@@ -151,7 +152,7 @@ fn failures() -> Vec<Failure> {
 fn of_server(failure: &Failure, others: &[&str]) -> Problem {
     let address = |text: &str| text.parse::<Address>().expect("an address");
     let others: Vec<Address> = others.iter().copied().map(address).collect();
-    Problem::of_server(failure, &address(":9992"), &others)
+    Problem::of_server(failure, &address(":9992"), &others, &Route::default())
 }
 
 fn table() -> String {
@@ -167,13 +168,26 @@ fn table() -> String {
     for conclusion in CONCLUSIONS {
         for reason in all_reasons() {
             let title = format!("append, {conclusion}, {reason:?}");
-            let problem = Problem::of_request(&error(conclusion, reason), "appended", ENDPOINTS);
+            let problem = Problem::of_request(
+                &error(conclusion, reason),
+                "appended",
+                ENDPOINTS,
+                &Route::default(),
+            );
             add(title, &problem);
         }
     }
     for reason in all_reasons() {
         let title = format!("read, {reason:?}");
-        add(title, &Problem::of_request(&error(Outcome::NotApplied, reason), READ, ENDPOINTS));
+        add(
+            title,
+            &Problem::of_request(
+                &error(Outcome::NotApplied, reason),
+                READ,
+                ENDPOINTS,
+                &Route::default(),
+            ),
+        );
     }
     for failure in failures() {
         add(format!("server, {:?}", failure.class), &of_server(&failure, &[":9990"]));
@@ -199,7 +213,7 @@ fn all_errors() {
 #[test]
 fn every_error_says_what_and_what_next_and_never_the_same_twice() {
     let of = |conclusion, reason, action| {
-        Problem::of_request(&error(conclusion, reason), action, ENDPOINTS)
+        Problem::of_request(&error(conclusion, reason), action, ENDPOINTS, &Route::default())
     };
     let mut all: Vec<Problem> =
         failures().iter().map(|failure| of_server(failure, &[":9990"])).collect();
@@ -223,7 +237,7 @@ fn the_exit_code_follows_the_outcome_of_the_request() {
     for reason in all_reasons() {
         let code = |conclusion| {
             let error = error(conclusion, reason.clone());
-            Problem::of_request(&error, "appended", ENDPOINTS).exit.code()
+            Problem::of_request(&error, "appended", ENDPOINTS, &Route::default()).exit.code()
         };
         let (not_applied, not_sent) = match reason {
             Some(Reason::NotMember { .. }) => (3, 4),
@@ -242,7 +256,7 @@ fn the_exit_code_follows_the_outcome_of_the_request() {
 fn an_unknown_outcome_is_never_sold_as_a_refusal() {
     for reason in all_reasons() {
         let error = error(Outcome::Unknown, reason);
-        let problem = Problem::of_request(&error, "appended", ENDPOINTS);
+        let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
         let hint = "it may have been appended, now or later: look before you repeat it";
         assert_eq!(problem.hint.as_deref(), Some(hint));
         assert!(problem.what.starts_with("outcome unknown: "), "{}", problem.what);
@@ -255,7 +269,7 @@ fn an_unknown_outcome_has_a_name_to_ask_by() {
     let request = Some(Box::new(RequestToken { name, secret: 0 }));
     let error =
         raftwright_protocol::fill!(ClientError { request, ..error(Outcome::Unknown, None) });
-    let problem = Problem::of_request(&error, "appended", ENDPOINTS);
+    let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
     let hint = "it may have been appended, now or later; to find out: raft result 17/1 \
                 --endpoints ':9990,:9991'";
     assert_eq!(problem.hint.as_deref(), Some(hint));
@@ -265,7 +279,7 @@ fn an_unknown_outcome_has_a_name_to_ask_by() {
 #[test]
 fn for_programs() {
     let error = error(Outcome::Unknown, Some(Reason::LeaderLost));
-    let problem = Problem::of_request(&error, "appended", ENDPOINTS);
+    let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
     assert_eq!(
         with_format_version(problem.object()).to_string(),
         "{\"error\":{\"exit\":5,\"hint\":\"it may have been appended, now or later: look before \

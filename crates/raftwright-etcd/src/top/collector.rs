@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use std::{io, iter, thread};
+use std::{io, iter};
 
 use bytes::Bytes;
-use raftwright::frontend::Frontend;
+use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright::monitor::{Call, Monitor, Value};
 use raftwright::{Consistency, Node, UserId, block_on};
 use raftwright_store::{MESSAGE_FORMAT, Query, SizeOf, Store, verb_and_key};
@@ -37,6 +38,9 @@ const SLICE_RECORDS: u64 = 16 * 1024;
 /// Receiver of a report or an inspection.
 type Done = Box<dyn FnOnce(Value) + Send>;
 
+/// Queues an inspection, whose result goes to the receiver.
+type Inspect = Box<dyn Fn(Done) + Send>;
+
 /// A request for a report: the number of seconds, and its receiver.
 type ReportRequest = (u32, Done);
 
@@ -53,9 +57,10 @@ pub struct Collector {
     last_client: Mutex<Option<(UserId, IpAddr, Arc<ClientName>)>>,
     /// etcd's API with its watchers, if the server has it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
-    report_requests: SyncSender<ReportRequest>,
+    /// The queue of the thread that builds the reports, and that thread; `None` after [`Self::stop`].
+    reporter: Mutex<Option<(SyncSender<ReportRequest>, JoinHandle<()>)>>,
     #[debug(skip)]
-    inspector: OnceLock<Box<dyn Fn(Done) + Send + Sync>>,
+    inspector: Mutex<Option<Inspect>>,
 }
 
 impl Collector {
@@ -76,18 +81,31 @@ impl Collector {
             own_recorder,
             last_client: Mutex::default(),
             etcd: OnceLock::new(),
-            report_requests,
-            inspector: OnceLock::new(),
+            reporter: Mutex::default(),
+            inspector: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
-        thread::Builder::new().name("top".into()).spawn(move || serve(&weak, &requests))?;
+        let thread = spawn_thread("top", move || serve(&weak, &requests))?;
+        *locked(&collector.reporter) = Some((report_requests, thread));
         node.set_monitor(Arc::<Self>::clone(&collector));
         Ok(collector)
     }
 
     /// Passes all requests for an inspection to this inspector.
     pub fn set_inspector(&self, inspector: impl Fn(Done) + Send + Sync + 'static) {
-        self.inspector.get_or_init(|| Box::new(inspector));
+        *locked(&self.inspector) = Some(Box::new(inspector));
+    }
+
+    /// Drops the inspector, and waits for the end of the collector's thread. Call this after the node has ended.
+    pub fn stop(&self) {
+        // The inspector refers to etcd's API, which refers to this collector. So neither would ever be dropped by itself.
+        *locked(&self.inspector) = None;
+        let reporter = locked(&self.reporter).take();
+        if let Some((requests, thread)) = reporter {
+            drop(requests);
+            // A panic was reported by the thread itself.
+            let _ended = thread.join();
+        }
     }
 
     /// Returns a recorder for one more thread.
@@ -205,12 +223,14 @@ impl Monitor for Collector {
     }
 
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>) {
-        // If too many wait, the asker times out.
-        let _queued = self.report_requests.try_send((seconds, done));
+        if let Some((requests, _)) = &*locked(&self.reporter) {
+            // If too many wait, the asker times out.
+            let _queued = requests.try_send((seconds, done));
+        }
     }
 
     fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
-        match self.inspector.get() {
+        match &*locked(&self.inspector) {
             Some(inspector) => inspector(done),
             None => done(Value::Null),
         }

@@ -47,10 +47,13 @@ const COUNTERS: [CostCounter; 8] = [
 ];
 
 /// Returns the status of all servers that answer.
-pub(super) fn request_statuses(members: &[Address]) -> Result<Statuses, Problem> {
+pub(super) fn request_statuses(
+    config: &ClientConfig,
+    members: &[Address],
+) -> Result<Statuses, Problem> {
     let mut asked = Vec::new();
     for member in members {
-        let one = ClientConfig { endpoints: vec![member.clone()], timeout: Some(TIMEOUT) };
+        let one = config.with_endpoints(vec![member.clone()]).with_timeout(TIMEOUT);
         let client = one.client_without_notices()?;
         asked.push((member.clone(), client.status(), client));
     }

@@ -12,9 +12,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_cli::secret::store_client_options;
+use raftwright_cli::client::ClientConfig;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Consistency, Outcome, fill};
+use raftwright_protocol::{Consistency, Outcome, fill};
 use tokio::runtime::Builder;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinSet, LocalSet};
@@ -23,7 +23,7 @@ use super::load_args::Load;
 use super::requests::Requests;
 use super::tally::Tally;
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Default number of connections, which is enough for any number of clients.
 const CONNECTIONS_MAX: u32 = 16;
@@ -48,15 +48,13 @@ struct LoadState {
 pub(super) fn start(
     load: &Load,
     requests: Requests,
-    timeout: Duration,
-    members: Vec<Address>,
+    target: ClientConfig,
     tally: Arc<Tally>,
 ) -> io::Result<JoinHandle<()>> {
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let load = load.clone();
     thread::Builder::new().name("load".into()).spawn(move || {
-        LocalSet::new()
-            .block_on(&runtime, generate_load(&load, requests, timeout, &members, tally));
+        LocalSet::new().block_on(&runtime, generate_load(&load, requests, &target, tally));
     })
 }
 
@@ -70,14 +68,13 @@ pub(super) fn connection_count(load: &Load) -> u32 {
 pub(super) fn write_all_keys(
     load: &Load,
     requests: &Requests,
-    timeout: Duration,
-    members: &[Address],
+    target: &ClientConfig,
 ) -> Result<(), ClientError> {
     let runtime = Builder::new_current_thread().enable_io().enable_time().build();
     let runtime = runtime.map_err(not_sent_error)?;
     LocalSet::new().block_on(&runtime, async {
         let mut drivers = JoinSet::new();
-        let client = Rc::new(connect(members.to_vec(), timeout, &mut drivers));
+        let client = Rc::new(connect(target, &mut drivers));
         let at_once = (PREPARE_BYTES / load.value_size).clamp(1, PREPARE_AT_ONCE) as usize;
         let (mut puts, consistency) = (JoinSet::<Result<_, ClientError>>::new(), load.consistency);
         for request in requests.puts_for_all_keys() {
@@ -103,9 +100,10 @@ fn not_sent_error(error: impl ToString) -> ClientError {
 
 /// Returns a client with a session of its own, connected to the first member that can be reached.
 /// The task that drives it is added to `drivers`.
-fn connect(members: Vec<Address>, timeout: Duration, drivers: &mut JoinSet<()>) -> Client {
-    let options = fill!(ClientOptions { timeout, one_shot: false, ..store_client_options() });
-    let (client, driver) = Client::local(members, options);
+fn connect(target: &ClientConfig, drivers: &mut JoinSet<()>) -> Client {
+    let timeout = target.timeout.unwrap_or(TIMEOUT);
+    let options = fill!(ClientOptions { timeout, one_shot: false, ..target.store_options() });
+    let (client, driver) = Client::local(target.endpoints.clone(), options);
     drivers.spawn_local(driver);
     client
 }
@@ -115,19 +113,13 @@ async fn end_session(client: &Client) {
     let _ended = client.end_session().await;
 }
 
-async fn generate_load(
-    load: &Load,
-    requests: Requests,
-    timeout: Duration,
-    members: &[Address],
-    tally: Arc<Tally>,
-) {
+async fn generate_load(load: &Load, requests: Requests, target: &ClientConfig, tally: Arc<Tally>) {
     let (mut drivers, mut connections) = (JoinSet::new(), Vec::new());
     for number in 0..connection_count(load) as usize {
-        let mut members = members.to_vec();
+        let mut members = target.endpoints.clone();
         let first = if load.spread { number % members.len().max(1) } else { 0 };
         members.rotate_left(first);
-        connections.push(connect(members, timeout, &mut drivers));
+        connections.push(connect(&target.with_endpoints(members), &mut drivers));
     }
     let source = Rc::new(LoadState { connections, tally, requests, consistency: load.consistency });
     match load.rate {

@@ -437,7 +437,7 @@ impl DevCluster {
 
 /// Waits until all servers in `all` that are members know the leader, and returns the members.
 fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
-    let config = |endpoints| ClientConfig { endpoints, timeout: Some(READY_MAX) };
+    let config = |endpoints| ClientConfig::without_credentials(endpoints, Some(READY_MAX));
     let any = config(all.to_vec());
     let first = any.wait(any.client_without_notices()?.members(), READ)?;
     let mut asked = Vec::new();
@@ -457,9 +457,9 @@ fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
 
 /// Waits until the new server answers, then adds it to the cluster. Returns its id.
 fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> {
-    let itself = ClientConfig { endpoints: vec![new.clone()], timeout: Some(READY_MAX) };
+    let itself = ClientConfig::without_credentials(vec![new.clone()], Some(READY_MAX));
     itself.wait(itself.client_without_notices()?.status(), READ)?;
-    let config = ClientConfig { endpoints, timeout: Some(ADD_MAX) };
+    let config = ClientConfig::without_credentials(endpoints, Some(ADD_MAX));
     let client = config.client_without_notices()?;
     // A leader that was just cut off would refuse the server as unreachable. It cannot answer this read.
     config.wait(client.read(Vec::new(), Consistency::Linearizable), READ)?;

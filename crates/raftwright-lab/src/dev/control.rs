@@ -203,7 +203,7 @@ fn add_statuses(mut servers: Value) -> Value {
     let mut asked = Vec::new();
     for row in servers["servers"].as_array_mut().into_iter().flatten() {
         let Some(Ok(endpoint)) = row["address"].as_str().map(address) else { continue };
-        let config = ClientConfig { endpoints: vec![endpoint], timeout: Some(STATUS_MAX) };
+        let config = ClientConfig::without_credentials(vec![endpoint], Some(STATUS_MAX));
         asked.extend(config.client_without_notices().map(|client| (row, client.status(), client)));
     }
     for (row, pending, _client) in asked {

@@ -5,15 +5,16 @@
 //! So the same test client connects to the source and to this server. The source may still hold
 //! this server's ports, so the client reaches this server through a Unix socket pair.
 
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::{io, thread};
+use std::thread::JoinHandle;
 
 use futures_util::future::join_all;
 use raftwright::Node;
-use raftwright::frontend::Frontend;
+use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::client::channel::{Failure, dial};
 use raftwright_store::Store;
@@ -78,7 +79,8 @@ struct OldUrl {
 }
 
 impl Inspector {
-    /// Starts the thread for a server with these listeners, which advertises these client URLs.
+    /// Starts the thread for a server with these listeners, which advertises these client URLs. The thread ends when the
+    /// inspector is dropped.
     ///
     /// # Errors
     /// The system has no thread left.
@@ -87,7 +89,7 @@ impl Inspector {
         config: SourceConfig,
         listeners: Vec<ClientListener>,
         advertised: Vec<ClientUrl>,
-    ) -> io::Result<Self> {
+    ) -> io::Result<(Self, JoinHandle<()>)> {
         let node = node.urgent().with_timeout(TIMEOUT);
         let member = Member { node, connector: Connector::new(config), listeners, advertised };
         let (request_sender, requests) = sync_channel::<Done>(WAITING_MAX);
@@ -95,11 +97,17 @@ impl Inspector {
             for done in requests {
                 // Use a runtime per inspection, because dropping it closes the connections.
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                let inspection = runtime.ok().map(|runtime| runtime.block_on(member.inspect()));
+                let inspect = async {
+                    tokio::select! {
+                        inspection = member.inspect() => Some(inspection),
+                        _ = member.node.ended() => None,
+                    }
+                };
+                let inspection = runtime.ok().and_then(|runtime| runtime.block_on(inspect));
                 done(serde_json::to_value(inspection).unwrap_or_default());
             }
         };
-        thread::Builder::new().name("inspector".into()).spawn(run).map(|_| Self(request_sender))
+        Ok((Self(request_sender), spawn_thread("inspector", run)?))
     }
 
     /// Queues an inspection, and passes its result to `done`.

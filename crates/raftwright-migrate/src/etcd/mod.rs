@@ -1,23 +1,25 @@
-//! The input and output of a standby: a client of its source, and the thread on which its
-//! leader follows.
+//! The input and output of both ways to move. A standby has a client of its source, and a thread on which its leader
+//! follows. [`import`] has the files and the network of a start on etcd's data directories.
 
 mod answers;
 mod calls;
 mod connection;
 mod handshake;
+pub mod import;
 mod inspection;
 mod reception;
 mod snapshot;
 mod watch;
 
 use std::cell::Cell;
+use std::io;
 use std::path::PathBuf;
+use std::thread::JoinHandle;
 use std::time::Duration;
-use std::{io, thread};
 
 use bytes::Bytes;
 use raftwright::client::Client;
-use raftwright::frontend::Frontend;
+use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright::state_machine::Queries;
 use raftwright::{Leadership, Node};
 use raftwright_etcd::client::ClientUrl;
@@ -26,7 +28,6 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Consistency, Reason};
 use raftwright_store::Store;
 use tokio::time::sleep;
-use tracing::{Dispatch, dispatcher};
 
 pub use answers::SourceAnswer;
 use connection::Connection;
@@ -168,7 +169,11 @@ impl Cluster for StandbyCluster {
 ///
 /// # Errors
 /// The system has no thread left.
-pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> io::Result<()> {
+pub fn follow_source(
+    node: &Node<Store>,
+    config: SourceConfig,
+    dir: PathBuf,
+) -> io::Result<JoinHandle<()>> {
     // Use an urgent handle: otherwise fair scheduling would delay the copy behind other clients.
     let node = node.urgent().with_timeout(LEADER_TIMEOUT).without_request_tokens();
     let connector = Connector { member: Some((node.clone(), dir)), ..Connector::new(config) };
@@ -186,9 +191,11 @@ pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> 
             }
         }
     };
-    let log = dispatcher::get_default(Dispatch::clone);
-    let run = move || dispatcher::with_default(&log, || runtime.block_on(follow()));
-    thread::Builder::new().name("standby".into()).spawn(run).map(drop)
+    spawn_thread("standby", move || {
+        runtime.block_on(follow());
+        // The lookup of a host name may still block, and must not delay the end of the server.
+        runtime.shutdown_background();
+    })
 }
 
 async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {

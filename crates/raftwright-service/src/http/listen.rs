@@ -87,7 +87,7 @@ pub enum BindError {
     Access(#[from] AccessError),
     /// The system refused.
     #[error("cannot listen for HTTP at {0}: {1}")]
-    Listen(HttpAddress, io::Error),
+    Listen(HttpAddress, #[source] io::Error),
 }
 
 impl FromStr for HttpAddress {
@@ -181,7 +181,7 @@ impl HttpListeners {
     }
 
     /// Returns an address that is not open yet.
-    pub fn closed(address: HttpAddress, options: AccessOptions) -> Result<Self, BindError> {
+    pub fn closed(address: HttpAddress, options: AccessOptions) -> Result<Self, AccessError> {
         let policy = AccessPolicy::choose(address.tcp(), options)?;
         Ok(Self::without_sockets(address, Content::Everything, policy))
     }

@@ -6,6 +6,7 @@
 use std::num::NonZero;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{future, io, thread};
 
@@ -13,7 +14,7 @@ use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
 use raftwright::client::{Client, ClientOptions};
-use raftwright::frontend::Frontend;
+use raftwright::frontend::{Frontend, spawn_thread};
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::{Etcd, Phase};
 use raftwright_migrate::etcd::ClientListener;
@@ -23,7 +24,6 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{Dispatch, dispatcher};
 
 use crate::http::connection::{self, CONNECTION_BYTES};
 use crate::http::endpoint::Endpoint;
@@ -43,6 +43,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum time for the calls that are in progress at a stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time for which a thread waits at its end for blocking work, such as the hash of a password.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running HTTP server. Dropping this value does not stop it.
 #[derive(Clone, Debug)]
@@ -86,29 +89,34 @@ fn new_runtime() -> io::Result<Runtime> {
 }
 
 /// Runs a runtime on a new thread until `main` ends. Refusals go to the log of the calling thread.
-fn spawn_thread(
+fn run_on_thread(
     name: &str,
     runtime: Runtime,
     main: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let subscriber = dispatcher::get_default(Dispatch::clone);
-    let run = move || {
-        dispatcher::with_default(&subscriber, || runtime.block_on(main));
-        runtime.shutdown_background();
-    };
-    thread::Builder::new().name(name.into()).spawn(run).map(drop)
+) -> io::Result<JoinHandle<()>> {
+    spawn_thread(name, move || {
+        runtime.block_on(main);
+        runtime.shutdown_timeout(BLOCKING_TIMEOUT);
+    })
 }
 
 /// Starts the threads for clients, and etcd's API on the first of them. They end with the node.
-fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
+fn start_workers(
+    source: &HttpSource<'_>,
+    threads: &mut Vec<JoinHandle<()>>,
+) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
     let Some(OwnServer { node, collector, .. }) = source.own else { return Ok((Vec::new(), None)) };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
-    let options = source.client_options;
+    let credentials = source.credentials.clone();
     let connect = move |member| {
         Client::new(
             [member],
-            fill!(ClientOptions { timeout: TIMEOUT, fail_fast: true, ..options() }),
+            fill!(ClientOptions {
+                timeout: TIMEOUT,
+                fail_fast: true,
+                ..credentials.client_options()
+            }),
         )
     };
     let mut workers = Vec::new();
@@ -116,13 +124,18 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
     for _ in 0..count {
         let runtime = new_runtime()?;
         let entered = runtime.enter();
-        let start =
-            || Etcd::start(node.clone(), Arc::clone(collector), source.api.clone(), connect);
+        let start = || {
+            Etcd::start(node.clone(), Arc::clone(collector), source.api.clone(), connect.clone())
+        };
         let etcd = Some(Arc::new(etcd.get_or_insert_with(start).for_this_thread()));
         drop(entered);
         workers.push(Worker { runtime: runtime.handle().clone(), etcd });
         let node = node.clone();
-        spawn_thread("http-clients", runtime, async move { _ = node.ended().await })?;
+        threads.push(run_on_thread(
+            "http-clients",
+            runtime,
+            async move { _ = node.ended().await },
+        )?);
     }
     Ok((workers, etcd))
 }
@@ -133,7 +146,16 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
 ///
 /// Fails if the system has no thread or file descriptor left.
 pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Result<HttpServer> {
-    let (workers, etcd) = start_workers(source)?;
+    serve_on_threads(addresses, source, &mut Vec::new())
+}
+
+/// Like [`serve`], and adds each thread to `threads`, also if a later step fails. The threads end with the node.
+pub(crate) fn serve_on_threads(
+    addresses: Vec<HttpListeners>,
+    source: &HttpSource<'_>,
+    threads: &mut Vec<JoinHandle<()>>,
+) -> io::Result<HttpServer> {
+    let (workers, etcd) = start_workers(source, threads)?;
     let node = source.own.map(|own| own.node.clone());
     let budget =
         node.as_ref().map_or_else(|| Budget::of_process(None), |node| Arc::clone(node.budget()));
@@ -166,7 +188,7 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
     drop(entered);
     let stop = Arc::<Notify>::default();
     let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
-    spawn_thread("http", runtime, main)?;
+    threads.push(run_on_thread("http", runtime, main)?);
     Ok(HttpServer { stop, listeners })
 }
 

@@ -13,6 +13,7 @@ use raftwright_etcd::top::Collector;
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
+use crate::Credentials;
 use crate::http::connection::Tls;
 use crate::http::filter::RequestFilter;
 
@@ -20,6 +21,7 @@ use crate::http::filter::RequestFilter;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Server or cluster that HTTP requests are about.
+#[derive(Default)]
 pub struct HttpSource<'a> {
     /// The server of this process. Without one, there is only the console of the cluster.
     pub own: Option<OwnServer<'a>>,
@@ -35,8 +37,8 @@ pub struct HttpSource<'a> {
     pub filter: RequestFilter,
     /// The server [stops](crate::http::HttpServer::stop) when it is removed from its cluster.
     pub stops_when_removed: bool,
-    /// Options, such as the secret, for requests to the members.
-    pub client_options: fn() -> ClientOptions,
+    /// Credentials for requests to the members.
+    pub credentials: Credentials,
     /// More routes, which only administrators may use. Their requests have the extension
     /// [`UserId`](raftwright::UserId).
     pub routes: Router,
@@ -53,22 +55,6 @@ pub struct OwnServer<'a> {
     pub collector: &'a Arc<Collector>,
 }
 
-impl Default for HttpSource<'_> {
-    fn default() -> Self {
-        Self {
-            own: None,
-            known: &[],
-            tls: None,
-            threads: None,
-            api: ApiOptions::default(),
-            filter: RequestFilter::default(),
-            stops_when_removed: false,
-            client_options: ClientOptions::default,
-            routes: Router::new(),
-        }
-    }
-}
-
 impl HttpSource<'_> {
     /// Returns the way to the server of this process, or else to any member.
     ///
@@ -79,17 +65,9 @@ impl HttpSource<'_> {
         Ok(match self.own {
             Some(own) => Admin::clone(&own.node.with_timeout(timeout)),
             None => {
-                Admin::clone(&*create_client(self.client_options, self.known.to_vec(), timeout)?)
+                let options = fill!(ClientOptions { timeout, ..self.credentials.client_options() });
+                Admin::clone(&*Client::new(self.known.to_vec(), options)?)
             }
         })
     }
-}
-
-/// Creates a client that sends its requests to these servers.
-fn create_client(
-    options: fn() -> ClientOptions,
-    asked: Vec<Address>,
-    timeout: Duration,
-) -> io::Result<Client> {
-    Client::new(asked, fill!(ClientOptions { timeout, ..options() }))
 }

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 use raftwright::ClusterState;
 use raftwright_log::is_data_dir;
+use raftwright_migrate::etcd::import::{etcd_member_address, has_etcd_data};
 use raftwright_protocol::Address;
+use raftwright_service::host::is_wildcard;
 
 use super::settings::{Settings, invalid};
 use super::translate::{listen_url, owned, refuse_any};
-use crate::commands::server::import::{etcd_member_address, has_etcd_data};
 use crate::commands::server::peers::{PeerArgs, cluster_state};
 use crate::errors::Problem;
-use crate::host::machine::is_wildcard;
 use crate::offline::open::member_address;
-use crate::route;
+use crate::route::Route;
 use crate::values::address;
 
 const NO_UNIX_SOCKETS: &str = "only a cluster of one can have unix sockets; use http or https";
@@ -29,6 +29,8 @@ pub(super) struct Peers {
     /// Address at which to listen, unless it is `own`.
     pub(super) bind: Option<Address>,
     pub(super) args: PeerArgs,
+    /// Lets hints name the peer URLs with their scheme.
+    pub(super) route: Route,
 }
 
 /// The URLs of a member. `is_tls` holds if all of them have `https`.
@@ -55,10 +57,10 @@ pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<P
     }
     let OwnMember { own, cluster, is_address_unconfirmed } =
         own_member(settings, name, is_new, stored_address(settings, dir))?;
-    route::set_etcd_flags(own.is_tls);
+    let route = Route::of_etcd_flags(if own.is_tls { "https" } else { "http" });
     let bind = peer_bind(settings, &own)?;
     let args = peer_args(settings, &own, cluster.is_some(), is_new)?;
-    Ok(Peers { own: own.address, cluster, is_address_unconfirmed, bind, args })
+    Ok(Peers { own: own.address, cluster, is_address_unconfirmed, bind, args, route })
 }
 
 /// Handles a peer URL with a unix socket, which tools give a temporary server that is to have no peers. The server gets
@@ -75,6 +77,7 @@ fn without_network(settings: &Settings, name: &str, is_new: bool) -> Result<Peer
         is_address_unconfirmed: !is_new,
         bind: None,
         args: PeerArgs { cluster_state: Some(ClusterState::New), ..PeerArgs::default() },
+        route: Route::default(),
     })
 }
 
@@ -91,11 +94,6 @@ fn member_url(text: &str) -> Result<PeerUrl, String> {
         url.address = address(&format!("localhost:{}", url.address.port()))?;
     }
     Ok(url)
-}
-
-/// Returns the address that members dial for a peer URL, if it is one on the network.
-pub(crate) fn peer_address(url: &str) -> Option<Address> {
-    member_url(url).ok().map(|url| url.address)
 }
 
 fn named_url(text: &str) -> Result<(String, PeerUrl), String> {

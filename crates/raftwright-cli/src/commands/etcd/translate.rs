@@ -9,15 +9,17 @@ use clap::ValueEnum;
 use raftwright::AllowedNames;
 use raftwright_protocol::fill;
 use raftwright_service::http::{HttpAddress, ListenUrl};
+use raftwright_service::{ApiOptions, Config};
 use raftwright_store::Retention;
 
 use super::api::{api_options, request_filter};
 use super::peers::{Peers, peers};
 use super::settings::{Settings, invalid, number};
-use crate::commands::server::args::{ServerOptions, retention};
-use crate::commands::server::config::ServerConfig;
+use crate::commands::server::ServerProcess;
+use crate::commands::server::args::{ServerArgs, ServerOptions, retention};
 use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::commands::server::peers::PeerArgs;
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::select::FlagNames;
 use crate::host::system;
@@ -28,11 +30,16 @@ const QUOTA: u64 = 2 << 30;
 const FLAGS: FlagNames =
     FlagNames { cluster: "--initial-cluster", listen: "--initial-advertise-peer-urls" };
 
-pub(super) fn server_config(mut settings: Settings) -> Result<ServerConfig, Problem> {
+/// Returns the process that etcd's flags describe, and the configuration of its server. The outer error is about a flag. The inner
+/// one arises after the format of the log is known, and belongs there.
+pub(super) fn translate(
+    settings: &mut Settings,
+    context: &Context,
+) -> Result<(ServerProcess, Result<Config, Problem>), Problem> {
     let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
-    let Peers { own, cluster, is_address_unconfirmed, bind, args } =
-        peers(&mut settings, &name, dir.as_ref())?;
+    let Peers { own, cluster, is_address_unconfirmed, bind, args, route } =
+        peers(settings, &name, dir.as_ref())?;
     let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
     let milliseconds = |text: &str| {
         election_timeout(&format!("{text}ms"))
@@ -51,7 +58,7 @@ pub(super) fn server_config(mut settings: Settings) -> Result<ServerConfig, Prob
             .text("advertise-client-urls")
             .map(|urls| urls.replace(' ', ""))
             .or(variables.client_url),
-        history: Some(history(&settings)?),
+        history: Some(history(settings)?),
         watch_progress_interval: settings
             .parse("watch-progress-notify-interval", interval)?
             .flatten()
@@ -65,33 +72,50 @@ pub(super) fn server_config(mut settings: Settings) -> Result<ServerConfig, Prob
         log_format: settings.parse("log-format", log_format)?.or(variables.log_format),
         ..variables
     };
-    let client_urls = client_urls(&settings)?;
-    let tls12_suites = tls12_suites(&settings)?;
+    let client_urls = client_urls(settings)?;
+    let tls12_suites = tls12_suites(settings)?;
     let metrics_urls = settings.list("listen-metrics-urls", listen_url)?;
-    client_tls(&mut settings, &mut options)?;
-    Ok(ServerConfig {
+    client_tls(settings, &mut options)?;
+    let client_names = client_names(settings)?;
+    let api = api_options(settings, options.client_memory)?;
+    let filter = request_filter(settings)?;
+
+    // Most of etcd's flags have an equal among those of `raft server`.
+    let args = ServerArgs {
         cluster: cluster.or(Some(vec![own.clone()])),
         listen: own,
-        is_address_unconfirmed,
         join: None,
-        client_names: client_names(&settings)?,
-        api: api_options(&mut settings, options.client_memory)?,
-        filter: request_filter(&settings)?,
         options,
+        until_stdin_closes: false,
+        flags: FLAGS,
+        keeps_output_format: false,
+    };
+    let process = ServerProcess::new(&args, route, context);
+    let mut config = match args.config(context, &mut settings.notes) {
+        Ok(config) => config,
+        Err(problem) => return Ok((process, Err(problem))),
+    };
+
+    // The other settings exist only with etcd's flags.
+    if let Some(tls) = &mut config.tls {
+        tls.tls12_suites = tls12_suites;
+        tls.client_names = client_names;
+    }
+    let config = Config {
+        is_address_unconfirmed,
         client_urls,
         metrics_urls,
-        tls12_suites,
+        api: ApiOptions { progress_interval: config.api.progress_interval, ..api },
+        filter,
         // Below zero etcd has no quota, so the memory is the limit.
         default_quota: (quota == 0).then_some(QUOTA),
         etcd_wal_dir: settings.text("wal-dir").map(PathBuf::from),
         force_new_cluster: settings.is_on("force-new-cluster"),
         logs_readiness: true,
         stops_when_removed: true,
-        keeps_output_format: false,
-        until_stdin_closes: false,
-        notes: settings.notes,
-        flags: FLAGS,
-    })
+        ..config
+    };
+    Ok((process, Ok(config)))
 }
 
 /// Reads the variables of `raft server`, which set what etcd's flags leave open.

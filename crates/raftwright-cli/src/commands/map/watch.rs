@@ -12,7 +12,7 @@ use raftwright_store::{Answer, Only, Query, Range, Record, Watch};
 
 use super::answer::{decode_answer, unexpected_answer_problem};
 use super::records::{format_bytes, key_or_prefix, record_object};
-use crate::client::{ClientArgs, ClientConfig};
+use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::output::{self, Printer};
@@ -56,8 +56,7 @@ impl WatchArgs {
             return Err(unexpected_answer_problem("no revision"));
         };
         let patient = config.timeout.unwrap_or_default().max(TIMEOUT);
-        let client =
-            ClientConfig { timeout: Some(patient), ..config.clone() }.store_client(output)?;
+        let client = config.with_timeout(patient).store_client(output)?;
         let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
         // With `--from`, the first request returns past changes at once.
         let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));

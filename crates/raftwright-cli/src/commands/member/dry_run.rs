@@ -11,7 +11,7 @@ use crate::client::{ClientConfig, addresses_of, find_member};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
-use crate::route::uses_client_urls;
+use crate::route::Route;
 use crate::values::{self, named};
 
 /// Maximum time to wait for the new server. If it runs, it answers at once.
@@ -70,13 +70,16 @@ pub(super) fn unreachable_server_problem(
     address: &str,
     error: &str,
     members: &MembersView,
+    route: &Route,
 ) -> Problem {
     let what = format!("{address} does not answer ({error}); the cluster is unchanged");
-    Problem::new(Exit::Refused, what)
-        .hint(match uses_client_urls() {
- true => "start it first, with the flags of the other members and --initial-cluster-state existing".into(),
- false => format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members)),
-})
+    let hint = if route.uses_client_urls() {
+        "start it first, with the flags of the other members and --initial-cluster-state existing"
+            .into()
+    } else {
+        format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members))
+    };
+    Problem::new(Exit::Refused, what).hint(hint)
 }
 
 /// Checks that the server to be added runs, and that it can become a member.
@@ -86,12 +89,15 @@ fn check_new_server(
     members: &MembersView,
 ) -> Result<(), Problem> {
     let timeout = Some(config.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
-    let itself =
-        ClientConfig { endpoints: vec![named("ADDRESS", values::address)(address)?], timeout };
+    let itself = ClientConfig {
+        endpoints: vec![named("ADDRESS", values::address)(address)?],
+        timeout,
+        ..config.clone()
+    };
     let status = itself.client_without_notices()?.status().wait();
     let status = status.map_err(|error| match error.reason {
         Some(Reason::Denied { .. }) => itself.problem(&error, READ),
-        _ => unreachable_server_problem(address, "no answer", members),
+        _ => unreachable_server_problem(address, "no answer", members, &config.route),
     })?;
     let known = members.members.iter().find(|row| Some(row.id) == status.id);
     let what = match (status.membership_state, status.id, known) {

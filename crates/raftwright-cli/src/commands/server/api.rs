@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::client::ClientConfig;
 use crate::commands::append::append_result_json;
 use crate::commands::member::members_object;
 use crate::commands::status::member_object;
@@ -30,7 +31,7 @@ use crate::commands::top::{self, ClusterTop};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::json_line;
-use crate::values::join_addresses;
+use crate::route::Route;
 
 /// Maximum time for a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,8 +47,8 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all requests.
 struct Api {
-    /// Addresses that requests are sent to, for error messages.
-    asked: String,
+    /// The servers that requests are sent to, for error messages, and the credentials with which others are asked.
+    config: ClientConfig,
     /// The server of this process, or any server of the cluster.
     node: Admin,
     requests: BoundedRequests,
@@ -71,22 +72,28 @@ pub fn serve_with_api(
     mut source: HttpSource<'_>,
 ) -> Result<HttpServer, Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
-    source.routes = routes(&source).map_err(failed)?.merge(source.routes);
+    source.routes = routes(&source, Route::default()).map_err(failed)?.merge(source.routes);
     raftwright_service::http::serve(listeners, &source).map_err(failed)
 }
 
-fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
+/// Returns the routes of this API. `route` decides which commands the hints in its errors name.
+pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
+    let endpoints = match source.own {
+        Some(own) => vec![own.address.clone()],
+        None => source.known.to_vec(),
+    };
+    let credentials = source.credentials.clone();
     let api = Api {
-        asked: source
-            .own
-            .map_or_else(|| join_addresses(source.known), |own| own.address.to_string()),
+        config: ClientConfig { endpoints, timeout: None, credentials, route },
         node: source.admin(READ_TIMEOUT)?,
         requests: BoundedRequests::default(),
         writer: match source.own {
             Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
             None => {
-                let options =
-                    fill!(ClientOptions { timeout: MESSAGE_TIMEOUT, ..(source.client_options)() });
+                let options = fill!(ClientOptions {
+                    timeout: MESSAGE_TIMEOUT,
+                    ..source.credentials.client_options()
+                });
                 Writer::Client(Client::new(source.known.to_vec(), options)?)
             }
         },
@@ -104,8 +111,8 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
 
 async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
     match api.requests.answer_within(READ_TIMEOUT, || api.node.status()).await {
-        Ok(status) => json_response(StatusCode::OK, member_object(own, status)),
-        Err(error) => failed_request_response(&error, READ, &api.asked),
+        Ok(status) => json_response(StatusCode::OK, member_object(own, status, &api.config.route)),
+        Err(error) => failed_request_response(&error, READ, &api.config),
     }
 }
 
@@ -113,7 +120,7 @@ async fn get_members(State(api): State<Arc<Api>>) -> Response {
     // The error after the first timeout says why there is no leader.
     match api.requests.answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
         Ok(view) => json_response(StatusCode::OK, members_object(&view)),
-        Err(error) => failed_request_response(&error, READ, &api.asked),
+        Err(error) => failed_request_response(&error, READ, &api.config),
     }
 }
 
@@ -131,13 +138,16 @@ async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
     let report = match api.requests.answer_within(READ_TIMEOUT, || api.node.report(sections)).await
     {
         Ok(report) => report,
-        Err(error) => return failed_request_response(&error, READ, &api.asked),
+        Err(error) => return failed_request_response(&error, READ, &api.config),
     };
     let survey = move || {
         let _turn = turn;
         let first =
             SurveyedServer { address: report.status.address.parse().ok()?, answer: Ok(report) };
-        Some(ClusterTop::of(&survey_others(vec![first], sections, None).ok()?, depth).object())
+        Some(
+            ClusterTop::of(&survey_others(&api.config, vec![first], sections).ok()?, depth)
+                .object(),
+        )
     };
     match spawn_blocking(survey).await {
         Ok(Some(object)) => json_response(StatusCode::OK, object),
@@ -183,7 +193,7 @@ async fn post_message(
     };
     match written.await {
         Ok(written) => json_response(StatusCode::OK, append_result_json(&written)),
-        Err(error) => failed_request_response(&error, "appended", &api.asked),
+        Err(error) => failed_request_response(&error, "appended", &api.config),
     }
 }
 
@@ -199,8 +209,8 @@ pub fn not_attempted_response(status: StatusCode, what: &str) -> Response {
 
 /// Returns the HTTP response to a failed client request, with its outcome. `action` is the
 /// request's effect.
-fn failed_request_response(error: &ClientError, action: &str, own: &str) -> Response {
-    let problem = Problem::of_request(error, action, own);
+fn failed_request_response(error: &ClientError, action: &str, config: &ClientConfig) -> Response {
+    let problem = config.problem(error, action);
     let reason = error.reason.as_ref();
     error_response(http_status_of_error(error), &problem, reason.map(Reason::code))
 }

@@ -1,82 +1,152 @@
-//! The configuration of a server. All three command lines build it, and differ only in its defaults.
+//! Turns the arguments of a server into its [`Config`]. The classic flags and etcd's flags come here too.
 
+use std::env;
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
-use raftwright::{AllowedNames, JoinToken};
+use raftwright::{CertificateFiles, SnapshotLimits};
 use raftwright_etcd::ApiOptions;
-use raftwright_protocol::Address;
-use raftwright_service::http::{ListenUrl, RequestFilter};
+use raftwright_log::is_data_dir;
+use raftwright_protocol::{Address, fill};
+use raftwright_service::host::{hostname, locate_host};
+use raftwright_service::{BackupConfig, Config, ConfigError};
 
 use super::args::{ServerArgs, ServerOptions};
+use super::{PRINT_BYTES_ON_TERMINAL, joining};
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::host::environment::ignored_variables;
-use crate::host::select::FlagNames;
-
-#[derive(Debug)]
-pub(crate) struct ServerConfig {
-    /// Addresses of the initial members; not empty.
-    pub(crate) cluster: Option<Vec<Address>>,
-    /// Address that the other members dial.
-    pub(crate) listen: Address,
-    /// The data directory has a member, and the command line does not name its address.
-    pub(crate) is_address_unconfirmed: bool,
-    pub(crate) join: Option<JoinToken>,
-    pub(crate) options: ServerOptions,
-    /// Listeners beside those of `--http` and `--health`, at which the scheme alone decides who gets in.
-    pub(crate) client_urls: Vec<ListenUrl>,
-    pub(crate) metrics_urls: Vec<ListenUrl>,
-    /// Cipher suites that TLS 1.2 may use; `None` for all.
-    pub(crate) tls12_suites: Option<Vec<String>>,
-    /// Names of which the certificate of each client must have one.
-    pub(crate) client_names: AllowedNames,
-    /// Settings of etcd's API that `options` does not have.
-    pub(crate) api: ApiOptions,
-    pub(crate) filter: RequestFilter,
-    /// Quota without `--quota`, as far as the memory holds it; `None` for that of the store.
-    pub(crate) default_quota: Option<u64>,
-    /// Place of etcd's WAL for an import, if that is not in its data directory.
-    pub(crate) etcd_wal_dir: Option<PathBuf>,
-    /// Makes this member the only one of a new cluster before it starts, unless the last start had this, too.
-    pub(crate) force_new_cluster: bool,
-    /// Logs a line when the server can answer a read.
-    pub(crate) logs_readiness: bool,
-    /// Ends after its removal, instead of waiting to be added again.
-    pub(crate) stops_when_removed: bool,
-    /// The lines of `print` and `count` do not follow a log in JSON.
-    pub(crate) keeps_output_format: bool,
-    /// Ends with its standard input, and takes faults from there.
-    pub(crate) until_stdin_closes: bool,
-    /// Lines for the log about settings that have no effect.
-    pub(crate) notes: Vec<String>,
-    /// Names of the flags, for messages.
-    pub(crate) flags: FlagNames,
-}
+use crate::host::datadir;
+use crate::host::select::find_own_address;
 
 impl ServerArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let config = ServerConfig {
-            cluster: self.cluster.filter(|cluster| !cluster.is_empty()),
-            listen: self.listen,
-            is_address_unconfirmed: false,
-            join: self.join,
-            options: self.options,
-            client_urls: Vec::new(),
-            metrics_urls: Vec::new(),
-            tls12_suites: None,
-            client_names: AllowedNames::default(),
-            api: ApiOptions::default(),
-            filter: RequestFilter::default(),
-            default_quota: None,
-            etcd_wal_dir: None,
-            force_new_cluster: false,
-            logs_readiness: false,
-            stops_when_removed: false,
-            keeps_output_format: self.keeps_output_format,
-            until_stdin_closes: self.until_stdin_closes,
-            notes: ignored_variables(&(context.definition)()),
-            flags: self.flags,
+    /// Returns the configuration that these arguments and the environment describe. Adds lines for the log to `notes`.
+    pub(crate) fn config(
+        &self,
+        context: &Context,
+        notes: &mut Vec<String>,
+    ) -> Result<Config, Problem> {
+        let options = self.options.clone();
+        let initial_members = self.cluster.clone().unwrap_or_default();
+        let address = self.own_address(&initial_members)?;
+        let defaults = Config::new(self.data_dir(notes)?);
+        let is_read_by_people = io::stdout().is_terminal() && !context.output.format.is_json();
+        let mut config = Config {
+            address,
+            initial_members,
+            join: self.join.clone(),
+            peer_auth: options.peers.auth()?,
+            tls: options.certificate_files()?,
+            backup: options.backup_config(notes),
+            snapshots: options.snapshot_limits(),
+            source: options.source.load()?,
+            name: options.name,
+            bind: options.bind,
+            cluster_state: options.peers.cluster_state,
+            moved: options.moved,
+            election_timeout: options.election_timeout.unwrap_or(defaults.election_timeout),
+            leader_priority: options.leader_priority,
+            http: options.http.unwrap_or_default(),
+            http_allow_plaintext: options.http_allow_plaintext,
+            advertised_client_urls: options.client_url,
+            health: options.health,
+            http_threads: options.http_threads,
+            client_memory: options.client_memory,
+            api: ApiOptions {
+                progress_interval: options
+                    .watch_progress_interval
+                    .unwrap_or(defaults.api.progress_interval),
+                ..ApiOptions::default()
+            },
+            common_name_users: options.common_name_users,
+            local_users: options.local_users.unwrap_or_default(),
+            insecure: options.insecure,
+            quota: options.quota,
+            cache: options.cache,
+            compress: options.compress,
+            history: options.history.unwrap_or(defaults.history),
+            text_log_max: options.text_log_max,
+            print_max: options.print_max.or(is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL)),
+            verify_interval: options.verify_interval.unwrap_or(defaults.verify_interval),
+            notify_socket: env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()),
+            ..defaults
         };
-        config.run(context)
+
+        let is_new = !is_data_dir(&config.data_dir);
+        joining::load_secret(&mut config, context.secret_file.as_deref(), is_new)?;
+        if is_new && joining::is_alone(&config) && !joining::is_reachable(&config) {
+            notes.push(format!("a cluster of one, because {} is not given", self.flags.cluster));
+        }
+        Ok(config)
+    }
+
+    /// Returns the address by which the other members know this server. The command line may give only its port.
+    fn own_address(&self, initial_members: &[Address]) -> Result<Address, Problem> {
+        if let Some(join_token) = &self.join {
+            joining::check_address(join_token, &self.listen)?;
+            return Ok(self.listen.clone());
+        }
+        if initial_members.is_empty() {
+            return Ok(self.listen.clone());
+        }
+        let selection = find_own_address(initial_members, &self.listen, self.flags, locate_host)?;
+        Ok(selection.address().clone())
+    }
+
+    fn data_dir(&self, notes: &mut Vec<String>) -> Result<PathBuf, Problem> {
+        let named = self.options.data_dir.as_deref();
+        let home = env::var_os("HOME").map(PathBuf::from);
+        let dir =
+            datadir::choose_data_dir(named, home.as_deref(), &hostname(), self.listen.port())?;
+        // `raft dev` warns once for all its servers.
+        if !self.until_stdin_closes && datadir::is_in_memory(&dir) {
+            let dir = dir.display();
+            notes.push(format!(
+                "warning: {dir} is in memory (tmpfs): a power cut loses what it holds"
+            ));
+        }
+        Ok(dir)
+    }
+}
+
+impl ServerOptions {
+    /// Returns the files with the certificates for clients, if there are any.
+    fn certificate_files(&self) -> Result<Option<CertificateFiles>, Problem> {
+        if (self.client_crl.is_some() || self.common_name_users) && self.client_ca.is_none() {
+            return Err(Problem::usage(ConfigError::NoClientCa.to_string()));
+        }
+        match (self.cert.clone(), self.key.clone(), self.client_ca.clone()) {
+            (None, None, None) => Ok(None),
+            (Some(certificate), Some(key), client_ca) => {
+                let client_crl = self.client_crl.clone();
+                Ok(Some(fill!(CertificateFiles { certificate, key, client_ca, client_crl })))
+            }
+            _ => Err(Problem::usage("--cert and --key belong together")
+                .hint("give both of them; --client-ca needs them, too")),
+        }
+    }
+
+    fn backup_config(&self, notes: &mut Vec<String>) -> Option<BackupConfig> {
+        if self.backup.is_none() && (self.backup_key.is_some() || self.backup_retention.is_some()) {
+            notes.push(
+                "warning: there is no backup: --backup-key and --backup-retention need --backup"
+                    .into(),
+            );
+        }
+        Some(BackupConfig {
+            location: self.backup.clone()?,
+            key_file: self.backup_key.clone(),
+            retention: self.backup_retention,
+        })
+    }
+
+    fn snapshot_limits(&self) -> SnapshotLimits {
+        let mut limits = match self.snapshot_bytes {
+            Some(bytes) => SnapshotLimits::every(bytes),
+            None => SnapshotLimits::default(),
+        };
+        if let Some(entries) = self.snapshot_entries {
+            limits.entries = entries;
+        }
+        limits
     }
 }

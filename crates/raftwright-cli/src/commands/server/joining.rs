@@ -1,20 +1,16 @@
 //! The address and the secret of a new server.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use raftwright::{JoinToken, PeerTrust, Secret};
+use raftwright::JoinToken;
 use raftwright_protocol::Address;
+use raftwright_service::{Config, PeerAuth};
 
-use super::config::ServerConfig;
 use crate::errors::Problem;
-use crate::host::select::Selection;
 use crate::secret;
 
-/// Returns the address of a server that joins the cluster of a join token.
-pub(super) fn select_address(
-    join_token: &JoinToken,
-    listen: &Address,
-) -> Result<Selection, Problem> {
+/// Checks that the cluster of a join token can reach a server at this address.
+pub(super) fn check_address(join_token: &JoinToken, listen: &Address) -> Result<(), Problem> {
     if listen.is_hostless() && !join_token.server().is_loopback() {
         let what = format!("the other members are on other machines, and cannot reach {listen}");
         return Err(Problem::usage(what).hint(format!(
@@ -22,33 +18,35 @@ pub(super) fn select_address(
             listen.port()
         )));
     }
-    Ok(Selection::Joiner(listen.clone()))
+    Ok(())
 }
 
 /// Returns `true` if these options name no other server.
-pub(super) const fn is_alone(config: &ServerConfig) -> bool {
-    config.cluster.is_none() && config.join.is_none()
+pub(super) const fn is_alone(config: &Config) -> bool {
+    config.initial_members.is_empty() && config.join.is_none()
 }
 
 /// Returns `true` if other machines may reach a server with these options.
-pub(super) fn is_reachable(config: &ServerConfig) -> bool {
-    !config.options.bind.iter().chain([&config.listen]).all(Address::is_loopback)
+pub(super) fn is_reachable(config: &Config) -> bool {
+    !config.bind.iter().chain([&config.address]).all(Address::is_loopback)
 }
 
-/// Loads the secret of the cluster, and returns its file. That may be missing if the node fills it: with its join
-/// token, or because it may become the first server of a cluster.
+/// Puts the secret of the cluster and its file into the configuration. The file may be missing if the node fills it: with its
+/// join token, or because it may become the first server of a cluster.
 pub(super) fn load_secret(
-    config: &ServerConfig,
+    config: &mut Config,
     named: Option<&Path>,
     is_new: bool,
-) -> Result<Option<PathBuf>, Problem> {
-    let needs_secret =
-        matches!(secret::PEERS.get(), None | Some(PeerTrust::Secret)) && !config.options.insecure;
+) -> Result<(), Problem> {
+    let needs_secret = matches!(config.peer_auth, PeerAuth::Secret) && !config.insecure;
     let may_be_first = is_new && is_alone(config) && is_reachable(config) && needs_secret;
     if (may_be_first || config.join.is_some()) && !secret::is_set(named) {
-        secret::set_login(None, Secret::default())?;
-        return secret::file_to_create(named).map(Some);
+        config.secret_file = Some(secret::file_to_create(named)?);
+        return Ok(());
     }
-    secret::load(named)?;
-    Ok(secret::file_in_use(named))
+    config.secret = secret::load(named)?.secret;
+    if !config.secret.is_empty() {
+        config.secret_file = secret::file_to_read(named);
+    }
+    Ok(())
 }

@@ -9,14 +9,14 @@ use raftwright_server::notice::escaped;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::commands::server::config::ServerConfig;
+use crate::commands::server::args::ServerArgs;
 use crate::errors::{
     Problem, add_command, how_to_join, init_or_join, refill_command, replace_command,
     update_command,
 };
 use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
-use crate::route::bind_option;
+use crate::route::Route;
 
 // Without a description for each value, the help lists them in one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
@@ -35,11 +35,13 @@ pub(crate) enum LogFormat {
 }
 
 /// Writes the log to standard error.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) level: LogLevel,
     /// `None` for a server of `raft dev`, which shows the messages at once, and reads those about the leader.
     pub(super) format: Option<LogFormat>,
+    /// The route that the commands in remedies take.
+    pub(super) route: Route,
 }
 
 /// One message. JSON has the keys of etcd's log.
@@ -53,22 +55,22 @@ pub(super) struct LogLine {
 }
 
 impl Log {
-    pub(super) fn new(config: &ServerConfig, output: Printer) -> Self {
-        if config.until_stdin_closes {
-            return Self { level: LogLevel::Info, format: None };
+    pub(super) fn new(args: &ServerArgs, route: Route, output: Printer) -> Self {
+        if args.until_stdin_closes {
+            return Self { level: LogLevel::Info, format: None, route };
         }
         let default = if output.format.is_json() { LogFormat::Json } else { LogFormat::Text };
-        let level = config.options.log_level.unwrap_or(LogLevel::Info);
-        Self { level, format: Some(config.options.log_format.unwrap_or(default)) }
+        let level = args.options.log_level.unwrap_or(LogLevel::Info);
+        Self { level, format: Some(args.options.log_format.unwrap_or(default)), route }
     }
 
     /// Writes a line in one piece. Errors are ignored.
-    pub(super) fn write(self, line: LogLine) {
+    pub(super) fn write(&self, line: LogLine) {
         let _ = io::stderr().write_all((self.render(line) + "\n").as_bytes());
     }
 
     /// Writes the error with which the server ends.
-    pub(super) fn write_problem(self, problem: &Problem) {
+    pub(super) fn write_problem(&self, problem: &Problem) {
         let mut line = LogLine::new(LogLevel::Error, &problem.what);
         if self.format == Some(LogFormat::Json) {
             line.fields.insert("error", problem.object()["error"].take());
@@ -80,8 +82,8 @@ impl Log {
         Printer::default().write_problem(problem);
     }
 
-    pub(super) fn render(self, mut line: LogLine) -> String {
-        let remedy = line.remedy();
+    pub(super) fn render(&self, mut line: LogLine) -> String {
+        let remedy = line.remedy(&self.route);
         line.msg.extend(remedy.iter().map(|remedy| format!(": {remedy}")));
         line.fields.extend(remedy.iter().map(|remedy| ("remedy", json!(remedy))));
         let label = match line.level {
@@ -123,19 +125,21 @@ impl LogLine {
     }
 
     /// Returns the command or the flag that solves the problem.
-    fn remedy(&self) -> Option<String> {
+    fn remedy(&self, route: &Route) -> Option<String> {
         let field = |name| self.text_of(name).unwrap_or_default();
         let server = field("server");
         Some(match field("remedy") {
-            "bind" => bind_option(server),
-            "change_address" => {
-                update_command(field("member"), self.text_of("server").unwrap_or("NEW ADDRESS"))
-            }
+            "bind" => route.bind_option(server),
+            "change_address" => update_command(
+                field("member"),
+                self.text_of("server").unwrap_or("NEW ADDRESS"),
+                route,
+            ),
             "init" => init_or_join(server, None),
             "join" => how_to_join(None),
-            "add_member" => add_command(server, field("contact")),
-            "replace_member" => replace_command(field("replaces"), server, field("contact")),
-            "refill" => refill_command(server, "ADDRESS OF ANOTHER MEMBER"),
+            "add_member" => add_command(server, field("contact"), route),
+            "replace_member" => replace_command(field("replaces"), server, field("contact"), route),
+            "refill" => refill_command(server, "ADDRESS OF ANOTHER MEMBER", route),
             _ => return None,
         })
     }

@@ -160,7 +160,11 @@ mod tests {
 
     /// Returns the lines, without their time, that a queue of this length has after `act`.
     fn lines_after(length: usize, act: impl FnOnce(Notices)) -> Vec<String> {
-        let log = Log { level: LogLevel::Info, format: Some(LogFormat::Text) };
+        let log = Log {
+            level: LogLevel::Info,
+            format: Some(LogFormat::Text),
+            route: crate::Route::default(),
+        };
         let (queue, items) = mpsc::sync_channel(length);
         let dropped = Arc::<AtomicU64>::default();
         let lines = RefCell::new(Vec::new());

@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftwright::{
-    Address, AllowedNames, AllowedPeers, CertificateFiles, ClusterState, PeerCertificates,
-    PeerTrust,
-};
+use raftwright::{AllowedNames, AllowedPeers, CertificateFiles, ClusterState};
 use raftwright_protocol::fill;
+use raftwright_service::{PeerAuth, PeerTls};
 
 use crate::errors::Problem;
 use crate::values::parse_boolean_variable;
@@ -58,15 +56,15 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
 }
 
 impl PeerArgs {
-    /// Returns how the server at `own` recognises the other members.
-    pub(super) fn trust(&self, own: &Address) -> Result<PeerTrust, Problem> {
+    /// Returns how the server recognises the other members.
+    pub(super) fn auth(&self) -> Result<PeerAuth, Problem> {
         let files = (self.peer_cert.clone(), self.peer_key.clone(), self.peer_ca.clone());
         let is_plaintext = self.peer_plaintext;
         let common_names = self.peer_allowed_name.clone();
         let hosts = self.peer_allowed_host.clone();
         match files {
             (None, None, None) if common_names.is_empty() && hosts.is_empty() => {
-                Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })
+                Ok(if is_plaintext { PeerAuth::Plaintext } else { PeerAuth::Secret })
             }
             (Some(certificate), Some(key), client_ca @ Some(_)) if !is_plaintext => {
                 let client_crl = self.peer_crl.clone();
@@ -76,11 +74,8 @@ impl PeerArgs {
                 let from_any_address = self.from_any_address;
                 let names = fill!(AllowedNames { common_names, hosts });
                 let allowed = fill!(AllowedPeers { names, from_any_address });
-                let loaded = PeerCertificates::load(files, allowed, own);
-                let loaded = loaded.map(|loaded| loaded.optional(self.is_peer_cert_optional));
-                loaded.map(PeerTrust::Certificates).map_err(|why| {
-                    Problem::usage(format!("cannot use the peer certificates: {why}"))
-                })
+                let is_optional = self.is_peer_cert_optional;
+                Ok(PeerAuth::Certificates(Box::new(PeerTls { files, allowed, is_optional })))
             }
             _ => Err(Problem::usage("the options for peer certificates do not fit together").hint(
                 "give all of --peer-cert, --peer-key and --peer-ca, and no --peer-plaintext",

@@ -18,7 +18,6 @@ use crate::client::{ClientArgs, TIMEOUT};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::route;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ExportArgs {
@@ -32,7 +31,7 @@ pub(crate) struct ExportArgs {
 impl ExportArgs {
     pub(super) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = self.client.load(context)?;
-        let tunnel = route::tunnel().ok_or_else(|| {
+        let tunnel = config.route.tunnel().ok_or_else(|| {
             Problem::usage("only a client URL gives snapshots in etcd's format")
                 .hint("name one, such as --endpoints http://127.0.0.1:2379")
         })?;

@@ -10,6 +10,7 @@ use raftwright::users::UsersView;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
 use raftwright_server::replica::Machine;
+use raftwright_service::recovery::ItemCounts;
 use raftwright_store::{Store, StoreStatus};
 use serde_json::{Value, json};
 
@@ -17,8 +18,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::{
-    ItemCounts, load_state_machine, load_whole_log, no_snapshot_problem, open_snapshots,
-    snapshot_problem,
+    load_state_machine, load_whole_log, no_snapshot_problem, open_snapshots, snapshot_problem,
 };
 use crate::offline::revisions::describe_range;
 use crate::offline::storage::temporary_files;

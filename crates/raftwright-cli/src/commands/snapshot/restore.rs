@@ -9,18 +9,18 @@ use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
 use raftwright::frontend::FrontendBuilder;
 use raftwright_etcd::Imported;
 use raftwright_protocol::Address;
+use raftwright_service::host::locate_host;
+use raftwright_service::quota_on_disk;
+use raftwright_service::recovery::{ItemCounts, describe_revisions};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
-use crate::commands::server::quota::quota_on_disk;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::host::machine;
 use crate::host::select::{MODERN, Selection, find_own_address};
 use crate::offline::backup::{PointArgs, as_backup_target, describe_report, report_object};
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
-use crate::offline::open::ItemCounts;
-use crate::offline::revisions::{RevisionArgs, describe_revisions};
+use crate::offline::revisions::RevisionArgs;
 use crate::offline::storage::{offline_store, scratch_files};
 use crate::output::Printer;
 use crate::values::{Addresses, address, addresses, named, parse_byte_size};
@@ -162,7 +162,7 @@ fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
 /// Returns the address by which the other members reach the server that is restored.
 fn own_address(args: &RestoreArgs) -> Result<Address, Problem> {
     let Some(cluster) = &args.cluster else { return Ok(args.listen.clone()) };
-    match find_own_address(cluster, &args.listen, MODERN, machine::locate_host)? {
+    match find_own_address(cluster, &args.listen, MODERN, locate_host)? {
         Selection::InitialMember(address) => Ok(address),
         Selection::Joiner(address) => {
             Err(Problem::usage(format!("--listen '{address}' is not one of --cluster"))

@@ -17,7 +17,7 @@ use crate::errors::{
 };
 use crate::exit::Exit;
 use crate::output::text::{format_date, format_seconds, format_size_or_dash};
-use crate::route::{endpoints_option, uses_client_urls};
+use crate::route::Route;
 use crate::values::address;
 
 /// Number of missing entries above which a member is reported as behind.
@@ -34,6 +34,8 @@ pub(in crate::commands) struct StatusReport {
     /// Members in the order of their ids, then other servers that were asked.
     pub(in crate::commands) rows: Vec<ServerRow>,
     pub(super) store: StoreState,
+    /// The route that the commands in hints take.
+    route: Route,
 }
 
 /// One server in the report of `raft status`.
@@ -83,7 +85,7 @@ pub(in crate::commands) enum IssueKind {
 }
 
 impl StatusReport {
-    pub(in crate::commands) fn of(mut seen: Vec<SurveyedServer>) -> Self {
+    pub(in crate::commands) fn of(mut seen: Vec<SurveyedServer>, route: &Route) -> Self {
         let cluster = survey::choose_cluster(&seen);
         let members = latest_members(&seen, cluster);
         let leader = known_leader(&seen, cluster);
@@ -116,7 +118,7 @@ impl StatusReport {
         let contact = member_for_changes(&rows, cluster, leader.as_ref().map(|(id, _)| *id));
         let contact = contact.map(str::to_owned);
         for row in &mut rows {
-            row.find_issues(cluster, commit, contact.as_deref());
+            row.find_issues(cluster, commit, contact.as_deref(), route);
             row.note_replacement(&members);
         }
         note_leader_without_backup(&mut rows, leader.as_ref().map(|(id, _)| *id));
@@ -124,7 +126,7 @@ impl StatusReport {
             explain_missing_majority(&rows, cluster)
                 .unwrap_or_else(|| describe_undecided(&rows, cluster))
         });
-        Self { cluster, leader, why, rows, store: StoreState::default() }
+        Self { cluster, leader, why, rows, store: StoreState::default(), route: route.clone() }
     }
 
     /// Returns the line about the continuous backup, if the leader writes one.
@@ -204,7 +206,7 @@ impl StatusReport {
         let is_answered = self.rows.iter().any(|row| row.answer.is_ok());
         if !denied.is_empty() {
             let what = format!("access denied by {}", join_names(&denied));
-            let hint = hint_after_denial(is_answered);
+            let hint = hint_after_denial(is_answered, &self.route);
             return Some(Problem::failed_check(Exit::Denied, what).hint(hint));
         }
         let what = match self.cluster {
@@ -213,7 +215,7 @@ impl StatusReport {
             Some(_) => return None,
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = match uses_client_urls() && !is_answered {
+        problem.hint = match self.route.uses_client_urls() && !is_answered {
             true => Some(NO_ANSWER_AT_URLS.into()),
             false => first_step_hint(self),
         };
@@ -284,7 +286,13 @@ impl ServerRow {
         self.answer.as_ref().is_err_and(|error| error.is_denied)
     }
 
-    fn find_issues(&mut self, cluster: Option<u128>, commit: Option<u64>, contact: Option<&str>) {
+    fn find_issues(
+        &mut self,
+        cluster: Option<u128>,
+        commit: Option<u64>,
+        contact: Option<&str>,
+        route: &Route,
+    ) {
         let status = match &self.answer {
             Ok(status) => status,
             Err(error) => {
@@ -296,7 +304,7 @@ impl ServerRow {
                 return;
             }
         };
-        self.issues.extend(self.find_membership_issue(status, cluster, contact));
+        self.issues.extend(self.find_membership_issue(status, cluster, contact, route));
         for problem in &status.stats.problems {
             let kind = match problem.kind {
                 ProblemKind::NoLeader => IssueKind::NoLeader,
@@ -324,6 +332,7 @@ impl ServerRow {
         status: &NodeStatus,
         cluster: Option<u128>,
         contact: Option<&str>,
+        route: &Route,
     ) -> Option<ServerIssue> {
         let (kind, short, text) = match status.membership_state {
             MembershipState::Removed { at } => {
@@ -345,7 +354,7 @@ impl ServerRow {
             MembershipState::New if self.voter.is_some() => {
                 let name = self.id.map_or_else(|| self.address.clone(), |id| id.to_string());
                 let refill = contact.map_or_else(String::new, |contact| {
-                    let command = replace_command(&name, &self.address, contact);
+                    let command = replace_command(&name, &self.address, contact, route);
                     format!("; if that is lost, refill it from the others: {command}")
                 });
                 let text = format!("its data directory is a new one, not the member's{refill}");
@@ -587,8 +596,8 @@ const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop
     differ, start them with empty directories, and run raft status again";
 
 /// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
-fn hint_after_denial(is_answered: bool) -> String {
-    if uses_client_urls() {
+fn hint_after_denial(is_answered: bool, route: &Route) -> String {
+    if route.uses_client_urls() {
         return "give the credentials of a user with the role root, as for etcdctl: --cacert, --cert and --key, or --user".into();
     }
     let login = "log in: run raft join-token on the machine of a server, then raft login TOKEN here. \
@@ -634,7 +643,7 @@ fn note_leader_without_backup(rows: &mut [ServerRow], leader: Option<NodeId>) {
 
 /// Returns the first step to fix the problems that `raft status` reports.
 fn first_step_hint(report: &StatusReport) -> Option<String> {
-    let StatusReport { rows, cluster, leader, .. } = report;
+    let StatusReport { rows, cluster, leader, route, .. } = report;
     let has = |row: &&ServerRow, kind| row.issues.iter().any(|issue| issue.kind == kind);
     let contact = member_for_changes(rows, *cluster, leader.as_ref().map(|(id, _)| *id));
     if cluster.is_some() && contact.is_none() {
@@ -643,7 +652,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if leader.is_none()
         && let Some((row, _)) = blocking_losses(rows, *cluster).first()
     {
-        let command = accept_loss_command(&row.address);
+        let command = accept_loss_command(&row.address, route);
         return Some(match silent_voters(rows).as_slice() {
             [] => format!("to go on without those entries: {command}"),
             silent => format!(
@@ -663,7 +672,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     let differs = |row: &&ServerRow| row.status().is_some_and(|it| it.state_differs_at.is_some());
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
-        return Some(refill_command(&row.address, contact?));
+        return Some(refill_command(&row.address, contact?, route));
     }
     if let Some(hint) = rows.iter().find_map(|row| hint_out_of_service(report, row, contact?)) {
         return Some(hint);
@@ -675,7 +684,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
         let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
         return (!is_claimed).then(|| init_or_join(&row.address, other_program(status)));
     }
-    Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?)))
+    Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?, route)))
 }
 
 /// Returns the next step for a member with another history, or for a damaged one that no leader repairs.
@@ -689,7 +698,7 @@ and start that copy where no client reaches it"
         ));
     }
     let is_manual = status.damage.is_some() && report.format().is_some_and(allows_first_release);
-    let option = endpoints_option(contact);
+    let option = report.route.endpoints_option(contact);
     is_manual.then(|| format!("until the upgrade is finished, a repair takes two commands: raft member remove '{address}' \
 {option}, then raft member add '{address}' {option}"))
 }
@@ -711,7 +720,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
         return (!silent.is_empty()).then_some(start);
     };
     let others = addresses(voters().filter(|other| other.address != row.address));
-    let recover = describe_recovery(&row.address, status, &others);
+    let recover = describe_recovery(&row.address, status, &others, &report.route);
     if has_majority(rows, |row| row.is_available(*cluster) || row.answer.is_err()) {
         let disks = if silent.len() == 1 { "its disk is" } else { "their disks are" };
         return Some(format!("{start}. Only if {disks} permanently lost: {recover}"));
@@ -734,13 +743,13 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
 }
 
 /// Describes how to start a new cluster from the data of one member.
-fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String {
+fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str], route: &Route) -> String {
     let recover = match (other_program(status), status.stats.data_dir.as_str()) {
         (Some(name), _) => format!("recover it with the program of `{name}`"),
         (None, "") => "run `raft recover` on its data directory".to_owned(),
         (None, dir) => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };
-    let add = |other: &&str| format!("`raft member add '{other}' {}`", endpoints_option(own));
+    let add = |other: &&str| format!("`raft member add '{other}' {}`", route.endpoints_option(own));
     let add: Vec<String> = others.iter().map(add).collect();
     format!(
         "stop {own}, {recover}, start it again, then add the others, with empty directories: {}",

@@ -32,8 +32,7 @@ impl StoreState {
         let Some((_, row, store)) = stores.max_by_key(|(applied, ..)| *applied) else {
             return Self::default();
         };
-        let config =
-            ClientConfig { endpoints: row.address.parse().into_iter().collect(), ..*config };
+        let config = config.with_endpoints(row.address.parse().into_iter().collect());
         let read = || read_standby(&config, output, Consistency::Local).ok().flatten();
         let standby = store.is_standby.then(read).flatten();
         Self {

@@ -9,8 +9,7 @@ use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport, f
 use crate::client::ClientConfig;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::route;
-use crate::secret;
+use crate::route::Route;
 use crate::values::address;
 
 /// Timeout for each member, so that one that is down does not delay the result for long. An answer takes five round trips.
@@ -69,26 +68,26 @@ pub(in crate::commands) fn survey_servers(
     config: &ClientConfig,
     sections: Sections,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    let named = ask_servers(&config.endpoints, sections, config.timeout)?;
-    survey_others(named, sections, config.timeout)
+    let named = ask_servers(config, &config.endpoints, sections)?;
+    survey_others(config, named, sections)
 }
 
 /// Adds the answers of all members that these servers lead to.
 pub(in crate::commands) fn survey_others(
+    config: &ClientConfig,
     mut seen: Vec<SurveyedServer>,
     sections: Sections,
-    timeout: Option<Duration>,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    name_by_member_address(&mut seen);
+    name_by_member_address(&mut seen, &config.route);
     for _ in 1..ROUNDS_MAX {
-        seen.extend(ask_servers(&members_not_asked(&seen), sections, timeout)?);
+        seen.extend(ask_servers(config, &members_not_asked(&seen), sections)?);
     }
     Ok(seen)
 }
 
 /// Gives the servers that were asked at client URLs the addresses by which the members know them.
-fn name_by_member_address(seen: &mut Vec<SurveyedServer>) {
-    let Some(tunnel) = route::tunnel() else { return };
+fn name_by_member_address(seen: &mut Vec<SurveyedServer>, route: &Route) {
+    let Some(tunnel) = route.tunnel() else { return };
     // A member that has not answered at its URL is asked again, through one that has.
     if seen.iter().any(|server| server.answer.is_ok()) {
         seen.retain(|server| server.answer.is_ok() || tunnel.member_at(&server.address).is_none());
@@ -137,14 +136,14 @@ fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
 
 /// Requests the status of all servers at once. The answers are in the order of `targets`.
 pub(in crate::commands) fn ask_servers(
+    config: &ClientConfig,
     targets: &[Address],
     sections: Sections,
-    timeout: Option<Duration>,
 ) -> Result<Vec<SurveyedServer>, Problem> {
     let mut asked = Vec::new();
-    let timeout = timeout.unwrap_or(TIMEOUT);
+    let timeout = config.timeout.unwrap_or(TIMEOUT);
     for address in targets {
-        let options = fill!(ClientOptions { timeout, fail_fast: true, ..secret::client_options() });
+        let options = fill!(ClientOptions { timeout, fail_fast: true, ..config.options() });
         let client = Client::new([address.clone()], options).map_err(|error| {
             Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))
                 .hint("check the limits on processes and open files of this user")

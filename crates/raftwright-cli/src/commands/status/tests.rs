@@ -94,13 +94,17 @@ fn silent_server(port: u16) -> SurveyedServer {
     }
 }
 
+fn report_of(seen: Vec<SurveyedServer>) -> StatusReport {
+    StatusReport::of(seen, &crate::Route::default())
+}
+
 fn report_text(report: &StatusReport) -> String {
     anstream::adapter::strip_str(&view::format_report(report)).to_string()
 }
 
 /// Returns the reason why there is no leader.
 fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
-    let report = StatusReport::of(seen);
+    let report = report_of(seen);
     assert_eq!(report.problem().expect("not well").exit, Exit::NotFound);
     report.why.expect("a reason")
 }
@@ -113,7 +117,7 @@ fn all_is_well() {
     // A server that was asked under two names has one row.
     let mut duplicate = well(2);
     duplicate.address = address("host:9991");
-    let report = StatusReport::of(vec![well(2), duplicate, well(1), answered_server(behind)]);
+    let report = report_of(vec![well(2), duplicate, well(1), answered_server(behind)]);
     assert_eq!(
         report_text(&report),
         "\
@@ -154,7 +158,7 @@ fn whatever_is_not_well_stands_below_the_table() {
         role: ServerRole::Removed,
         ..example_status(5)
     });
-    let report = StatusReport::of(vec![
+    let report = report_of(vec![
         answered_server(slow),
         answered_server(far),
         answered_server(learner),
@@ -196,7 +200,7 @@ n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  
 
 #[test]
 fn a_member_that_is_silent() {
-    let report = StatusReport::of(vec![well(1), silent_server(9991), well(3)]);
+    let report = report_of(vec![well(1), silent_server(9991), well(3)]);
     assert_eq!(
         report_text(&report),
         "\
@@ -216,12 +220,12 @@ n3  :9992    follower     2    17      17       17    0    1.2 ms     64 MiB  12
 
 #[test]
 fn a_new_directory_at_a_members_address() {
-    let report = StatusReport::of(vec![well(1), new_server(9991), well(3)]);
+    let report = report_of(vec![well(1), new_server(9991), well(3)]);
     let line = ":9991: its data directory is a new one, not the member's; if that is lost, refill \
                 it from the others: raft member replace 'n2' ':9991' --endpoints ':9990'";
     assert_eq!(view::problem_lines(&report), [line]);
     // Even if this machine cannot reach the leader, any member forwards the command.
-    let report = StatusReport::of(vec![silent_server(9990), new_server(9991), well(3)]);
+    let report = report_of(vec![silent_server(9990), new_server(9991), well(3)]);
     let lines = view::problem_lines(&report);
     assert!(lines[1].ends_with("--endpoints ':9992'"), "{lines:?}");
 }
@@ -233,7 +237,7 @@ fn advice_for_another_program_names_no_option_of_this_one() {
     left.stats.state_machine = "notes".into();
     waiting.stats.state_machine = "notes".into();
     waiting.awaits_init = true;
-    let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
+    let hint = |seen| report_of(seen).problem().expect("not well").hint.expect("a hint");
     let [second, third] = [9991, 9992].map(new_server);
     let recover = hint(vec![answered_server(left), second, third]);
     assert!(recover.contains("stop :9990, recover it with the program of `notes`,"), "{recover}");
@@ -245,12 +249,12 @@ fn advice_for_another_program_names_no_option_of_this_one() {
 fn without_a_majority_the_advice_is_to_recover() {
     let mut left = status_without_leader(1);
     left.stats.data_dir = "/var/lib/it's here".into();
-    let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
+    let hint = |seen| report_of(seen).problem().expect("not well").hint.expect("a hint");
     let recover = "stop :9990, run `raft recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
                    machine, start it again, then add the others, with empty directories: `raft member \
                    add ':9991' --endpoints ':9990'`, `raft member add ':9992' --endpoints ':9990'`";
     let [second, third] = [9991, 9992].map(new_server);
-    let emptied = StatusReport::of(vec![answered_server(left.clone()), second.clone(), third]);
+    let emptied = report_of(vec![answered_server(left.clone()), second.clone(), third]);
     assert_eq!(
         emptied.problem().expect("not well").hint.expect("a hint"),
         format!(
@@ -286,7 +290,7 @@ fn without_a_majority_the_advice_is_to_recover() {
 #[test]
 fn why_nobody_leads() {
     let answers = vec![leaderless(1), silent_server(9991), silent_server(9992)];
-    let report = StatusReport::of(answers.clone());
+    let report = report_of(answers.clone());
     let lines = view::problem_lines(&report);
     assert_eq!(
         lines,
@@ -401,7 +405,7 @@ fn one_document_with_all_of_it() {
     leader.stats.sync_durations.total_us = 3;
     leader.stats.problems =
         vec![MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms")];
-    let report = StatusReport::of(vec![answered_server(leader), silent_server(9991), well(3)]);
+    let report = report_of(vec![answered_server(leader), silent_server(9991), well(3)]);
     let line = view::report_json_line(&report);
     assert_eq!(line.lines().count(), 1);
     let document: Value = serde_json::from_str(&line).expect("JSON");
@@ -438,7 +442,7 @@ fn one_document_with_all_of_it() {
 
 #[test]
 fn colours_tell_who_leads_and_who_is_ill() {
-    let text = view::format_report(&StatusReport::of(vec![well(1), silent_server(9991), well(3)]));
+    let text = view::format_report(&report_of(vec![well(1), silent_server(9991), well(3)]));
     for painted in ["\u{1b}[1m\u{1b}[36mleader\u{1b}[0m", "\u{1b}[32mok\u{1b}[0m"] {
         assert!(text.contains(painted), "{text:?}");
     }

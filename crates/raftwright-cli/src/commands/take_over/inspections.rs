@@ -53,14 +53,18 @@ pub(super) async fn answers(config: &ClientConfig) -> Result<Vec<(String, Source
 }
 
 async fn inspect(config: &ClientConfig) -> Result<Vec<Inspected>, Error> {
-    let endpoints = config.endpoints.clone();
+    let config = config.with_timeout(START_TIMEOUT);
     let ask = move || {
         // A member that is down must not take the time of an inspection.
-        let named = ask_servers(&endpoints, Sections::STATUS, Some(START_TIMEOUT))?;
-        let mut all = survey_others(named, Sections::STATUS, Some(START_TIMEOUT))?;
+        let named = ask_servers(&config, &config.endpoints, Sections::STATUS)?;
+        let mut all = survey_others(&config, named, Sections::STATUS)?;
         let running = all.extract_if(.., |server| server.answer.is_ok());
         let running = Vec::from_iter(running.map(|server| server.address));
-        let inspected = ask_servers(&running, fill!(Sections { inspection: true }), Some(TIMEOUT));
+        let inspected = ask_servers(
+            &config.with_timeout(TIMEOUT),
+            &running,
+            fill!(Sections { inspection: true }),
+        );
         inspected.map(|inspected| inspected.into_iter().chain(all).map(inspection_in).collect())
     };
     let asked = spawn_blocking(ask).await.map_err(|error| Error::Cluster(error.to_string()))?;

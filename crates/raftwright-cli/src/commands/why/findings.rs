@@ -26,6 +26,7 @@ use crate::commands::status::store::StoreState;
 use crate::commands::status::survey::SurveyedServer;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::route::Route;
 
 /// Age in milliseconds up to which a refusal counts as a current problem.
 pub(super) const RECENT: u64 = 10_000;
@@ -100,8 +101,9 @@ pub(super) fn find_problems(
     heard: &[SurveyedServer],
     store: &StoreState,
     top: &Report,
+    route: &Route,
 ) -> ClusterFindings {
-    let report = StatusReport::of(heard.to_vec());
+    let report = StatusReport::of(heard.to_vec(), route);
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let is_member = |said: &&ServerReport| is_member_of_cluster(&said.status, report.cluster);
     let mut said: Vec<&ServerReport> = all.filter(is_member).collect();

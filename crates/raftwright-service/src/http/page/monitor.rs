@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster_state::{ClusterState, StateUpdate, TAIL};
+use crate::Credentials;
 use crate::http::source::HttpSource;
 
 /// Interval at which each member is asked, and at which pages receive updates.
@@ -51,7 +52,7 @@ pub(crate) struct ClusterMonitor {
     /// The API of that server, whose users decide who sees the page.
     etcd: Option<Arc<Etcd>>,
     known: Vec<String>,
-    client_options: fn() -> ClientOptions,
+    credentials: Credentials,
     requests: BoundedRequests,
     shared: Mutex<MonitorState>,
 }
@@ -66,7 +67,7 @@ impl ClusterMonitor {
     pub(crate) fn new(source: &HttpSource<'_>, asked: Admin, etcd: Option<Arc<Etcd>>) -> Self {
         let own = source.own.map(|own| own.address.to_string());
         let known: Vec<String> = source.known.iter().map(ToString::to_string).collect();
-        let client_options = source.client_options;
+        let credentials = source.credentials.clone();
         let shared = MonitorState {
             cluster: ClusterState::new(own.clone(), &known),
             changes: broadcast::channel(CHANGES_MAX).0,
@@ -77,7 +78,7 @@ impl ClusterMonitor {
             asked,
             etcd,
             known,
-            client_options,
+            credentials,
             requests: BoundedRequests::default(),
             shared: Mutex::new(shared),
         }
@@ -140,8 +141,11 @@ impl ClusterMonitor {
         if self.own.as_deref() == Some(address) {
             return Some(self.asked.clone());
         }
-        let options =
-            fill!(ClientOptions { timeout: TIMEOUT, fail_fast: true, ..(self.client_options)() });
+        let options = fill!(ClientOptions {
+            timeout: TIMEOUT,
+            fail_fast: true,
+            ..self.credentials.client_options()
+        });
         Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
     }
 

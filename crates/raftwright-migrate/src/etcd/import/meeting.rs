@@ -7,11 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
-use raftwright::Builder;
 use raftwright::frontend::{FrontendBuilder, Met, Rendezvous};
-use raftwright_migrate::import::{Offer, Status};
+use raftwright::{Builder, Failure};
 
-use crate::errors::Problem;
+use crate::import::{Offer, Status};
 
 const STATUS: &str = "status of the import";
 const DATABASE: &str = "database of etcd";
@@ -56,7 +55,7 @@ impl Meeting {
         builder: Builder,
         status: &Status,
         database: &Arc<File>,
-    ) -> Result<Option<Self>, Problem> {
+    ) -> Result<Option<Self>, Failure> {
         let told = Arc::new(Mutex::new(encode(status)));
         let to_tell = Arc::clone(&told);
         let file = Arc::clone(database);

@@ -7,110 +7,94 @@
 //! recovery, of a cluster that has never run.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use raftwright::FailureClass;
 use raftwright::backup::{Restore, Source, Survivor};
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{FailureClass, Node};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
 use raftwright_store::{COMMANDS_VERSION, Storage, Store};
+use tracing::{info, warn};
 
-use super::config::ServerConfig;
-use super::notices::Notices;
-use super::storage_options;
-use crate::commands::recover::{describe_recovery, survivor_problem};
-use crate::errors::Problem;
-use crate::exit::Exit;
-use crate::secret;
+use crate::recovery::describe_recovery;
+use crate::{Config, Credentials, Error};
 
 /// Time for the former peers to tell their status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Starts the node with `start`, after a recovery if the configuration asks for one.
-pub(super) fn start_node(
-    config: &ServerConfig,
-    dir: &Path,
-    notices: &Notices,
-    start: impl FnOnce() -> Result<Node<Store>, Problem>,
-) -> Result<Node<Store>, Problem> {
-    if config.force_new_cluster && is_data_dir(dir) {
-        if was_forced(dir)? {
-            notices.note(
-                "warning: --force-new-cluster is ignored, because the last start had it, too; it acts again \
-                 after a start without it",
-            );
-        } else {
-            recover(config, dir, notices)?;
-        }
+/// Recovers the data directory, if the configuration asks for that and the last start did not.
+pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result<(), Error> {
+    if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
+        return Ok(());
     }
-    let node = start()?;
-    record(dir, config.force_new_cluster)?;
-    Ok(node)
+    if was_forced(&config.data_dir)? {
+        warn!(
+            target: "raft",
+            "--force-new-cluster is ignored, because the last start had it, too; it acts again after a start without it"
+        );
+        return Ok(());
+    }
+    recover(config, credentials)
 }
 
-fn was_forced(dir: &Path) -> Result<bool, Problem> {
+fn was_forced(dir: &Path) -> Result<bool, Error> {
     let found = RealDisk::open_data_dir_read_only(dir).and_then(|disk| is_forced(&disk));
-    found.map_err(|error| directory_problem(dir, &error))
+    found.map_err(|source| Error::DataDir { dir: dir.into(), source })
 }
 
 /// Records in the data directory whether this start has the flag.
-pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Problem> {
+pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
     let recorded = RealDisk::open(member_dir(dir))
         .and_then(RealDisk::keeping_owner)
         .and_then(|disk| set_forced(&disk, forced));
-    recorded.map_err(|error| directory_problem(dir, &error))
+    recorded.map_err(|source| Error::DataDir { dir: dir.into(), source })
 }
 
-fn directory_problem(dir: &Path, error: &io::Error) -> Problem {
-    let what = format!("cannot use the data directory {}: {error}", dir.display());
-    Problem::new(Exit::Io, what)
-        .hint("check its permissions and its disk, and start again with the same flags")
-}
-
-/// Makes the member in `dir` the only one of a new cluster.
-fn recover(config: &ServerConfig, dir: &Path, notices: &Notices) -> Result<(), Problem> {
+/// Makes the member in the data directory the only one of a new cluster.
+fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
+    let dir = &config.data_dir;
     let builder =
-        raftwright::node(dir).listen(config.listen.clone()).commands_version(COMMANDS_VERSION);
-    let storage = Storage::new(storage_options(&config.options));
-    let recovery = match builder
-        .restore(Source::survivor(), move || Store::default().with_storage(&storage))
-    {
+        raftwright::node(dir).listen(config.address.clone()).commands_version(COMMANDS_VERSION);
+    let storage = Storage::new(config.storage_options());
+    let store = move || Store::default().with_storage(&storage);
+    let recovery = match builder.restore(Source::survivor(), store) {
         // The server has never been a member, so it starts like a new one.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),
-        read => read.map_err(|failure| survivor_problem(failure, dir))?,
+        read => read.map_err(Error::Recovery)?,
     };
     let survivor = recovery.survivor.clone().expect("the source is a survivor");
-    refuse_serving_cluster(&ask_former_peers(config, &recovery, &survivor)?, config)?;
-    for fact in describe_recovery(&recovery) {
-        notices.note(format!("warning: --force-new-cluster: {fact}"));
+    refuse_serving_cluster(&ask_former_peers(config, credentials, &recovery, &survivor)?, config)?;
+    for fact in describe_recovery(&recovery, &survivor) {
+        warn!(target: "raft", "--force-new-cluster: {fact}");
     }
 
-    let new = recovery.confirm(&format!("{:032x}", survivor.old_id))?.create()?;
+    let confirmed = recovery.confirm(&format!("{:032x}", survivor.old_id));
+    let new = confirmed.and_then(Restore::create).map_err(Error::Recovery)?;
     let kept = new.old_files.clone().expect("a survivor's files are kept");
     // If the start fails, for example at a port in use, the next one must not keep yet another old directory.
     record(dir, true)?;
-    notices.note(format!("recovered {}: {new}; the old data is now in {}", new.at, kept.display()));
+    info!(target: "raft", "recovered {}: {new}; the old data is now in {}", new.at, kept.display());
     Ok(())
 }
 
 /// Returns the statuses of the former cluster's members that answer. The log may be old, so the servers in the
 /// configuration are asked, too. So is the old address of this member, because the directory may be a copy.
 fn ask_former_peers(
-    config: &ServerConfig,
+    config: &Config,
+    credentials: &Credentials,
     recovery: &Restore,
     survivor: &Survivor,
-) -> Result<Vec<NodeStatus>, Problem> {
+) -> Result<Vec<NodeStatus>, Error> {
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
-    let configured = config.cluster.iter().flatten().map(Address::to_string);
+    let configured = config.initial_members.iter().map(Address::to_string);
     let mut probes = Vec::new();
     for address in logged.chain(configured).collect::<BTreeSet<_>>() {
         let Ok(address) = address.parse::<Address>() else { continue };
-        let options = secret::client_options();
+        let options = credentials.client_options();
         let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
-        let client = Client::new([address], options).map_err(|error| Problem::of_thread(&error))?;
+        let client = Client::new([address], options).map_err(Error::Thread)?;
         probes.push((client.status(), client));
     }
     let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
@@ -121,17 +105,11 @@ fn ask_former_peers(
     Ok(statuses.filter(is_member).collect())
 }
 
-fn refuse_serving_cluster(peers: &[NodeStatus], config: &ServerConfig) -> Result<(), Problem> {
-    if !can_serve(peers, &config.listen.to_string()) {
+fn refuse_serving_cluster(peers: &[NodeStatus], config: &Config) -> Result<(), Error> {
+    if !can_serve(peers, &config.address.to_string()) {
         return Ok(());
     }
-    let addresses = Vec::from_iter(peers.iter().map(|peer| peer.address.as_str())).join(", ");
-    let what = format!(
-        "--force-new-cluster is refused, because the former cluster still serves at {addresses}; nothing was changed"
-    );
-    Err(Problem::new(Exit::Refused, what).hint(
-        "start without the flag to rejoin that cluster. To give it up, first stop all its other members",
-    ))
+    Err(Error::FormerClusterServes(peers.iter().map(|peer| peer.address.clone()).collect()))
 }
 
 /// Returns `true` if members with these statuses serve without the one at `own`: they have another leader, or they are

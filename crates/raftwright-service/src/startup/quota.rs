@@ -1,17 +1,13 @@
 //! The quota of a server whose keys are on disk.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use raftwright::budget::state_files_max;
-use raftwright::{Membership, Node, block_on};
+use raftwright::{Membership, Node};
 use raftwright_store::{Storage, Store};
+use tracing::warn;
 
-use super::config::ServerConfig;
-use super::notices::Notices;
-use super::storage_options;
-use crate::errors::Problem;
-use crate::host::machine::spawn_thread;
+use crate::Config;
 
 /// Name under which a member publishes the size of its volume, in bytes.
 pub(super) const MEMBER_DISK_BYTES: &str = "disk_bytes";
@@ -21,7 +17,7 @@ pub(super) const MEMBER_DISK_BYTES: &str = "disk_bytes";
 const DISK_SHARE: u64 = 3;
 
 /// Returns the size of the volume that has this directory, or will have it.
-pub(crate) fn volume_bytes(dir: &Path) -> Option<u64> {
+pub(super) fn volume_bytes(dir: &Path) -> Option<u64> {
     let dir = std::path::absolute(dir).ok()?;
     let stat = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
     Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|bytes| *bytes > 0)
@@ -32,54 +28,47 @@ const fn quota_for_volume(bytes: u64) -> u64 {
     bytes / DISK_SHARE
 }
 
-/// Returns the quota that is `wanted`, or else that for the volume of this directory.
-pub(crate) fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
+/// Returns the quota in bytes that is `wanted`, or else that for the volume of this directory.
+#[must_use]
+pub fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
     wanted.or_else(|| volume_bytes(dir).map(quota_for_volume)).unwrap_or(u64::MAX)
 }
 
 /// Returns the quota up to which this process can keep the store's files open.
-fn quota_for_open_files(config: &ServerConfig) -> u64 {
-    storage_options(&config.options).bytes_in_files(state_files_max() as u64)
+fn quota_for_open_files(config: &Config) -> u64 {
+    config.storage_options().bytes_in_files(state_files_max() as u64)
 }
 
 /// Returns the quota of this server, whatever the other members have. Warns of a `--quota` whose files may need more
 /// descriptors than clients leave.
-pub(super) fn own_quota(config: &ServerConfig, dir: &Path, notices: &Notices) -> u64 {
+pub(super) fn own_quota(config: &Config) -> u64 {
+    let dir = &config.data_dir;
     let bytes_max = quota_for_open_files(config);
-    let Some(quota) = config.options.quota else {
+    let Some(quota) = config.quota else {
         return quota_on_disk(config.default_quota, dir).min(bytes_max);
     };
     let reachable = quota.min(volume_bytes(dir).unwrap_or(quota));
     if reachable > bytes_max {
-        notices.note(format!(
-            "warning: the store may grow to {} MiB, but the limit of open files is only certain to suffice for {} MiB: \
+        warn!(target: "raft", "the store may grow to {} MiB, but the limit of open files is only certain to suffice for {} MiB: \
              beyond, the server may run out of them and stop; raise the limit (ulimit -Hn)",
             reachable >> 20,
-            bytes_max >> 20
-        ));
+            bytes_max >> 20);
     }
     quota
 }
 
 /// Keeps the default quota at that of the smallest voter's volume, because each voter must be able to store all keys.
-pub(super) fn follow_smallest_disk(
-    config: &ServerConfig,
-    node: &Node<Store>,
-    storage: Arc<Storage>,
-) -> Result<(), Problem> {
-    if config.options.quota.or(config.default_quota).is_some() {
-        return Ok(());
+pub(super) async fn follow_smallest_disk(config: &Config, node: &Node<Store>, storage: &Storage) {
+    if config.quota.or(config.default_quota).is_some() {
+        return;
     }
     let bytes_max = quota_for_open_files(config);
     let mut changes = node.membership();
-    spawn_thread("quota", move || {
-        while let Some(Membership { members, .. }) = block_on(changes.next()) {
-            let voters = members.iter().filter(|member| member.voter);
-            let sizes =
-                voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
-            if let Some(smallest) = sizes.min() {
-                storage.set_quota(quota_for_volume(smallest).min(bytes_max));
-            }
+    while let Some(Membership { members, .. }) = changes.next().await {
+        let voters = members.iter().filter(|member| member.voter);
+        let sizes = voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
+        if let Some(smallest) = sizes.min() {
+            storage.set_quota(quota_for_volume(smallest).min(bytes_max));
         }
-    })
+    }
 }

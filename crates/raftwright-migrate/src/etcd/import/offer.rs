@@ -2,35 +2,30 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, ErrorKind};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use raftwright::Address;
 use raftwright_etcd::{Database, StoredMember, WalSummary};
 use raftwright_log::layout::MEMBER_DIR;
-use raftwright_migrate::import::{Listed, Offer};
 
-use super::Import;
-use super::files::Files;
-use crate::commands::etcd::peers::peer_address;
-use crate::errors::Problem;
-use crate::exit::Exit;
-use crate::offline::etcd_file::{import_problem, open_etcd_file};
+use super::{Import, ImportError, log_progress, open_database};
+use crate::import::{Listed, Offer};
 
 /// Opens etcd's database and takes its lock. While the file is open, neither etcd nor another import can start.
-pub(super) fn lock_database(path: &Path) -> Result<File, Problem> {
-    let file = File::open(path).map_err(|error| import_problem(path, &error))?;
+pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
+    let file = File::open(path).map_err(|error| ImportError::of_file(path, error))?;
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-        let what =
-            format!("{}: etcd or another import is using it; nothing was changed", path.display());
-        return Err(Problem::new(Exit::Locked, what).hint("stop that process first"));
+        return Err(ImportError::Locked { database: path.into() });
     }
     Ok(file)
 }
 
 /// Returns the address at which etcd's members dial the one with this data directory; `None` if it cannot be read.
-pub(crate) fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
-    let database = open_etcd_file(&Files(dir).database())?;
+#[must_use]
+pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
+    let database = open_database(dir)?;
     let (wal, _) = read_wal(&choose_wal_dir(dir, wal_dir)).ok()?;
     let id = wal.ids?.member_id;
     let listed = Database::open(database, &mut |_, _| {}).ok()?.members().ok()?;
@@ -40,19 +35,21 @@ pub(crate) fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<
 
 impl Import<'_> {
     /// Reads etcd's files, which must be in their place.
-    pub(super) fn read_offer(&self, database: &File) -> Result<Offer, Problem> {
+    pub(super) fn read_offer(&self, database: &File) -> Result<Offer, ImportError> {
         let path = self.files().database();
-        let failed = |error| import_problem(&path, &error);
-        let mut progress = self.progress("checking etcd's database");
+        let failed = |error| ImportError::of_file(&path, error);
+        let mut progress = log_progress("checking etcd's database");
         let summary = Database::open(database, &mut progress).and_then(Database::summarize);
         let summary = summary.map_err(failed)?;
         let written_at = database.metadata().and_then(|file| file.modified()).map_err(failed)?;
         let written_at = written_at.duration_since(UNIX_EPOCH).unwrap_or_default();
 
-        let wal_dir = choose_wal_dir(self.dir, self.config.etcd_wal_dir.as_deref());
+        let wal_dir = choose_wal_dir(self.dir, self.wal_dir);
         let (wal, is_whole) =
-            read_wal(&wal_dir).map_err(|error| import_problem(&wal_dir, &error))?;
-        let ids = wal.ids.ok_or_else(|| self.missing_wal(&wal_dir))?;
+            read_wal(&wal_dir).map_err(|error| ImportError::of_file(&wal_dir, error))?;
+        let Some(ids) = wal.ids else {
+            return Err(ImportError::MissingWal { wal_dir, member_dir: self.dir.join(MEMBER_DIR) });
+        };
         let listed = |member: StoredMember| {
             let addresses = member.peer_urls.iter().filter_map(|url| peer_address(url));
             let addresses = addresses.map(|address| address.to_string()).collect();
@@ -72,17 +69,16 @@ impl Import<'_> {
             members: members(wal, summary.members).into_iter().map(listed).collect(),
         })
     }
+}
 
-    fn missing_wal(&self, dir: &Path) -> Problem {
-        let what = format!(
-            "{}: etcd's WAL is not there, so its database may lack writes; nothing was changed",
-            dir.display()
-        );
-        Problem::new(Exit::NotFound, what).hint(format!(
-            "give etcd's --wal-dir. To take the database alone, move {} away, and restore its snap/db: raft \
-             snapshot restore",
-            self.dir.join(MEMBER_DIR).display()
-        ))
+/// Returns the address that members dial for one of etcd's peer URLs; `None` for a unix socket. A URL without a host, or with
+/// a wildcard, stands for this machine.
+fn peer_address(url: &str) -> Option<Address> {
+    let (address, _is_https) =
+        Address::parse_url(&url.replacen("://:", "://localhost:", 1)).ok()?;
+    match address.host()?.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => format!("localhost:{}", address.port()).parse().ok(),
+        _ => Some(address),
     }
 }
 
@@ -114,4 +110,22 @@ fn wal_files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> = paths.filter(|path| path.extension() == Some("wal".as_ref())).collect();
     files.sort();
     files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_url_gives_the_address_that_members_dial() {
+        let address = |url| peer_address(url).map(|address| address.to_string());
+        assert_eq!(address("https://etcd-1:2380/").as_deref(), Some("etcd-1:2380"));
+        assert_eq!(address("http://[::1]:2380").as_deref(), Some("[::1]:2380"));
+        for url in
+            ["http://localhost:2380", "http://:2380", "http://0.0.0.0:2380", "http://[::]:2380"]
+        {
+            assert_eq!(address(url).as_deref(), Some("localhost:2380"), "{url}");
+        }
+        assert_eq!(address("unix://localhost:2380"), None);
+    }
 }

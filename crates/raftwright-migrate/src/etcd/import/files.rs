@@ -14,8 +14,10 @@ use std::path::{Path, PathBuf};
 
 use raftwright::backup::AsOwner;
 use raftwright_log::layout::{MEMBER_DIR, NEW_MEMBER_DIR, swap_member_dir};
-use raftwright_migrate::import::{Offer, Plan};
+use raftwright_log::{RealDisk, set_forced};
 use serde::{Deserialize, Serialize};
+
+use crate::import::{Offer, Plan};
 
 /// Place of etcd's database below `member/`.
 const DATABASE: &str = "snap/db";
@@ -98,6 +100,11 @@ impl Files<'_> {
     /// Goes from the stage *prepared* to *moved*, or back.
     pub(super) fn swap(self) -> io::Result<()> {
         swap_member_dir(self.0)
+    }
+
+    /// Records in the moved directory that `--force-new-cluster` has had its effect, so that the start does not repeat it.
+    pub(super) fn record_forced(self) -> io::Result<()> {
+        set_forced(&RealDisk::open(self.0.join(MEMBER_DIR))?.keeping_owner()?, true)
     }
 
     /// Makes what was read durable. The last process may have been killed between a rename and its sync.

@@ -1,8 +1,9 @@
 //! A start on the data directory of etcd imports it, before the node starts.
 //!
-//! [`raftwright_migrate::import`] decides, and this module carries out its steps: `offer` reads etcd's files, `meeting`
+//! [`crate::import`] decides, and this module carries out its steps: `offer` reads etcd's files, `meeting`
 //! asks the other members, and `files` makes each stage durable.
 
+mod error;
 mod files;
 mod meeting;
 mod offer;
@@ -15,25 +16,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use raftwright::frontend::FrontendBuilder;
-use raftwright::{Address, Builder};
-use raftwright_etcd::{Database, Imported};
+use raftwright::frontend::{FrontendBuilder, scratch_files};
+use raftwright::{Address, Builder, Failure};
+use raftwright_etcd::{Database, Imported, is_database};
 use raftwright_log::{LockHolder, is_data_dir, layout, member_dir};
-use raftwright_migrate::import::{Conflict, Listed, Offer, Plan, Stage, Status, Step, next_step};
-use raftwright_store::Storage;
+use raftwright_store::{Storage, StorageOptions};
+use tracing::{info, warn};
 
-use super::config::ServerConfig;
-use super::force_new_cluster;
-use super::notices::Notices;
-use super::storage_options;
-use crate::errors::Problem;
-use crate::exit::Exit;
-use crate::offline::etcd_file::{CORRUPT_WARNING, import_problem, open_etcd_file};
-use crate::offline::storage::scratch_files;
-use crate::output::text::format_count;
+use crate::import::{Listed, Offer, Plan, Stage, Status, Step, next_step};
+pub use error::ImportError;
 use files::{Agreement, Files};
 use meeting::{Answer, Meeting};
-pub(crate) use offer::etcd_member_address;
+pub use offer::etcd_member_address;
 
 /// Pause between two rounds of questions.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
@@ -47,20 +41,43 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const WAYS_TO_MOVE: &str = "All members of etcd must move together: stop etcd on all of them, and start this program on \
                             each data directory. Or start etcd here again, and move while it serves: raft take-over";
 
+/// Warning about a database in which etcd has raised the alarm `CORRUPT`.
+pub const CORRUPT_WARNING: &str =
+    "etcd has the alarm CORRUPT: the data of its members differ, and this may be the wrong copy";
+
 /// Returns `true` if etcd has used this data directory.
-pub(crate) fn has_etcd_data(dir: &Path) -> bool {
-    open_etcd_file(&Files(dir).database()).is_some()
+#[must_use]
+pub fn has_etcd_data(dir: &Path) -> bool {
+    open_database(dir).is_some()
 }
 
-/// The import of a server that is about to start.
-pub(super) struct Import<'a> {
-    pub(super) config: &'a ServerConfig,
-    pub(super) dir: &'a Path,
-    pub(super) address: &'a Address,
+/// Opens etcd's database in a data directory; `None` if there is none.
+fn open_database(dir: &Path) -> Option<File> {
+    File::open(Files(dir).database()).ok().filter(|file| is_database(file))
+}
+
+/// The import of a server that is about to start. Its progress is logged as `tracing` events with the target `raft`.
+pub struct Import<'a> {
+    /// The data directory, which may be etcd's.
+    pub dir: &'a Path,
+    /// Place of etcd's WAL, if that is not in the data directory.
+    pub wal_dir: Option<&'a Path>,
+    /// Address at which the other members reach this one.
+    pub address: &'a Address,
+    /// Addresses of members to ask, besides those in etcd's database.
+    pub initial_members: &'a [Address],
+    /// Imports this member's database for a cluster of one, without the other members.
+    pub force_new_cluster: bool,
+    /// Refuses etcd's data, because this server gets its state from elsewhere.
+    pub needs_empty_dir: bool,
+    /// Maximum size of the imported keys and values with their history, in bytes.
+    pub quota: u64,
+    /// Sizes of the store that is built.
+    pub storage: StorageOptions,
     /// Returns the settings of the node, with this data directory.
-    pub(super) builder_in: &'a dyn Fn(&Path) -> Builder,
-    pub(super) quota: u64,
-    pub(super) notices: &'a Notices,
+    pub builder_in: &'a dyn Fn(&Path) -> Builder,
+    /// Returns `true` if the import should give up. It is called between the steps, and while other members are missing.
+    pub is_cancelled: &'a dyn Fn() -> bool,
 }
 
 /// A member during its import.
@@ -74,9 +91,12 @@ struct Importer {
 
 impl Import<'_> {
     /// Returns when the directory has no data of etcd to import: at once, or after all members have imported theirs.
-    pub(super) fn run(&self) -> Result<(), Problem> {
+    ///
+    /// # Errors
+    /// See [`ImportError`].
+    pub fn run(&self) -> Result<(), ImportError> {
         let holder = LockHolder { pid: process::id(), address: self.address.to_string() };
-        layout::settle(self.dir, &holder).map_err(raftwright::Failure::from)?;
+        layout::settle(self.dir, &holder).map_err(Failure::from)?;
         loop {
             let importer = match self.files().moved().map_err(self.failed())? {
                 Some(_) if self.files().kept_dir().exists() => return self.finish(),
@@ -85,7 +105,7 @@ impl Import<'_> {
                 None => return Ok(()),
             };
             self.files().sync().map_err(self.failed())?;
-            if self.config.force_new_cluster {
+            if self.force_new_cluster {
                 self.import_alone(importer)?;
             } else {
                 self.import_with_others(importer)?;
@@ -97,10 +117,10 @@ impl Import<'_> {
         Files(self.dir)
     }
 
-    fn begin(&self) -> Result<Importer, Problem> {
+    fn begin(&self) -> Result<Importer, ImportError> {
         self.check_settings()?;
         let database = offer::lock_database(&self.files().database())?;
-        self.notices.note(format!("{} has data of etcd: importing it", self.dir.display()));
+        info!(target: "raft", "{} has data of etcd: importing it", self.dir.display());
         let offer = self.read_offer(&database)?;
         let prepared = self.files().prepared().map_err(self.failed())?;
         let (stage, cluster) = match prepared.filter(|agreement| agreement.own == offer) {
@@ -110,43 +130,41 @@ impl Import<'_> {
         Ok(Importer { status: Status { offer, stage }, cluster, database: Arc::new(database) })
     }
 
-    fn resume(&self, Agreement { own, plan, cluster }: Agreement) -> Result<Importer, Problem> {
+    fn resume(&self, Agreement { own, plan, cluster }: Agreement) -> Result<Importer, ImportError> {
         let database = offer::lock_database(&self.files().moved_database())?;
         let status = Status { offer: own, stage: Stage::Moved(plan) };
         Ok(Importer { status, cluster: Some(cluster), database: Arc::new(database) })
     }
 
     /// Refuses an import that the operator cannot have meant.
-    fn check_settings(&self) -> Result<(), Problem> {
-        let dir = self.dir.display();
+    fn check_settings(&self) -> Result<(), ImportError> {
+        let dir = self.dir.to_owned();
         if is_data_dir(self.dir) {
-            let what = format!("{dir} has data of both this program and etcd; nothing was changed");
             let database = self.files().database();
             let of_etcd = if member_dir(self.dir) == self.dir {
                 self.dir.join(layout::MEMBER_DIR)
             } else {
                 database.clone()
             };
-            return Err(Problem::new(Exit::Identity, what).hint(format!(
-                "if etcd was started here by mistake, move {} away, and all earlier data is back. To go on with \
-                 etcd's data instead, restore {} into another directory: raft snapshot restore",
-                of_etcd.display(),
-                database.display()
-            )));
+            return Err(ImportError::MixedData { dir, database, of_etcd });
         }
-        if self.config.join.is_some() || self.config.options.source.is_given() {
-            let what = format!("{dir} is a data directory of etcd; nothing was changed");
-            return Err(Problem::new(Exit::Identity, what)
-                .hint("a standby, or a server that joins, needs another one: --data-dir DIR"));
+        if self.needs_empty_dir {
+            return Err(ImportError::NotEmpty { dir });
         }
         Ok(())
     }
 
+    /// Gives up if the caller wants that. Each stage is on disk, so the next start continues here.
+    fn check_cancelled(&self) -> Result<(), ImportError> {
+        if (self.is_cancelled)() { Err(ImportError::Cancelled) } else { Ok(()) }
+    }
+
     /// Takes the steps of the agreement, until the import is finished or must begin again.
-    fn import_with_others(&self, mut own: Importer) -> Result<(), Problem> {
+    fn import_with_others(&self, mut own: Importer) -> Result<(), ImportError> {
         let mut meeting = self.meet(&own)?;
         let mut waiting = Waiting::default();
         loop {
+            self.check_cancelled()?;
             let answers = meeting.ask_all();
             let mut statuses = Vec::new();
             let mut is_served = false;
@@ -168,14 +186,13 @@ impl Import<'_> {
             }
             match next_step(&own.status, &statuses, is_served) {
                 Ok(Step::Wait(missing)) => {
-                    waiting.report(self, &own.status, &missing, &answers);
+                    waiting.report(&own.status, &missing, &answers);
                     thread::sleep(ROUND_PAUSE);
                 }
                 Ok(Step::Prepare(plan)) => self.prepare(&mut own, *plan, &meeting)?,
                 Ok(Step::Move) => self.move_files(&mut own)?,
                 Ok(Step::MoveBack) => {
-                    self.notices
-                        .note("warning: etcd has run on another member: putting etcd's files back");
+                    warn!(target: "raft", "etcd has run on another member: putting etcd's files back");
                     return self.files().swap().map_err(self.failed());
                 }
                 Ok(Step::Serve) => return self.finish(),
@@ -183,7 +200,7 @@ impl Import<'_> {
                     if !statuses.is_empty() {
                         thread::sleep(FAREWELL);
                     }
-                    return Err(refusal(&conflict));
+                    return Err(conflict.into());
                 }
             }
             meeting.tell(&own.status);
@@ -191,35 +208,36 @@ impl Import<'_> {
     }
 
     /// Imports this member's database for a cluster of one, because the operator says that the others are lost.
-    fn import_alone(&self, mut own: Importer) -> Result<(), Problem> {
+    fn import_alone(&self, mut own: Importer) -> Result<(), ImportError> {
         if !matches!(own.status.stage, Stage::Moved(_)) {
-            let plan = Plan::alone(&own.status.offer).map_err(|conflict| refusal(&conflict))?;
+            let plan = Plan::alone(&own.status.offer)?;
             let meeting = self.meet(&own)?;
             refuse_live_cluster(&own.status.offer, &meeting.ask_all())?;
             self.prepare(&mut own, plan, &meeting)?;
             self.move_files(&mut own)?;
             // The flag has had its effect. After a move with the others, the recovery that follows makes the cluster of one.
-            force_new_cluster::record(self.dir, true)?;
+            self.files().record_forced().map_err(self.failed())?;
         }
         self.finish()
     }
 
-    fn meet(&self, own: &Importer) -> Result<Meeting, Problem> {
+    fn meet(&self, own: &Importer) -> Result<Meeting, ImportError> {
         let open = || Meeting::open((self.builder_in)(self.dir), &own.status, &own.database);
         let mut is_logged = false;
         let mut meeting = loop {
+            self.check_cancelled()?;
             if let Some(meeting) = open()? {
                 break meeting;
             }
             if !std::mem::replace(&mut is_logged, true) {
-                self.notices.note(format!("warning: waiting for {} to resolve", self.address));
+                warn!(target: "raft", "waiting for {} to resolve", self.address);
             }
             thread::sleep(ROUND_PAUSE);
         };
         let offer = &own.status.offer;
         meeting.invite_members_of(offer, offer);
         // The servers may have other addresses than etcd had.
-        let named = self.config.cluster.iter().flatten().filter(|other| *other != self.address);
+        let named = self.initial_members.iter().filter(|other| *other != self.address);
         meeting.invite(named.map(Address::to_string));
         if let Stage::Prepared(plan) | Stage::Moved(plan) = &own.status.stage {
             meeting.invite_members_of(&plan.winner, offer);
@@ -228,7 +246,12 @@ impl Import<'_> {
     }
 
     /// Imports the winner's database beside etcd's files. If its download fails, the next round tries again.
-    fn prepare(&self, own: &mut Importer, plan: Plan, meeting: &Meeting) -> Result<(), Problem> {
+    fn prepare(
+        &self,
+        own: &mut Importer,
+        plan: Plan,
+        meeting: &Meeting,
+    ) -> Result<(), ImportError> {
         own.status.stage = Stage::Offered;
         own.cluster = None;
         meeting.tell(&own.status);
@@ -242,7 +265,7 @@ impl Import<'_> {
                     return Err(self.failed()(error));
                 }
                 Err(error) => {
-                    self.notices.note(format!("warning: the download has failed: {error}"));
+                    warn!(target: "raft", "the download has failed: {error}");
                     thread::sleep(PROGRESS_INTERVAL);
                     return Ok(());
                 }
@@ -251,17 +274,16 @@ impl Import<'_> {
 
         let addresses = plan.offers.iter().map(|offer| offer.address.parse());
         let addresses: Result<Vec<Address>, _> = addresses.collect();
-        let addresses = addresses.map_err(|error| Problem::usage(format!("{error}")))?;
-        let builder = (self.builder_in)(&scratch).cluster(addresses);
+        let builder = (self.builder_in)(&scratch).cluster(addresses?);
         let token = serde_json::to_string(&plan).expect("a plan has only numbers and texts");
         let restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
             let Imported { store, users, has_corrupt_alarm, .. } = self.load(&database, &plan)?;
             if has_corrupt_alarm {
-                self.notices.note(CORRUPT_WARNING);
+                warn!(target: "raft", "{CORRUPT_WARNING}");
             }
-            Ok::<_, Problem>((store, users, plan.winner.content))
+            Ok::<_, ImportError>((store, users, plan.winner.content))
         })?;
-        self.notices.note("writing the imported data");
+        info!(target: "raft", "writing the imported data");
         let cluster = restore.create()?.id;
         let agreement = Agreement { own: own.status.offer.clone(), plan, cluster };
         self.files().prepare(&agreement).map_err(self.failed())?;
@@ -272,74 +294,61 @@ impl Import<'_> {
 
     fn download(&self, winner: &Offer, meeting: &Meeting, path: &Path) -> io::Result<File> {
         let from = &winner.address;
-        self.notices.note(format!("{from} has the newest database of etcd: downloading it"));
+        info!(target: "raft", "{from} has the newest database of etcd: downloading it");
         let mut file = File::create_new(path)?;
         meeting.download(from, &mut file)?;
-        let mut progress = self.progress("checking the download");
+        let mut progress = log_progress("checking the download");
         if Database::open(&file, &mut progress)?.summarize()?.content != winner.content {
             return Err(io::Error::other(format!("the database at {from} has changed")));
         }
         Ok(file)
     }
 
-    fn load(&self, file: &File, plan: &Plan) -> Result<Imported, Problem> {
-        let mut progress = self.progress("reading etcd's database");
-        let files = (scratch_files(self.dir)?, Storage::new(storage_options(&self.config.options)));
+    fn load(&self, file: &File, plan: &Plan) -> Result<Imported, ImportError> {
+        let mut progress = log_progress("reading etcd's database");
+        let files = (scratch_files(self.dir).map_err(self.failed())?, Storage::new(self.storage));
         let imported = Database::open(file, &mut progress).and_then(|mut database| {
             database.origin = plan.winner.content as u64;
             database.files = Some(files);
             database.import(plan.keeps_revisions, self.quota)
         });
-        imported.map_err(|error| {
-            let problem = import_problem(&self.files().database(), &error);
-            match error.kind() {
-                ErrorKind::QuotaExceeded => problem.hint(
-                    "give a higher --quota-backend-bytes or --quota, if the disk has room; or start etcd, and compact",
-                ),
-                _ => problem,
-            }
-        })
+        imported.map_err(|error| ImportError::of_file(&self.files().database(), error))
     }
 
-    fn move_files(&self, own: &mut Importer) -> Result<(), Problem> {
+    fn move_files(&self, own: &mut Importer) -> Result<(), ImportError> {
         let Stage::Prepared(plan) = own.status.stage.clone() else { return Ok(()) };
         self.files().swap().map_err(self.failed())?;
-        let members = format_count(plan.offers.len(), "member");
+        let members = match plan.offers.len() {
+            1 => "1 member".to_owned(),
+            count => format!("{count} members"),
+        };
         let revisions =
             if plan.keeps_revisions { "continue" } else { "jump, as after each restore" };
-        self.notices.note(format!(
-            "imported etcd's data up to its index {} for {members}; revisions {revisions}",
-            plan.winner.consistent_index
-        ));
+        info!(target: "raft", "imported etcd's data up to its index {} for {members}; revisions {revisions}",
+            plan.winner.consistent_index);
         own.status.stage = Stage::Moved(plan);
         Ok(())
     }
 
-    fn finish(&self) -> Result<(), Problem> {
+    fn finish(&self) -> Result<(), ImportError> {
         self.files().finish().map_err(self.failed())?;
-        self.notices.note(format!(
-            "the import is complete. etcd's files are in {}, and can be deleted; the way back is a new snapshot",
-            self.files().kept_dir().display()
-        ));
+        info!(target: "raft", "the import is complete. etcd's files are in {}, and can be deleted; the way back is a new snapshot",
+            self.files().kept_dir().display());
         Ok(())
     }
 
-    /// Returns a function that logs the progress of long work.
-    fn progress(&self, doing: &'static str) -> impl FnMut(u64, u64) {
-        let mut last = Instant::now();
-        move |done, total| {
-            if last.elapsed() >= PROGRESS_INTERVAL {
-                last = Instant::now();
-                self.notices.note(format!("{doing}: {}%", done.saturating_mul(100) / total.max(1)));
-            }
-        }
+    fn failed(&self) -> impl Fn(io::Error) -> ImportError {
+        |source| ImportError::Io { dir: self.dir.into(), source }
     }
+}
 
-    fn failed(&self) -> impl Fn(io::Error) -> Problem {
-        |error| {
-            let what = format!("{}: cannot import etcd's data: {error}", self.dir.display());
-            Problem::new(Exit::Io, what)
-                .hint("nothing is lost; check the disk, its free space and the permissions, and start again")
+/// Returns a function that logs the progress of long work.
+fn log_progress(doing: &'static str) -> impl FnMut(u64, u64) {
+    let mut last = Instant::now();
+    move |done, total| {
+        if last.elapsed() >= PROGRESS_INTERVAL {
+            last = Instant::now();
+            info!(target: "raft", "{doing}: {}%", done.saturating_mul(100) / total.max(1));
         }
     }
 }
@@ -357,7 +366,6 @@ impl Waiting {
     /// Logs why the import waits, once the reason has lasted for a while.
     fn report(
         &mut self,
-        import: &Import<'_>,
         own: &Status,
         missing: &BTreeMap<u64, Listed>,
         answers: &BTreeMap<String, Answer>,
@@ -399,46 +407,18 @@ impl Waiting {
                 }
                 _ => format!("etcd's files are unchanged, and nothing is served. {WAYS_TO_MOVE}"),
             };
-            import.notices.note(format!("warning: the import waits for {text}. {advice}"));
+            warn!(target: "raft", "the import waits for {text}. {advice}");
         }
     }
 }
 
 /// Refuses to split off a member while a majority of etcd's voters answer.
-fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), Problem> {
+fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), ImportError> {
     let runs = |address: &String| matches!(answers.get(address), Some(Answer::Other(_)));
     let voters = own.members.values().filter(|member| !member.is_learner);
     let running = voters.clone().filter(|member| member.addresses.iter().any(runs)).count();
     if 2 * running <= voters.count() {
         return Ok(());
     }
-    let what = "a majority of etcd's members still run; nothing was changed";
-    Err(Problem::new(Exit::Refused, what).hint("stop them, or start without --force-new-cluster"))
-}
-
-fn refusal(conflict: &Conflict) -> Problem {
-    let hint = match conflict {
-        Conflict::LaterChange(_) => {
-            "start etcd on all members, stop the clients, stop etcd cleanly (SIGTERM), and start this program again. \
-             With etcd 3.4, make one put before its stop"
-        }
-        Conflict::OtherHistory(_) => {
-            "start etcd on the other members, remove that one, stop etcd cleanly, and start this program again"
-        }
-        Conflict::PartlyRestored { .. } | Conflict::DifferentSnapshots(..) => {
-            "restore the same snapshot on all members, and start them again"
-        }
-        Conflict::Corrupt(_) => {
-            "if this data is the one to keep, start etcd, run etcdctl alarm disarm, and stop etcd again; or restore a snapshot"
-        }
-        Conflict::Learner(_) => {
-            "start etcd, promote or remove the learner, and stop etcd again. If etcd lists no learner, move with a \
-             snapshot: etcdutl snapshot restore"
-        }
-        Conflict::Removed => {
-            "let the other members move without it; then keep its member/ elsewhere, and add it again"
-        }
-    };
-    let what = format!("cannot import etcd's data: {conflict}; etcd's files are unchanged");
-    Problem::new(Exit::Refused, what).hint(hint)
+    Err(ImportError::EtcdRuns)
 }

@@ -1,0 +1,315 @@
+//! The start of a server. [`start`] has the steps in their order, and the modules here have the longer ones.
+
+mod backup;
+mod force_new_cluster;
+pub(crate) mod listeners;
+pub(crate) mod quota;
+mod readiness;
+mod supervisor;
+mod systemd;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use raftwright::backup::BackupTarget;
+use raftwright::budget::{Budget, available_memory};
+use raftwright::frontend::FrontendBuilder;
+use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
+use raftwright_etcd::top::Collector;
+use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
+use raftwright_migrate::etcd::import::{Import, ImportError};
+use raftwright_migrate::etcd::{Inspector, SourceConfig, follow_source};
+use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
+use tracing::warn;
+
+use crate::http::{self, HttpAddress, HttpListeners, HttpServer, HttpSource, OwnServer};
+use crate::service::{Routes, Running};
+use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
+use supervisor::Supervisor;
+
+/// Divisor of the memory that messages and keys may use without `--quota`. It is a third, because small ones
+/// take twice their size, and a member that receives a snapshot holds its state twice for a while.
+const STATE_SHARE: u64 = 3;
+
+/// What the files that a [`Config`] names contain.
+struct Loaded {
+    /// What this server shows to the other members.
+    credentials: Credentials,
+    /// Its certificates for clients.
+    certificates: Option<Arc<ServerCertificates>>,
+    backup: Option<BackupTarget>,
+}
+
+/// Starts a server. Whatever a failed step leaves behind is dropped, which closes ports and ends threads.
+pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
+    let Hooks { stop, lines, routes, on_node_start } = hooks;
+
+    // Find mistakes in the configuration before anything on disk changes.
+    config.validate()?;
+    let loaded = load_files(&config)?;
+    let limits = store_limits(&config);
+
+    // etcd's data must become this member's first state before the node opens the directory. This may wait for days, so
+    // the ports for clients are still closed.
+    import_etcd_data(&config, &loaded, &stop)?;
+
+    // Bind the HTTP ports before the node starts: a port in use must not fail a server that already takes part in elections.
+    let listeners = listeners::listen_for_http(&config)?;
+
+    force_new_cluster::recover_once(&config, &loaded.credentials)?;
+
+    // Set the quota before the node starts: a leader with a lower one would compact the history.
+    let storage = Storage::new(config.storage_options());
+    storage.set_quota(quota::own_quota(&config));
+
+    // The node locks the data directory and listens for members. With a join token, it first fetches the secret.
+    let mut builder = node_builder(&config, &loaded);
+    if let Some(lines) = lines {
+        builder = builder.lines(lines);
+    }
+    let node = start_node(builder, limits, &storage, &stop)?;
+    let mut running = Running::new(node.clone());
+    if let Some(on_node_start) = on_node_start {
+        on_node_start(&node);
+    }
+
+    // Record the flag before any client is served, so that the next start cannot repeat a recovery after writes.
+    force_new_cluster::record(&config.data_dir, config.force_new_cluster)?;
+
+    // The collector for `raft top` comes before HTTP, which reports each call to it.
+    let collector = Collector::start(&node).map_err(Error::Thread)?;
+    running.collector = Some(Arc::clone(&collector));
+    let own = OwnServer { node: &node, address: &config.address, collector: &collector };
+    let http = if listeners.is_empty() {
+        None
+    } else {
+        Some(
+            serve_http(listeners, &config, &loaded, own, routes, &mut running)
+                .map_err(Error::Http)?,
+        )
+    };
+
+    // A standby comes after HTTP, because its inspections visit this server's own listeners.
+    if let Some(source) = &config.source {
+        start_standby(source, &config, own, http.as_ref(), &mut running).map_err(Error::Thread)?;
+    }
+
+    // The supervisor is last, because it tells systemd and the log that the server is ready.
+    let supervisor = Supervisor { config, node, storage, http, stop };
+    running.threads.push(supervisor.start().map_err(Error::Thread)?);
+    Ok(running)
+}
+
+/// Reads the certificates and keys that the configuration names.
+fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
+    let peers = match &config.peer_auth {
+        PeerAuth::Secret => PeerTrust::Secret,
+        PeerAuth::Plaintext => PeerTrust::Everybody,
+        PeerAuth::Certificates(tls) => {
+            let loaded =
+                PeerCertificates::load(tls.files.clone(), tls.allowed.clone(), &config.address);
+            PeerTrust::Certificates(
+                loaded.map_err(ConfigError::PeerCertificates)?.optional(tls.is_optional),
+            )
+        }
+    };
+    let credentials = Credentials {
+        secret: config.secret.clone(),
+        certificate: None,
+        insecure: config.insecure,
+        peers,
+    };
+
+    let mut loaded = Loaded { credentials, certificates: None, backup: None };
+    if let Some(files) = &config.tls {
+        let certificates = ServerCertificates::load(files.clone());
+        loaded.certificates = Some(Arc::new(certificates.map_err(ConfigError::Certificates)?));
+    }
+    if let Some(source) = &config.source {
+        source.check().map_err(ConfigError::Source)?;
+    }
+    if let Some(backup) = &config.backup {
+        loaded.backup = Some(backup::target(backup, &config.data_dir)?);
+    }
+    Ok(loaded)
+}
+
+/// Returns the limits of the state machine, which depend on this machine's memory.
+fn store_limits(config: &Config) -> Limits {
+    let defaults = Limits::default();
+    let room = available_memory() / STATE_SHARE;
+    let default_quota = config.default_quota.unwrap_or(defaults.map_bytes_max).min(room);
+    let limits = Limits {
+        memory_bytes_max: if config.quota.is_none() { Some(room) } else { None },
+        text_bytes_max: config.text_log_max.unwrap_or(defaults.text_bytes_max.min(room)),
+        map_bytes_max: config.quota.unwrap_or(default_quota),
+        print_bytes_max: config.print_max.unwrap_or(defaults.print_bytes_max),
+        history: config.history,
+        has_source: config.source.is_some(),
+        ..defaults
+    };
+    if config.quota.is_none() && limits.text_bytes_max > room {
+        warn!(
+            target: "raft",
+            "--text-log-max is {}, but messages and leases may take {} MiB, a third of the memory of this process: beyond, \
+             writes are refused",
+            limits.text_bytes_max,
+            room >> 20
+        );
+    }
+    limits
+}
+
+/// Imports the data directory if it is etcd's, together with the other members.
+fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Result<(), Error> {
+    let import = Import {
+        dir: &config.data_dir,
+        wal_dir: config.etcd_wal_dir.as_deref(),
+        address: &config.address,
+        initial_members: &config.initial_members,
+        force_new_cluster: config.force_new_cluster,
+        needs_empty_dir: config.join.is_some() || config.source.is_some(),
+        quota: quota::quota_on_disk(config.quota.or(config.default_quota), &config.data_dir),
+        storage: config.storage_options(),
+        builder_in: &|dir| member_builder(config, dir, &loaded.credentials),
+        is_cancelled: &|| stop.is_requested(),
+    };
+    match import.run() {
+        Ok(()) => Ok(()),
+        Err(ImportError::Cancelled) => Err(Error::Stopped),
+        Err(error) => Err(Error::Import(error)),
+    }
+}
+
+/// Returns the settings that say who this member is, and whom it trusts. An import needs only these.
+fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Builder {
+    let mut initial_members = config.initial_members.clone();
+    if initial_members.is_empty() && config.join.is_none() {
+        initial_members.push(config.address.clone());
+    }
+    let mut builder = raftwright::node(dir)
+        .listen(config.address.clone())
+        .cluster(initial_members)
+        .cluster_state(config.cluster_state)
+        .secret(credentials.secret.clone())
+        .peers(credentials.peers.clone())
+        .local_users(config.local_users.clone())
+        .insecure(config.insecure)
+        .foreign_peers(&ETCD_PEERS)
+        .commands_version(COMMANDS_VERSION);
+    if let Some(file) = &config.secret_file {
+        builder = builder.secret_file(file);
+    }
+    if let Some(address) = &config.bind {
+        builder = builder.bind(address.clone());
+    }
+    builder
+}
+
+/// Returns all settings of the node.
+fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
+    let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
+        .moved(config.moved)
+        .unconfirmed_address(config.is_address_unconfirmed)
+        .budget(Budget::of_process(config.client_memory))
+        .election_timeout(config.election_timeout)
+        .verify_interval(config.verify_interval)
+        .snapshots(config.snapshots);
+    if let Some(join_token) = &config.join {
+        builder = builder.join(join_token.clone());
+    }
+    if let Some(certificates) = &loaded.certificates {
+        builder = builder.certificates(Arc::clone(certificates));
+    }
+    if let Some(target) = &loaded.backup {
+        builder = builder.backup(target.clone());
+    }
+
+    // What this server tells the other members about itself.
+    if let Some(priority) = config.leader_priority {
+        builder = builder.leader_priority(priority);
+    }
+    if let Some(name) = &config.name {
+        builder = builder.member_data(MEMBER_NAME, name);
+    }
+    if let Some(url) = config.client_url() {
+        builder = builder.member_data(MEMBER_CLIENT_URLS, url);
+    }
+    if let Some(address) = config.http.iter().find_map(HttpAddress::tcp) {
+        builder = builder.member_data("http", address.to_string());
+    }
+    if let Some(bytes) = quota::volume_bytes(&config.data_dir) {
+        builder = builder.member_data(quota::MEMBER_DISK_BYTES, bytes.to_string());
+    }
+    builder
+}
+
+fn start_node(
+    builder: Builder,
+    limits: Limits,
+    storage: &Arc<Storage>,
+    stop: &StopHandle,
+) -> Result<Node<Store>, Error> {
+    if stop.is_requested() {
+        return Err(Error::Stopped);
+    }
+    let cancel = stop.clone();
+    let storage = Arc::clone(storage);
+    let builder = builder.cancel_when(move || cancel.is_requested());
+    match builder.start(move || Store::new(limits).with_storage(&storage)) {
+        Ok(node) => Ok(node),
+        Err(failure) if failure.class == FailureClass::Refused && stop.is_requested() => {
+            Err(Error::Stopped)
+        }
+        Err(failure) => Err(Error::Node(failure)),
+    }
+}
+
+fn serve_http(
+    listeners: Vec<HttpListeners>,
+    config: &Config,
+    loaded: &Loaded,
+    own: OwnServer<'_>,
+    routes: Option<Routes>,
+    running: &mut Running,
+) -> io::Result<HttpServer> {
+    let common_name_users = config.common_name_users;
+    let mut source = HttpSource {
+        own: Some(own),
+        known: &config.initial_members,
+        tls: loaded
+            .certificates
+            .clone()
+            .map(|certificates| http::Tls { certificates, common_name_users }),
+        threads: config.http_threads,
+        api: config.api.clone(),
+        filter: config.filter.clone(),
+        stops_when_removed: config.stops_when_removed,
+        credentials: loaded.credentials.clone(),
+        routes: axum::Router::new(),
+    };
+    if let Some(routes) = routes {
+        source.routes = routes(&source)?;
+    }
+    http::serve_on_threads(listeners, &source, &mut running.threads)
+}
+
+/// Starts the threads of a server with a source: one answers inspections, and one follows the source while this server leads.
+fn start_standby(
+    source: &SourceConfig,
+    config: &Config,
+    own: OwnServer<'_>,
+    http: Option<&HttpServer>,
+    running: &mut Running,
+) -> io::Result<()> {
+    let listeners = http.map(HttpServer::client_listeners).unwrap_or_default();
+    let urls = config.client_url().unwrap_or_default();
+    // A unix socket is no URL that an inspection could visit.
+    let advertised = urls.split(',').filter_map(|url| url.parse().ok()).collect();
+    let (inspector, thread) = Inspector::start(own.node, source.clone(), listeners, advertised)?;
+    running.threads.push(thread);
+    own.collector.set_inspector(move |done| inspector.ask(done));
+    running.threads.push(follow_source(own.node, source.clone(), config.data_dir.clone())?);
+    Ok(())
+}

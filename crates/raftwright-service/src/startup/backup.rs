@@ -1,0 +1,28 @@
+//! The target of a server's continuous backup.
+
+use std::path::{self, Path};
+
+use raftwright::backup::{BackupKey, BackupTarget};
+use raftwright_log::layout::MEMBER_DIR;
+
+use crate::{BackupConfig, ConfigError};
+
+/// Returns the target of the backup. Nothing is asked of it yet: a server starts while its target is down.
+pub(super) fn target(config: &BackupConfig, data_dir: &Path) -> Result<BackupTarget, ConfigError> {
+    let BackupConfig { location, key_file, retention } = config;
+    if !location.contains("://")
+        && let Ok(backup_dir) = path::absolute(location)
+        && let Ok(member_dir) = path::absolute(data_dir.join(MEMBER_DIR))
+        && backup_dir.starts_with(member_dir)
+    {
+        return Err(ConfigError::BackupInDataDir(location.clone()));
+    }
+    let mut target = BackupTarget::new(location).map_err(ConfigError::BackupLocation)?;
+    if let Some(file) = key_file {
+        target = target.key(BackupKey::read(file).map_err(ConfigError::BackupKey)?);
+    }
+    if let Some(retention) = retention {
+        target = target.retention(*retention);
+    }
+    Ok(target)
+}

@@ -1,0 +1,111 @@
+//! Opens the HTTP addresses of a server.
+
+use tracing::{info, warn};
+
+use crate::host::{HostLocation, locate_host};
+use crate::http::{self, AccessError, Content, HttpAddress, HttpListeners};
+use crate::{Config, ConfigError, Error, Listener};
+
+/// Listens at all HTTP addresses, and logs their URLs. An address that the source of a standby still has stays closed.
+pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Error> {
+    let mut all = listen_at_urls(config)?;
+    for closed in closed_http_addresses(config).map_err(ConfigError::from)? {
+        if is_at_source(closed.address(), config) {
+            all.push(log_waiting(closed));
+            continue;
+        }
+        let listeners =
+            closed.open().map_err(|source| Error::Listen { listener: Listener::Http, source })?;
+        let url = listeners.url();
+        match listeners.address() {
+            HttpAddress::Tcp(_) => {
+                info!(target: "raft", "the console is {url}, metrics are at {url}metrics")
+            }
+            HttpAddress::Unix(_) => {
+                info!(target: "raft", "etcd's API is at {}", url.trim_end_matches('/'))
+            }
+        }
+        all.push(listeners);
+    }
+    if let Some(address) = &config.health {
+        let listeners = http::bind_health(address)
+            .map_err(|source| Error::Listen { listener: Listener::Health, source })?;
+        info!(target: "raft", "health checks and metrics are at {}", listeners.url());
+        all.push(listeners);
+    }
+    Ok(all)
+}
+
+/// Returns the addresses of [`Config::http`], each with its access policy and without sockets.
+pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners>, AccessError> {
+    let access = http::AccessOptions {
+        has_certificate: config.tls.is_some(),
+        has_client_ca: config.has_client_ca(),
+        allows_plaintext: config.http_allow_plaintext,
+        insecure: config.insecure,
+        local_users: config.local_users.clone(),
+    };
+    config
+        .http
+        .iter()
+        .map(|address| HttpListeners::closed(address.clone(), access.clone()))
+        .collect()
+}
+
+/// Listens at the URLs for clients and for metrics. If the source has one of them, it has them all, and they wait.
+fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
+    let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
+    let metrics = config.metrics_urls.iter().map(|url| (url, Content::Health));
+    let waits = config.client_urls.iter().any(|url| is_at_source(&url.address, config));
+    let mut all = Vec::new();
+    for (url, content) in clients.chain(metrics) {
+        let closed = HttpListeners::closed_at_url(url, content);
+        if waits {
+            all.push(log_waiting(closed));
+            continue;
+        }
+        let listeners =
+            closed.open().map_err(|source| Error::Listen { listener: Listener::Url, source })?;
+        let at = listeners.url();
+        let is_local = url.address.tcp().is_none_or(|tcp| tcp.is_loopback());
+        if content == Content::Health {
+            info!(target: "raft", "health checks and metrics are at {at}");
+        } else if url.needs_tls || is_local {
+            info!(target: "raft", "etcd's API is at {at}");
+        } else {
+            warn!(target: "raft", "etcd's API is at {at}, without encryption, and open to everybody unless auth is enabled");
+        }
+        all.push(listeners);
+    }
+    Ok(all)
+}
+
+fn log_waiting(closed: HttpListeners) -> HttpListeners {
+    info!(target: "raft", "{} belongs to the source until raft take-over", closed.url());
+    closed
+}
+
+/// Returns `true` if the source has the port of this address on this machine.
+fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
+    let (Some(own), Some(source)) = (address.tcp(), &config.source) else { return false };
+    let mut urls = source.urls.iter();
+    urls.any(|url| {
+        own.port() == url.address.port() && locate_host(url.host()) == HostLocation::Here
+    })
+}
+
+/// Returns the URL for etcd's list of members; `None` if the server has no valid address for clients.
+pub(crate) fn client_url(config: &Config) -> Option<String> {
+    let urls = config.client_urls.iter();
+    let at_urls = urls.map(|url| HttpListeners::closed_at_url(url, Content::Everything));
+    // Other machines need an address that they can reach, so loopback and unix sockets come last.
+    let best =
+        at_urls.chain(closed_http_addresses(config).ok()?).min_by_key(
+            |listeners| match listeners.address() {
+                HttpAddress::Tcp(address) if !address.is_loopback() => 0,
+                HttpAddress::Tcp(_) => 1,
+                HttpAddress::Unix(_) => 2,
+            },
+        )?;
+    Some(config.advertised_client_urls.clone().unwrap_or_else(|| best.client_url(&config.address)))
+}

@@ -1,0 +1,69 @@
+//! The small tasks that last as long as a server runs. They only wait for events, so they share one thread.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use raftwright::Node;
+use raftwright::frontend::spawn_thread;
+use raftwright_store::{Storage, Store};
+
+use super::systemd::Systemd;
+use super::{quota, readiness};
+use crate::http::HttpServer;
+use crate::{Config, StopHandle};
+
+/// Follows the quota, reports readiness, and carries out a request to stop.
+pub(super) struct Supervisor {
+    pub(super) config: Config,
+    pub(super) node: Node<Store>,
+    pub(super) storage: Arc<Storage>,
+    pub(super) http: Option<HttpServer>,
+    pub(super) stop: StopHandle,
+}
+
+impl Supervisor {
+    /// Starts the thread `supervisor`, which ends with the node.
+    pub(super) fn start(self) -> io::Result<JoinHandle<()>> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        spawn_thread("supervisor", move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = self.node.ended() => {}
+                    () = self.run() => {}
+                }
+            });
+        })
+    }
+
+    async fn run(&self) {
+        let Self { config, node, storage, .. } = self;
+        let systemd = config.notify_socket.as_deref().and_then(Systemd::connect);
+        tokio::join!(
+            quota::follow_smallest_disk(config, node, storage),
+            self.stop_on_request(systemd.as_ref()),
+            async {
+                if config.logs_readiness {
+                    readiness::log_when_ready(node).await;
+                }
+            },
+            async {
+                if let Some(systemd) = &systemd {
+                    systemd.report_role(node).await;
+                }
+            },
+        );
+    }
+
+    async fn stop_on_request(&self, systemd: Option<&Systemd>) {
+        self.stop.requested().await;
+        if let Some(systemd) = systemd {
+            systemd.report_stopping();
+        }
+        match &self.http {
+            // The HTTP server stops the node when its clients have gone.
+            Some(http) => http.stop(),
+            None => self.node.stop(),
+        }
+    }
+}
