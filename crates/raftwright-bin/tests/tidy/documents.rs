@@ -9,6 +9,7 @@ const README: &str = "README.md";
 const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
 const GUIDE: &str = "docs/embed/";
 const SERVICE: &str = "examples/sqlite/src/";
+const EMBEDDED: &str = "crates/raftwright-service/examples/embedded.rs";
 const PAPER_TO_CODE: &str = "docs/learn/paper-to-code.md";
 
 /// A link in a Markdown document.
@@ -165,7 +166,9 @@ pub(crate) fn the_readme_shows_the_example(tree: &Tree) -> Vec<Finding> {
 /// Each block of Rust in the guide to the library is a piece of an example.
 pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
-    let examples = tree.files().filter(|(path, _)| *path == EXAMPLE || path.starts_with(SERVICE));
+    let examples = tree
+        .files()
+        .filter(|(path, _)| [EXAMPLE, EMBEDDED].contains(path) || path.starts_with(SERVICE));
     let code: String = examples.map(|(_, text)| unindented(text)).collect();
     let mut findings = Vec::new();
     for (path, page) in tree.files().filter(|(path, _)| path.starts_with(GUIDE)) {
@@ -177,7 +180,7 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
                     line: page[..at].lines().count() + 1,
                     what: "the block is in no example".to_owned(),
                     why: "readers copy this code, so it must compile",
-                    remedy: format!("copy it from {SERVICE} or {EXAMPLE}"),
+                    remedy: format!("copy it from {SERVICE}, {EXAMPLE} or {EMBEDDED}"),
                 });
             }
         }
