@@ -99,7 +99,11 @@ fn compare_all(store: &Store, oracle: &Store) {
         assert!(records.is_sorted_by_key(Record::mod_revision));
         records.sort_by_key(|record| (record.mod_revision(), record.key().to_vec()));
         let mut sizes = Vec::new();
-        view.visit_sizes(|key, of, bytes| sizes.push(format!("{key:?} {of:?} {bytes}"))).unwrap();
+        let add = |key: &[u8], of, bytes| {
+            sizes.push(format!("{key:?} {of:?} {bytes}"));
+            Ok(())
+        };
+        view.visit_sizes(add).unwrap();
         sizes.sort();
         (records, sizes)
     };

@@ -154,9 +154,14 @@ impl Collector {
             prefixes.add_key(key, &size);
             records += 1;
             if records % SLICE_RECORDS == 0 && since.elapsed() > SIZES_TIMEOUT {
+                // A count may take minutes, and the end of the server waits for this thread.
+                if self.node.has_ended() {
+                    return Err(io::ErrorKind::Interrupted.into());
+                }
                 meanwhile();
                 since = Instant::now();
             }
+            Ok(())
         };
         view.visit_sizes(add).ok()?;
         prefixes.shrink();

@@ -272,7 +272,7 @@ impl Layers {
     pub(super) fn visit_changes(
         &self,
         after: u64,
-        mut visit: impl FnMut(Version<'_>, u64),
+        mut visit: impl FnMut(Version<'_>, u64) -> io::Result<()>,
     ) -> io::Result<()> {
         if let Some(files) =
             self.files.as_ref().filter(|files| Revision::after(after) < files.point.end)
@@ -282,13 +282,13 @@ impl Layers {
                 if entry.rev.main > after {
                     let own_bytes = if entry.is_tombstone() { entry.size } else { 0 };
                     let version = Version::InFile(versions.passed_key().into(), entry);
-                    visit(version, u64::from(own_bytes) + u64::from(replaced_bytes));
+                    visit(version, u64::from(own_bytes) + u64::from(replaced_bytes))?;
                 }
             }
         }
         for memtable in self.memtables() {
             for change in memtable.history.flushed_changes(memtable.start, Revision::after(after)) {
-                visit(Version::InMemory(change.record), change.history_bytes.into());
+                visit(Version::InMemory(change.record), change.history_bytes.into())?;
             }
         }
         Ok(())

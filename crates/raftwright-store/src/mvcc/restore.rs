@@ -37,7 +37,10 @@ impl MapView {
         }
 
         let mut changes = 0_u64;
-        self.layers.visit_changes(self.oldest, |_, _| changes += 1)?;
+        self.layers.visit_changes(self.oldest, |_, _| {
+            changes += 1;
+            Ok(())
+        })?;
         to.write_all(&changes.to_le_bytes())?;
         for change in self.layers.changes(&ALL, self.oldest, NEWEST, ReadMode::Streaming) {
             let KeyChange { record, before } =

@@ -99,16 +99,20 @@ impl MapView {
     /// values.
     ///
     /// # Errors
-    /// A file cannot be read.
-    pub fn visit_sizes(&self, mut visit: impl FnMut(&[u8], SizeOf, u64)) -> io::Result<()> {
+    /// A file cannot be read, or `visit` has returned an error, which ends the scan.
+    pub fn visit_sizes(
+        &self,
+        mut visit: impl FnMut(&[u8], SizeOf, u64) -> io::Result<()>,
+    ) -> io::Result<()> {
         for version in self.layers.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing() {
             let version = version?;
-            visit(version.key(), SizeOf::Key, version.size());
+            visit(version.key(), SizeOf::Key, version.size())?;
         }
         self.layers.visit_changes(self.oldest, |change, bytes| {
             if bytes > 0 {
-                visit(change.key(), SizeOf::History, bytes);
+                visit(change.key(), SizeOf::History, bytes)?;
             }
+            Ok(())
         })
     }
 
@@ -130,7 +134,10 @@ impl MapView {
         for version in self.layers.scan(&ALL, self.oldest, ReadMode::Streaming)?.existing() {
             add(version?);
         }
-        self.layers.visit_changes(self.oldest, |change, _| add(change))?;
+        self.layers.visit_changes(self.oldest, |change, _| {
+            add(change);
+            Ok(())
+        })?;
 
         let keys = self.layers.count(&ALL, NEWEST, ReadMode::Streaming)?;
         for number in [self.revision, self.oldest, self.bytes, self.history_bytes, keys, sum] {

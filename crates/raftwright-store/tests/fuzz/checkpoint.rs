@@ -158,7 +158,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
     drop(store.snapshot()?.hash(&mut io::sink()));
     drop(store.snapshot()?.write(0, &mut io::sink()));
     store.map_view().all_records().take_while(Result::is_ok).for_each(drop);
-    drop(store.map_view().visit_sizes(|_, _, _| {}));
+    drop(store.map_view().visit_sizes(|_, _, _| Ok(())));
     if chance.below(4) == 0 {
         drop(member.store.rewind(member.store.oldest_revision() + 1));
         return Ok(());
@@ -263,7 +263,7 @@ fn a_table_whose_pointers_share_pages_is_damage() {
 
         let mut store = empty_store().with_storage(&Storage::new(TINY));
         let read = store.restore_checkpoint(&mut &intact.rest[..], files);
-        let read = read.and_then(|()| store.map_view().visit_sizes(|_, _, _| {}));
+        let read = read.and_then(|()| store.map_view().visit_sizes(|_, _, _| Ok(())));
         assert!(read.unwrap_err().to_string().contains(what));
     }
 }
