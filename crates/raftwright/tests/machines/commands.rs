@@ -279,8 +279,8 @@ impl StateMachine for Doubler {
 
     fn apply(&mut self, Entry { command, .. }: Entry<'_, u64>) -> io::Result<u64> {
         let query = async move {
-            // A timer works only on a runtime that goes on while `apply` blocks.
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            // The task resumes only if its runtime goes on while `apply` blocks.
+            tokio::task::yield_now().await;
             command * 2
         };
         Ok(block_on(self.0.spawn(query))?)
