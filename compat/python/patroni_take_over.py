@@ -84,7 +84,7 @@ def set_variables(etcd, directory):
     (directory / "password").write_text(PASSWORD)
     os.environ.update(RAFT_SOURCE=",".join(etcd.urls), RAFT_SOURCE_USER="root",
                       RAFT_SOURCE_PASSWORD_FILE=str(directory / "password"), RAFT_SECRET_FILE=str(directory / "secret"))
-    run(RAFT, "secret")
+    run(RAFT, "auth", "secret")
 
 
 class Observer:
@@ -131,13 +131,13 @@ def take_over(etcd, log):
     time.sleep(random.uniform(0, LOOP_WAIT))
     # After SIGTERM, etcd can hang for longer than retry_timeout before it ends.
     stop = "kill -KILL " + " ".join(str(process.pid) for process in etcd.processes)
-    result = json.loads(run(*raft.command("take-over", "--stop", stop, "-o", "json"), timeout=TIMEOUT))
+    result = json.loads(run(*raft.command("standby", "cutover", "--stop", stop, "-o", "json"), timeout=TIMEOUT))
     etcd.close()
     return raft, result["fenced_ms"] / 1000
 
 
 def go_back(raft, log, snapshot):
-    run(*raft.command("fence"))
+    run(*raft.command("standby", "fence"))
     etcdctl("snapshot", "save", snapshot)
     raft.close()
     etcd = RestoredEtcd(log, snapshot)

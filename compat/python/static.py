@@ -66,7 +66,7 @@ def walk_through(name, programs):
 
     # The files of each member go to the program of the next.
     for port in 9990, 9991, 9993:
-        raft("snapshot", "now", "--endpoints", f":{port}")
+        raft("backup", "snapshot", "--endpoints", f":{port}")
     for server in servers:
         server.kill()
         server.wait()

@@ -9,7 +9,7 @@ image:
 
 # Number of pods. A new pod waits for `raft member add`. Remove a member before its pod.
 replicas: 3
-# Number of the pods that create the cluster, when all of them have empty volumes. With 1, run `raft init` once.
+# Number of the pods that create the cluster, when all of them have empty volumes. With 1, run `raft member init` once.
 initialReplicas: 3
 
 storage:

@@ -8,7 +8,8 @@ use clap::Args;
 use raftwright_protocol::MemberName;
 
 use crate::client::{ClientArgs, EndpointArgs};
-use crate::commands::append::AppendArgs;
+use crate::commands::log::LogCommand;
+use crate::commands::log::append::AppendArgs;
 use crate::commands::member::{ChangeArgs, MemberCommand};
 use crate::commands::server::args::{ServerArgs, ServerOptions};
 use crate::commands::{Command, MoreCommands};
@@ -124,7 +125,7 @@ fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>,
     };
     let client = ClientArgs { servers, credentials: CredentialArgs::default() };
     if command == "clientcommand" {
-        return Ok(Command::Append(AppendArgs::literal(message, client)));
+        return Ok(Command::Log(LogCommand::Append(AppendArgs::literal(message, client))));
     }
     let address = named("-m", address)(&message.to_string_lossy())?;
     let how = ChangeArgs { dry_run: false, client };

@@ -44,7 +44,7 @@ pub struct ClientArgs {
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct EndpointArgs {
     /// Addresses or client URLs of one or more members [default: ETCDCTL_ENDPOINTS, else those of `raft dev` or
-    /// `raft login`, else :9990, :9991 and :9992, or port 9990 at the name of this machine, or the client port 2379]
+    /// `raft auth login`, else :9990, :9991 and :9992, or port 9990 at the name of this machine, or the client port 2379]
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_ENDPOINTS",
           value_parser = named("--endpoints", parse_endpoints))]
     pub(crate) endpoints: Option<Endpoints>,

@@ -30,7 +30,7 @@ pub struct Problem {
     pub hint: Option<String>,
     /// Outcome of the request for scripts, if there was a request.
     outcome: Option<&'static str>,
-    /// Identifier of the request for `raft result`, if its outcome is unknown.
+    /// Identifier of the request for `raft log result`, if its outcome is unknown.
     request: Option<String>,
 }
 
@@ -88,7 +88,7 @@ impl Problem {
         let hint = match (error.outcome, &error.reason) {
             (Outcome::Unknown, _) if !is_read => match &error.request {
                 Some(request) => format!(
-                    "it may have been {action}, now or later; to find out: raft result \
+                    "it may have been {action}, now or later; to find out: raft log result \
                      {request} {}",
                     route.endpoints_option(endpoints)
                 ),

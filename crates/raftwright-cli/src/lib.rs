@@ -17,7 +17,6 @@ mod input;
 pub mod local_cluster;
 mod offline;
 pub mod output;
-mod overview;
 mod program;
 mod route;
 mod secret;

@@ -39,7 +39,7 @@ pub struct LeaderNotice {
 }
 
 /// Returns the servers that a client contacts if the user names none: those of the local cluster that was
-/// started last, or else those from `raft login`, or those of this machine. The list is never empty.
+/// started last, or else those from `raft auth login`, or those of this machine. The list is never empty.
 /// `secret_file` contains the secret of the cluster, if it is given.
 pub(crate) fn default_endpoints(secret_file: Option<&Path>) -> Vec<Address> {
     let listed = |socket: &Path| {

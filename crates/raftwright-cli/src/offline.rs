@@ -1,5 +1,5 @@
-//! Work with data directories and snapshot files, without a server: code that `raft log`, `raft snapshot`
-//! and `raft recover` share.
+//! Work with data directories and snapshot files, without a server: code that `raft log`, `raft backup`
+//! and `raft backup recover` share.
 
 pub(crate) mod backup;
 pub(crate) mod etcd_file;

@@ -12,13 +12,13 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
 
 use crate::classic::Classic;
+use crate::commands::help::{move_help_to_front, with_overview};
 use crate::commands::{Command, MoreCommands};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment::{or_variable, without_empty_variables};
 use crate::output::{Format, Printer};
-use crate::overview::with_overview;
 use crate::usage;
 
 const USAGE: &str = "raft <COMMAND> [OPTIONS]
@@ -31,7 +31,7 @@ Addresses: 9990, :9990, host:9990, [::1]:9990 or a URL. One without a host is lo
 Examples:
   raft dev                                          run a local test cluster
   raft learn                                        learn Raft from stories, in a browser
-  raft append 'I like beer.'                        append a message
+  raft log append 'I like beer.'                    append a message
   raft put beer cold && raft get beer               write and read a key
   raft -c ':9990,:9991,:9992' -p 9990               run the first of three servers
   raft -C clientcommand -m 'I like beer.' -S :9990  append a message
@@ -47,7 +47,7 @@ Exit codes:
   7 damaged data   8 write or sync failed   9 data directory held by another process
   10 other cluster or identity   11 unknown format   130 interrupted";
 
-/// A replicated log and key-value store, based on the Raft consensus algorithm.
+/// An etcd-compatible key-value store, replicated with the Raft algorithm.
 #[derive(Debug, PartialEq, Parser)]
 #[command(
     name = "raft",
@@ -93,7 +93,7 @@ impl<More: MoreCommands> Cli<More> {
             (Some(_), false) => Err(Problem::usage(
                 "classic flags cannot be used with a subcommand",
             )
-            .hint("put the options of a subcommand after it: raft append TEXT --timeout 5s")),
+            .hint("put the options of a subcommand after it: raft log append TEXT --timeout 5s")),
         }
     }
 
@@ -116,12 +116,13 @@ pub fn main<More: MoreCommands>() -> ExitCode {
         args.insert(1, "etcd".into());
     }
     let mut definition = Cli::<More>::command();
+    move_help_to_front(&definition, &mut args);
     if !args.iter().any(|arg| arg == "--help") {
         definition = with_overview(definition);
     }
     let cli = match Cli::<More>::parse_with_variables(definition, &args) {
         Ok(cli) => cli,
-        Err(error) => return report_parse_error(&error, &Cli::<More>::command()),
+        Err(error) => return report_parse_error(&error, &args, &Cli::<More>::command()),
     };
     let format = format_or_variable(cli.output);
     let output = Printer { format: format.clone().unwrap_or_default() };
@@ -138,7 +139,11 @@ fn format_or_variable(given: Option<Format>) -> Result<Format, Problem> {
 
 /// Handles a command line that the parser did not accept. Help and version were requested and go to
 /// standard output; anything else is an error.
-fn report_parse_error(error: &clap::Error, definition: &clap::Command) -> ExitCode {
+fn report_parse_error(
+    error: &clap::Error,
+    args: &[OsString],
+    definition: &clap::Command,
+) -> ExitCode {
     // An invalid variable is not the error to report here.
     let format = format_or_variable(Format::of_unparsed(env::args_os()));
     let output = Printer { format: format.unwrap_or_default() };
@@ -152,7 +157,7 @@ fn report_parse_error(error: &clap::Error, definition: &clap::Command) -> ExitCo
         let _ = error.print();
         return Exit::Usage.into();
     }
-    let args: Vec<OsString> = env::args_os().skip(1).collect();
-    output.write_problem(&usage::describe_parse_error(error, &args, definition));
+    let words = args.get(1..).unwrap_or_default();
+    output.write_problem(&usage::describe_parse_error(error, words, definition));
     Exit::Usage.into()
 }

@@ -116,10 +116,10 @@ pub(crate) fn read(file: &Path) -> Result<Secret, Problem> {
     Secret::read(file).map_err(|error| {
         let what = format!("cannot use the secret in {}: {error}", file.display());
         Problem::usage(what).hint(match error.kind() {
-            ErrorKind::NotFound => "to create one: raft secret",
+            ErrorKind::NotFound => "to create one: raft auth secret",
             // Only this library's own errors have a payload; a file that is no text is another mistake.
             ErrorKind::InvalidData if error.get_ref().is_some() => {
-                "delete the file, then create a new one: raft secret"
+                "delete the file, then create a new one: raft auth secret"
             }
             _ => "it must be a text file that this user can read",
         })
@@ -131,7 +131,7 @@ pub(crate) fn endpoints_file(secret_file: &Path) -> PathBuf {
     secret_file.with_extension("endpoints")
 }
 
-/// Returns the addresses that `raft login` stored with the secret.
+/// Returns the addresses that `raft auth login` stored with the secret.
 pub(crate) fn known_endpoints(named: Option<&Path>) -> Option<Vec<Address>> {
     let file = file_from_environment(named).or_else(default_file)?;
     addresses(fs::read_to_string(endpoints_file(&file)).ok()?.trim()).ok()

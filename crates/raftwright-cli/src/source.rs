@@ -1,4 +1,4 @@
-//! The options that name the source of a standby, for `raft server` and `raft take-over`.
+//! The options that name the source of a standby, for `raft server` and `raft standby cutover`.
 
 use std::path::PathBuf;
 

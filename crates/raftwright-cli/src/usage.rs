@@ -4,6 +4,8 @@
 //! The parser reports the error. The hint is often the name of the same option in the program's
 //! other syntax (with or without a verb), which the parser does not know.
 
+mod suggestion;
+
 use std::error::Error as _;
 use std::ffi::OsString;
 
@@ -13,6 +15,9 @@ use strsim::levenshtein;
 
 use crate::commands::etcd::table;
 use crate::errors::Problem;
+use suggestion::commands_with_option;
+
+pub(crate) use suggestion::Position;
 
 /// Flags that differ between the two syntaxes: the classic name, and the name with a subcommand.
 const OTHER_SYNTAX: &[(&str, &str)] =
@@ -39,11 +44,13 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
         return problem.clone();
     }
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let (command, path) = find_verb(root, &args);
+    let position = Position::of(root, &args);
+    let (command, path) = (position.command, position.name());
     if let Some(what) = describe_invalid_variable(error, command) {
         return Problem::usage(what);
     }
     let hint = hint_quotes(error, &args)
+        .or_else(|| hint_other_command(error, root, &position))
         .or_else(|| hint_other_syntax(error, &path, &args))
         .or_else(|| hint_two_dashes(error, command, &args))
         .or_else(|| hint_verb_of_option(error, root, &path))
@@ -88,19 +95,6 @@ fn parser_message(error: &Error) -> String {
     }
 }
 
-/// Returns the verb at the beginning of the command line's arguments, if there is one, and its full
-/// name.
-fn find_verb<'a>(root: &'a Command, args: &[String]) -> (&'a Command, String) {
-    let mut command = root;
-    let mut path = "raft".to_owned();
-    for word in args.iter().take_while(|word| !word.starts_with('-')) {
-        let Some(found) = command.find_subcommand(word) else { break };
-        path = format!("{path} {word}");
-        command = found;
-    }
-    (command, path)
-}
-
 /// Returns the unknown verb or flag that a parser error is about.
 fn invalid_argument(error: &Error) -> Option<String> {
     let kind = match error.kind() {
@@ -114,9 +108,18 @@ fn invalid_argument(error: &Error) -> Option<String> {
 /// Returns a hint for a likely mistake on the command line: spaces without quotes.
 fn hint_quotes(error: &Error, args: &[String]) -> Option<String> {
     let stray = invalid_argument(error)?;
-    let takes_text = args.iter().any(|arg| ["-m", "-c", "-S", "append"].contains(&arg.as_str()));
+    let takes_text = args.iter().any(|arg| ["-m", "-c", "-S"].contains(&arg.as_str()))
+        || args.windows(2).any(|words| words == ["log", "append"]);
     (takes_text && !stray.starts_with('-'))
         .then(|| "quote values that contain spaces: -m 'I like beer.', -c ':9990, :9991'".into())
+}
+
+/// Returns a hint for a word that is not a command at its position.
+fn hint_other_command(error: &Error, root: &Command, position: &Position<'_>) -> Option<String> {
+    let word = invalid_argument(error).filter(|word| !word.starts_with('-'))?;
+    let is_in_place_of_command =
+        position.command.has_subcommands() && position.rest.first() == Some(&word);
+    is_in_place_of_command.then(|| position.hint_command(root))
 }
 
 /// Returns a hint for a flag that belongs to the other syntax: a classic flag after a verb, or the
@@ -125,7 +128,7 @@ fn hint_other_syntax(error: &Error, path: &str, args: &[String]) -> Option<Strin
     let flag = invalid_argument(error)?;
     let has_verb = path != "raft";
     if has_verb && flag == "-m" {
-        return Some("give the message without a flag: raft append 'I like beer.'".into());
+        return Some("give the message without a flag: raft log append 'I like beer.'".into());
     }
     let is_classic =
         ["-C", "-c", "-p", "-S", "-m"].iter().any(|classic| args.iter().any(|arg| arg == classic));
@@ -185,11 +188,14 @@ fn hint_similar_name(error: &Error) -> Option<String> {
 fn hint_verb_of_option(error: &Error, root: &Command, path: &str) -> Option<String> {
     let flag = invalid_argument(error).filter(|_| path == "raft")?;
     let name = flag.strip_prefix("--")?;
-    let has = |verb: &&Command| verb.get_arguments().any(|arg| arg.get_long() == Some(name));
-    let verbs: Vec<&str> = root.get_subcommands().filter(has).map(Command::get_name).collect();
-    match verbs.as_slice() {
+    match commands_with_option(root, name).as_slice() {
         [] => None,
-        [verb] => Some(format!("this is an option of raft {verb}")),
-        _ => Some(format!("this is an option of the subcommands {}", verbs.join(", "))),
+        [only] => Some(format!("this is an option of {}", only.name())),
+        [first, second] => {
+            Some(format!("this is an option of {} and {}", first.name(), second.name()))
+        }
+        [first, ..] => {
+            Some(format!("this is an option of several commands, such as {}", first.name()))
+        }
     }
 }

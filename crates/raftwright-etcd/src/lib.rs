@@ -64,7 +64,7 @@ pub const ETCD_PEERS: ForeignPeers = ForeignPeers {
     paths: &["/raft", "/members", "/version", "/downgrade", "/leases"],
     cluster_header: "x-etcd-cluster-id",
     advice: "etcd and this server cannot share a cluster; stop etcd on all members and start this server on \
-             their data directories, or move while etcd serves: raft take-over",
+             their data directories, or move while etcd serves: raft standby cutover",
 };
 
 pub use raftwright_protocol::member_data::MEMBER_NAME;

@@ -102,8 +102,9 @@ impl Status {
     }
 
     pub(crate) fn permission_denied(what: impl Display) -> Self {
-        Self::new(Code::PermissionDenied, "permission denied")
-            .because(format_args!("{what}; to see who may do what: raft user list, raft role list"))
+        Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
+            "{what}; to see who may do what: raft auth user list, raft auth role list"
+        ))
     }
 
     pub(crate) fn too_many_requests(what: impl Display) -> Self {
@@ -232,7 +233,7 @@ impl From<Refusal> for Status {
             }
             Refusal::Standby => {
                 let text = format_args!(
-                    "not applied: {refusal}, and answers only serializable reads; use its source, or promote it: raft take-over"
+                    "not applied: {refusal}, and answers only serializable reads; use its source, or promote it: raft standby cutover"
                 );
                 return Self::refusal(Code::FailedPrecondition, text);
             }

@@ -6,7 +6,7 @@
 //!
 //! A program understands a range of versions. A cluster uses one of them, which is part of its
 //! replicated state. A new cluster uses the newest; an existing one keeps its version until `raft
-//! upgrade finish`, which requires that every member understands the new version. Before that, each
+//! member finish-upgrade`, which requires that every member understands the new version. Before that, each
 //! member can go back to the previous program; after it, older programs are refused.
 
 /// The oldest version that this program reads and writes.

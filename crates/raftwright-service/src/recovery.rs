@@ -72,7 +72,7 @@ pub fn describe_revisions(new: &NewCluster, holding: ItemCounts) -> String {
         }
         _ if holding.standby.is_some() => format!(
             "it remains a standby at revision {revision}, and refuses writes. Start it with --source to follow \
-             again, or promote it: raft take-over --source-lost"
+             again, or promote it: raft standby cutover --source-lost"
         ),
         false => format!(
             "revision {revision} is raised by at least a billion, and all older ones are compacted: \

@@ -95,7 +95,7 @@ struct Args {
     /// Address for HTTP. Everybody who reaches it may read and write
     #[arg(long, default_value = "127.0.0.1:8080")]
     http: SocketAddr,
-    /// Join token from a member. Without one, a new member waits for `raft init`
+    /// Join token from a member. Without one, a new member waits for `raft member init`
     #[arg(long)]
     join: Option<JoinToken>,
     #[command(subcommand)]

@@ -77,7 +77,7 @@ impl Guide {
             }
             ["kill", .., "%sqlite-service;", "wait"] => self.kill(place, line.contains("-9")),
             // A job waits for these.
-            ["raft", "init", ..] | ["raft", "member", "replace", ..] => {
+            ["raft", "member", "init" | "replace", ..] => {
                 self.expect(place, &line, shown);
             }
             _ => {

@@ -28,7 +28,7 @@ spec:
         - name: raft
           {{- include "raft.container" . | nindent 10 }}
           args:
-            - snapshot
+            - backup
             - restore
             - {{ required "a restore needs backup.target" .Values.backup.target | quote }}
             - --data-dir=/var/lib/raft

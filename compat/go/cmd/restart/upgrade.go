@@ -70,7 +70,7 @@ func (u upgrade) thereAndBack(load *load) error {
 			return err
 		}
 	}
-	if err := u.Run(u.current, "upgrade", "finish"); err != nil {
+	if err := u.Run(u.current, "member", "finish-upgrade"); err != nil {
 		return err
 	}
 	return restartAll(u.Cluster, load)
@@ -104,10 +104,10 @@ func (u upgrade) checkUnfinished() error {
 	}
 	if slices.Min(known) < slices.Max(known) {
 		// A leader with the previous program sees nothing to do, and another one refuses. Only the effect counts.
-		fmt.Println("finishing too early gives the error:", u.Run(u.current, "upgrade", "finish"))
+		fmt.Println("finishing too early gives the error:", u.Run(u.current, "member", "finish-upgrade"))
 	}
 	for _, program := range []string{u.previous, u.current} {
-		if err := u.Run(program, "append", "from a client"); err != nil {
+		if err := u.Run(program, "put", "from", "a client"); err != nil {
 			return err
 		}
 		used, _, err := u.formats(program)

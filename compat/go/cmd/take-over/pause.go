@@ -32,7 +32,7 @@ const (
 
 const pauseLegend = `
 Times are in seconds. "import" ends when each member of the standby has the data. "command" is the
-whole of raft take-over, and "fenced" the part of it from the fence to the promotion. Of that, "exit"
+whole of raft standby cutover, and "fenced" the part of it from the fence to the promotion. Of that, "exit"
 is the time in which the kernel ends the killed etcd. "pause" is the longest time between two
 acknowledged writes of etcd's Go client, with its default settings.
 

@@ -198,7 +198,7 @@ func (c *Cluster) start() (err error) {
 		}
 	}
 	if c.options.IsNative || c.options.HasSecret {
-		if err := run(c.options.Program, "secret", "--secret-file", c.path("secret")); err != nil {
+		if err := run(c.options.Program, "auth", "secret", "--secret-file", c.path("secret")); err != nil {
 			return err
 		}
 	}
@@ -262,7 +262,7 @@ func (c *Cluster) createUser() error {
 	if !c.options.IsNative || c.options.Access != Certificate {
 		return nil
 	}
-	return c.Run(c.options.Program, "user", "set", clientName, "--role", "root")
+	return c.Run(c.options.Program, "auth", "user", "set", clientName, "--role", "root")
 }
 
 // KeepRights gives the role root to the user of the client certificate, so that it keeps its rights when auth is enabled.

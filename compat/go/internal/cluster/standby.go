@@ -94,7 +94,7 @@ func (s Standby) Phase(ctx context.Context) (string, error) {
 func (s Standby) Reimport(ctx context.Context) error {
 	err := s.WaitFor("the standby to stop following", func(ctx context.Context) error {
 		output, runError := s.raft(ctx, "status").Output()
-		if !bytes.Contains(output, []byte("raft reimport")) {
+		if !bytes.Contains(output, []byte("raft standby reimport")) {
 			return errors.Join(errors.New("raft status does not advise it"), runError)
 		}
 		return nil
@@ -102,13 +102,13 @@ func (s Standby) Reimport(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if output, err := s.raft(ctx, "reimport", "--yes").CombinedOutput(); err != nil {
-		return fmt.Errorf("raft reimport: %w: %s", err, output)
+	if output, err := s.raft(ctx, "standby reimport", "--yes").CombinedOutput(); err != nil {
+		return fmt.Errorf("raft standby reimport: %w: %s", err, output)
 	}
 	return nil
 }
 
-// TakeOver runs `raft take-over` with these options, and returns its JSON. The end of the context
+// TakeOver runs `raft standby cutover` with these options, and returns its JSON. The end of the context
 // kills it. Its messages are appended to take-over.log.
 func (s Standby) TakeOver(ctx context.Context, options ...string) ([]byte, error) {
 	log, err := os.OpenFile(s.path("take-over.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
@@ -116,9 +116,9 @@ func (s Standby) TakeOver(ctx context.Context, options ...string) ([]byte, error
 		return nil, err
 	}
 	defer log.Close()
-	line := fmt.Sprintf("raft take-over %q", options)
+	line := fmt.Sprintf("raft standby cutover %q", options)
 	fmt.Fprintln(log, "$", line)
-	command := s.raft(ctx, "take-over", options...)
+	command := s.raft(ctx, "standby cutover", options...)
 	command.Stderr = log
 	output, err := command.Output()
 	if err != nil {
@@ -174,7 +174,7 @@ func (s Standby) TimeExit(ctx context.Context) (time.Duration, error) {
 func (s Standby) start() error {
 	err := errors.Join(s.createUserInSource(), os.Mkdir(s.options.Dir, 0o700),
 		os.WriteFile(s.path("password"), []byte(rootPassword), 0o600),
-		run(s.options.Program, "secret", "--secret-file", s.path("secret")))
+		run(s.options.Program, "auth", "secret", "--secret-file", s.path("secret")))
 	if err != nil {
 		return err
 	}
@@ -210,9 +210,10 @@ func (s Standby) createUserInSource() error {
 	return errors.Join(addError, grantError)
 }
 
+// raft returns a command for this cluster. The name may have several words, such as "standby cutover".
 func (s Standby) raft(ctx context.Context, name string, options ...string) *exec.Cmd {
 	command := exec.CommandContext(ctx, s.options.Program,
-		slices.Concat([]string{name, "-o", "json", "--endpoints", s.list((*Member).peerAddress)}, options)...)
+		slices.Concat(strings.Fields(name), []string{"-o", "json", "--endpoints", s.list((*Member).peerAddress)}, options)...)
 	command.Env = append(os.Environ(), s.standbyVariables()...)
 	return command
 }

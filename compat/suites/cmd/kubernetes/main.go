@@ -183,7 +183,7 @@ func (c *controlPlane) restore(check func() error, source string, options ...str
 		return err
 	}
 	peer := "https://" + first.IP + ":2380"
-	restore := []string{c.Program, "snapshot", "restore", source, "--data-dir", data, "--listen", strings.TrimPrefix(peer, "https://")}
+	restore := []string{c.Program, "backup", "restore", source, "--data-dir", data, "--listen", strings.TrimPrefix(peer, "https://")}
 	if c.IsEtcd {
 		restore = []string{c.reference("etcdutl"), "snapshot", "restore", source, "--data-dir", data, "--name", first.Name,
 			"--initial-cluster", first.Name + "=" + peer, "--initial-advertise-peer-urls", peer,

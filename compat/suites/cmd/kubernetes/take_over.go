@@ -107,7 +107,7 @@ func (t *takeOver) ask(result any, command ...string) error {
 }
 
 func (t *takeOver) startStandby() error {
-	if err := t.nodes[0].run(t.raft("secret")...); err != nil {
+	if err := t.nodes[0].run(t.raft("auth", "secret")...); err != nil {
 		return err
 	}
 	for _, n := range t.nodes {
@@ -172,7 +172,7 @@ func (t *takeOver) run() error {
 		Revision int
 		FencedMs int `json:"fenced_ms"`
 	}
-	command := t.raft("take-over", "--endpoints", t.list("%[1]s:2390"), "--stop", stop, "-o", "json")
+	command := t.raft("standby", "cutover", "--endpoints", t.list("%[1]s:2390"), "--stop", stop, "-o", "json")
 	if err := t.ask(&result, append([]string{"timeout", fmt.Sprint(cluster.Timeout.Seconds())}, command...)...); err != nil {
 		return err
 	}

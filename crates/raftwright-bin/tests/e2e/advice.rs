@@ -1,4 +1,4 @@
-//! Tests of hints: the commands that `raft status`, `raft why` and `raft recover` print are run as
+//! Tests of hints: the commands that `raft status`, `raft why` and `raft backup recover` print are run as
 //! printed, and must solve the problem.
 
 use std::fs;
@@ -119,7 +119,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     let lost: Vec<usize> = (0..3).filter(|at| *at != left).collect();
     lost.iter().for_each(|at| cluster.servers[*at].kill());
     // The other members may only be stopped, so the first hint is to start them.
-    let down = ask(&cluster, "status", &cluster.list, "raft recover ");
+    let down = ask(&cluster, "status", &cluster.list, "raft backup recover ");
     down.says(["hint: start :", "Only if their disks are permanently lost"]);
 
     lost.iter().for_each(|at| empty(&mut cluster, *at));
@@ -134,7 +134,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     let (address, others) = (cluster.servers[lost[0]].address(), cluster.servers[left].address());
     let args = ["member", "replace", &address, &address, "--endpoints", &others];
     let replace = run(&cluster.test_dir, raft(args.iter().chain(&["--timeout", "2s"])));
-    replace.exits(4).says(["raft recover "]);
+    replace.exits(4).says(["raft backup recover "]);
 
     let advice = commands(&status.err);
     let [recover, add @ ..] = advice.as_slice() else { panic!("no commands: {status:?}") };
@@ -143,7 +143,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     // Standard input is not a terminal, so the command cannot ask for confirmation. The hint
     // contains the option that skips the question.
     let unasked = follow(&cluster, recover).exits(2);
-    follow(&cluster, &last_command(&unasked.err, "raft recover ")).exits(0);
+    follow(&cluster, &last_command(&unasked.err, "raft backup recover ")).exits(0);
     cluster.servers[left].start(&cluster.test_dir);
     for command in add {
         follow(&cluster, command).exits(0);

@@ -79,7 +79,7 @@ impl Backed {
     fn restore(&self, options: &str) -> Ended {
         let port = self.cluster.port(0);
         self.run(&format!(
-            "snapshot restore target --data-dir data-{port} --listen :{port} {options}"
+            "backup restore target --data-dir data-{port} --listen :{port} {options}"
         ))
     }
 
@@ -126,7 +126,7 @@ fn keys_history_leases_users_and_messages_come_back() {
     assert_eq!([backed.get(""), backed.get(&format!("--rev {warm}"))], ["cold", "warm"]);
     assert_eq!(ask(backed.http, "lease/timetolive", r#"{"ID":7}"#)["grantedTTL"], "600");
     assert_eq!(ask(backed.http, "kv/range", r#"{"key":"lock"}"#)["kvs"][0]["lease"], "7");
-    assert!(backed.run("user list").exits(0).out.contains("alice"));
+    assert!(backed.run("auth user list").exits(0).out.contains("alice"));
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn no_other_cluster_touches_a_backup() {
     ids.push(backed.back_up("empty"));
     backed.cluster.kill_all();
     let port = backed.cluster.port(0);
-    backed.run(&format!("recover data-{port} --force-new-cluster --yes")).exits(0);
+    backed.run(&format!("backup recover data-{port} --force-new-cluster --yes")).exits(0);
     backed.start();
     ids.push(backed.back_up("recovered"));
     backed.destroy();

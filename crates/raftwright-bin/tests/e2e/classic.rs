@@ -148,7 +148,7 @@ fn the_modern_commands_do_the_same() {
         let command = raft(words.iter().copied().chain(["--endpoints", &endpoints]));
         run(&cluster.test_dir, command).exits(0)
     };
-    for words in [&["append", "I like beer."][..], &["count"], &["print"]] {
+    for words in [&["log", "append", "I like beer."][..], &["log", "count"], &["log", "print"]] {
         let out = verb(words).out;
         assert!(appended_at(out.trim_end()).is_some(), "{words:?}: {out}");
     }

@@ -64,19 +64,21 @@ impl Members {
 const ADMINISTRATION: [&str; 9] = [
     "verify",
     "top -o json",
-    "audit",
-    "user list",
-    "role set reader --read a",
-    "snapshot now",
-    "upgrade finish",
-    "fence",
-    "fence --lift",
+    "auth audit",
+    "auth user list",
+    "auth role set reader --read a",
+    "backup snapshot",
+    "member finish-upgrade",
+    "standby fence",
+    "standby fence --lift",
 ];
 
 #[test]
 fn one_client_url_is_enough_for_the_commands() {
     let members = Members::start();
-    for line in ADMINISTRATION.into_iter().chain(["put beer cold", "append text", "member list"]) {
+    for line in
+        ADMINISTRATION.into_iter().chain(["put beer cold", "log append text", "member list"])
+    {
         members.ask(line).exits(0);
     }
     assert_eq!(members.ask("get beer").exits(0).out, "cold\n");
@@ -89,7 +91,7 @@ fn one_client_url_is_enough_for_the_commands() {
     assert!(!early.out.contains(&members.address(0)), "{early:?}");
     members.ask(&format!("member add {} --dry-run", members.address(3))).exits(0);
     members.ask(&format!("member add {}", members.address(3))).exits(0);
-    members.ask(&format!("transfer {}", members.address(1))).exits(0);
+    members.ask(&format!("member move-leader {}", members.address(1))).exits(0);
     members.ask(&format!("member remove {}", members.address(3))).exits(0);
 
     // The port of the members admits nobody new.
@@ -109,7 +111,7 @@ fn administration_needs_the_role_root() {
         "why",
         "put app/a 1",
         "get other",
-        "transfer",
+        "member move-leader",
         &remove,
     ]) {
         members.ask(line).exits(6);
@@ -131,7 +133,7 @@ fn a_member_that_restarts_without_a_majority_says_why_and_shows_no_keys() {
     let members = Members::start();
     members.ask("put beer cold").exits(0);
     members.ask("get beer").exits(0);
-    members.ask("snapshot now").exits(0);
+    members.ask("backup snapshot").exits(0);
     members.running.iter().for_each(|process| drop(process.kill()));
     let _alone = members.spawn(0);
 

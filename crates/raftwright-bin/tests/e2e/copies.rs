@@ -104,7 +104,7 @@ fn two_processes_with_one_identity_are_both_refused() {
     let follower = others.iter().copied().find(|&at| at != leader).expect("the other member");
     cluster.servers[follower].kill();
     let list = address_list(&[cluster.port(leader)]);
-    let args = ["append", "unconfirmed", "--endpoints", &list, "--timeout", "4s"];
+    let args = ["log", "append", "unconfirmed", "--endpoints", &list, "--timeout", "4s"];
     let lost = run(&cluster.test_dir, raft(args)).shows_nothing();
     assert!([Some(4), Some(5)].contains(&lost.code), "{lost:?}");
 
@@ -153,7 +153,7 @@ fn a_removed_member_does_not_return_by_itself() {
         cluster.servers[gone].terminate();
     }
     cluster.servers[gone].start(&cluster.test_dir);
-    let args = ["append", "lost", "--endpoints", &address, "--timeout", "20s"];
+    let args = ["log", "append", "lost", "--endpoints", &address, "--timeout", "20s"];
     run(&cluster.test_dir, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
     let members = cluster.members(&others);
     let rows = members["members"].as_array().expect("a list");
@@ -186,7 +186,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     for _ in 0..4 {
         let process = cluster.servers[original].start(&cluster.test_dir);
         process.wait_err("its data directory is a copy from before start 2");
-        let lost = raft(["append", "lost", "--timeout", "1s", "--endpoints", &cluster.list]);
+        let lost = raft(["log", "append", "lost", "--timeout", "1s", "--endpoints", &cluster.list]);
         run(&cluster.test_dir, lost).exits(4).shows_nothing();
         cluster.servers[original].terminate();
     }

@@ -170,7 +170,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     three.restart(GOOD, "two histories exist");
     for line in ["status", "why"] {
         let text = three.wait_for_answer(BEHIND, line, "another history");
-        assert!(text.contains("raft recover"), "{text}");
+        assert!(text.contains("raft backup recover"), "{text}");
     }
     // It remembers that without a leader.
     three.cluster.kill_all();
@@ -185,8 +185,10 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     let copy = test_dir.join("copy");
     let [port] = free_ports();
     let dir = three.cluster.servers[GOOD].dir().display();
-    let line =
-        format!("cp -a {dir} {0} && $RAFT recover {0} --force-new-cluster --yes", copy.display());
+    let line = format!(
+        "cp -a {dir} {0} && $RAFT backup recover {0} --force-new-cluster --yes",
+        copy.display()
+    );
     run(test_dir, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
     let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
     reader.add_arguments(&["--moved"]);

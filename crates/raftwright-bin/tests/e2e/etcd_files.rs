@@ -1,4 +1,4 @@
-//! Tests of `raft snapshot restore` and `inspect` with files of etcd.
+//! Tests of `raft backup restore` and `inspect` with files of etcd.
 
 use std::fs;
 use std::io::BufRead;
@@ -16,10 +16,10 @@ fn snapshot_of_etcd() -> Vec<u8> {
     fs::read(in_project("crates/raftwright-etcd/tests/files/etcd-3.7.db")).expect("the file")
 }
 
-/// Runs `raft snapshot` with a file `etcd.db` that has these bytes.
+/// Runs `raft backup` with a file `etcd.db` that has these bytes.
 fn run_with(test_dir: &TestDir, file: &[u8], line: &str) -> Ended {
     fs::write(test_dir.join("etcd.db"), file).expect("written");
-    let mut command = raft(["snapshot"].into_iter().chain(line.split_whitespace()));
+    let mut command = raft(["backup"].into_iter().chain(line.split_whitespace()));
     command.current_dir(test_dir.path());
     run(test_dir, command)
 }

@@ -43,7 +43,10 @@ fn a_wrong_command_line_is_refused_and_says_what_is_wrong() {
         ("-c :9990,198.51.100.1:9991 -p 9990", "198.51.100.1:9991"),
         ("-c :9990 -p 9990 --election-timeout soon", "soon"),
         ("frobnicate", "frobnicate"),
-        ("append", "TEXT"),
+        ("log append", "TEXT"),
+        ("restore x", "did you mean raft backup restore?"),
+        ("help restore", "did you mean raft backup restore?"),
+        ("backup help restor", "did you mean raft backup restore?"),
         ("sim --seeds 7", "0..100"),
         ("sim --seeds 7..7", "the range is empty"),
         ("sim --seeds 7..", "--minutes"),
@@ -77,22 +80,57 @@ fn requested_help_is_printed_on_standard_output() {
 }
 
 #[test]
-fn the_short_help_fits_one_screen_and_has_each_command_in_one_group() {
+fn the_short_help_fits_one_screen_and_describes_each_command() {
     let test_dir = TestDir::new();
     let short = typed(&test_dir, "-h").exits(0).out;
     // The last line is for the prompt.
     assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
 
-    let groups = short.split("\n\n").nth(2).expect("the groups").lines();
-    let names = groups.map(|line| line.trim_start().split_once("  ").expect("a title").1);
-    let mut grouped: Vec<_> = names.flat_map(str::split_whitespace).collect();
+    let first_line = short.lines().next().expect("a line");
+    assert!(first_line.contains("etcd") && first_line.contains("Raft"), "{first_line}");
+
+    // Two spaces or more separate the cells, and each name is followed by its summary.
+    let table = short.split("\n\n").nth(2).expect("the commands").lines();
+    let cells = table.flat_map(|line| line.split("  ")).map(str::trim);
+    let mut described: Vec<_> = cells.filter(|cell| !cell.is_empty()).step_by(2).collect();
     let long = typed(&test_dir, "--help").exits(0).out;
     let list = long.split("\n\n").find_map(|part| part.strip_prefix("Commands:\n"));
     let rows = list.expect("the commands").lines().filter(|line| !line.starts_with("   "));
     let mut all: Vec<_> = rows.filter_map(|line| line.split_whitespace().next()).collect();
-    grouped.sort_unstable();
+    described.sort_unstable();
     all.sort_unstable();
-    assert_eq!(grouped, all, "see GROUPS in raftwright-cli/src/overview.rs");
+    assert_eq!(described, all, "see SUMMARIES in raftwright-cli/src/commands/help/overview.rs");
+}
+
+#[test]
+fn the_help_command_prints_the_same_as_the_help_flags() {
+    let test_dir = TestDir::new();
+    for (command, flag) in [
+        ("help", "-h"),
+        ("help backup restore", "backup restore --help"),
+        ("backup help restore", "backup restore --help"),
+        ("backup help", "backup --help"),
+        ("-o plain auth user help", "auth user --help"),
+        ("dev help", "dev --help"),
+        ("help etcd", "etcd --help"),
+    ] {
+        let expected = typed(&test_dir, flag).exits(0).out;
+        assert_eq!(typed(&test_dir, command).exits(0).out, expected, "{command}");
+    }
+    // Here the word is a key.
+    typed(&test_dir, "put help").exits(2).says(["VALUE"]);
+}
+
+#[test]
+fn the_version_is_printed_as_text_or_json() {
+    let test_dir = TestDir::new();
+    let version = env!("CARGO_PKG_VERSION");
+    let text = typed(&test_dir, "version").exits(0).out;
+    assert!(text.starts_with(&format!("raft version: {version}\netcd API version: 3.")), "{text}");
+    let json = typed(&test_dir, "version -o json").exits(0).out;
+    let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+    assert_eq!(json["raft"], version);
+    assert!(json["etcd_api"].is_string() && json["newest_format"].is_u64(), "{json}");
 }
 
 #[test]
@@ -138,12 +176,12 @@ fn other_machines_reach_a_server_only_with_a_secret() {
         command.arg("--data-dir").arg(&data);
         command
     };
-    run(&test_dir, server(&[])).exits(2).shows_nothing().says(["raft secret", &address]);
+    run(&test_dir, server(&[])).exits(2).shows_nothing().says(["raft auth secret", &address]);
     let mut server = server(&[]);
     server.env("RAFT_SECRET", "a secret that others know");
     let _server = Process::spawn(server, "the server", &test_dir.record("server"));
     // This machine needs no secret, also at the address that the others use.
-    run(&test_dir, raft(["init", "--endpoints", &address])).exits(0);
+    run(&test_dir, raft(["member", "init", "--endpoints", &address])).exits(0);
     run(&test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
 }
 
@@ -218,7 +256,8 @@ fn messages_can_contain_any_bytes() {
 }
 
 fn append_file(cluster: &Cluster, file: &std::path::Path) -> Ended {
-    let mut command = raft(["append", "--endpoints", &cluster.servers[0].address(), "--file"]);
+    let mut command =
+        raft(["log", "append", "--endpoints", &cluster.servers[0].address(), "--file"]);
     command.arg(file);
     run(&cluster.test_dir, command)
 }
@@ -271,13 +310,13 @@ fn a_message_can_be_read_from_a_pipe() {
 fn results_and_errors_are_available_as_json() {
     let cluster = Cluster::start(1);
     let address = cluster.servers[0].address();
-    let args = ["append", "beer", "-o", "json", "--endpoints", &address];
+    let args = ["log", "append", "beer", "-o", "json", "--endpoints", &address];
     let appended = run(&cluster.test_dir, raft(args)).exits(0);
     let object: serde_json::Value = serde_json::from_str(&appended.out).expect("JSON");
     assert!(object["index"].is_u64() && object["term"].is_u64(), "{object}");
     assert_eq!((&object["v"], &object["forwarded_to"]), (&1.into(), &serde_json::Value::Null));
 
-    let args = ["append", "", "-o", "json", "--endpoints", &address];
+    let args = ["log", "append", "", "-o", "json", "--endpoints", &address];
     let refused = run(&cluster.test_dir, raft(args)).exits(2).shows_nothing();
     let object: serde_json::Value = serde_json::from_str(&refused.err).expect("JSON");
     assert_eq!(object["error"]["exit"], 2);

@@ -26,7 +26,7 @@ fn a_server_can_listen_at_another_address_than_its_own() {
     let process = Process::spawn(command, "the server", &test_dir.record("server"));
     process.wait_err(&format!("listening at {bind}, this machine only"));
     process.wait_err(&format!("other servers and clients dial {own}"));
-    let created = run(&test_dir, raft(["init", "--endpoints", &bind])).exits(0);
+    let created = run(&test_dir, raft(["member", "init", "--endpoints", &bind])).exits(0);
     created.says(["no join token was created", "raft member add"]);
     append(&test_dir, "beer", port);
     let listed = run(&test_dir, raft(["member", "list", "--endpoints", &bind])).exits(0);

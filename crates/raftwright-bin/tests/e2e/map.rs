@@ -80,13 +80,14 @@ fn keys_are_listed_and_deleted_by_prefix() {
 }
 
 #[test]
-fn cas_changes_a_value_only_if_it_is_the_expected_one() {
+fn a_conditional_put_changes_a_value_only_if_it_is_the_expected_one() {
     let cluster = Cluster::start(1);
-    asked(&cluster, 0, &["cas", "beer", "cold", "warm"]).exits(3).shows_nothing();
+    asked(&cluster, 0, &["put", "beer", "warm", "--if-value", "cold"]).exits(3).shows_nothing();
     asked(&cluster, 0, &["put", "beer", "cold"]).exits(0);
-    let swapped = asked(&cluster, 0, &["cas", "beer", "cold", "warm"]).exits(0);
-    assert_eq!(swapped.out, "changed at revision 3\n");
-    let refused = asked(&cluster, 0, &["cas", "beer", "cold", "hot"]).exits(1).shows_nothing();
+    let swapped = asked(&cluster, 0, &["put", "beer", "warm", "--if-value", "cold"]).exits(0);
+    assert_eq!(swapped.out, "put at revision 3\n");
+    let refused =
+        asked(&cluster, 0, &["put", "beer", "hot", "--if-value", "cold"]).exits(1).shows_nothing();
     refused.says(["beer has a different value", "the value is warm since revision 3"]);
     assert_eq!(asked(&cluster, 0, &["get", "beer"]).exits(0).out, "warm\n");
 }

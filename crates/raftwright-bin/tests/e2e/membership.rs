@@ -183,7 +183,7 @@ fn leadership_is_transferred_on_request() {
     for _ in 0..3 {
         let (from, to) = (cluster.leader(), cluster.follower());
         let (from, to) = (cluster.servers[from].address(), cluster.servers[to].address());
-        let command = raft(["transfer", &to, "--endpoints", &from]);
+        let command = raft(["member", "move-leader", &to, "--endpoints", &from]);
         let transferred = run(&cluster.test_dir, command).exits(0);
         assert_eq!(transferred.out, format!("{to} is the leader now\n"));
         append(&cluster.test_dir, "beer", cluster.port(0));

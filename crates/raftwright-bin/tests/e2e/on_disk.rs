@@ -123,7 +123,7 @@ fn at_member(cluster: &Cluster, member: usize, line: &str) -> Ended {
 
 /// Restarts a member from a new checkpoint, so that it has no key in memory.
 fn restart(cluster: &mut Cluster, member: usize, port: u16) {
-    at_member(cluster, member, "snapshot now").exits(0);
+    at_member(cluster, member, "backup snapshot").exits(0);
     cluster.servers[member].kill();
     cluster.servers[member].start(&cluster.test_dir).wait_err("listening at");
     cluster.leader();
@@ -230,17 +230,17 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
     put_all(port, &new, 0);
     ask(port, "kv/compaction", r#"{"revision":4}"#);
     fs::write(cluster.test_dir.join("etcd.db"), save(port, "").0).expect("written");
-    at_member(&cluster, 0, "snapshot now").exits(0);
+    at_member(&cluster, 0, "backup snapshot").exits(0);
     cluster.servers[0].kill();
     let dir = cluster.servers[0].dir().display().to_string();
-    command(&cluster, &format!("snapshot save {dir} own.snap")).exits(0);
+    command(&cluster, &format!("backup save {dir} own.snap")).exits(0);
 
     let own = format!("--data-dir {dir} --listen {}", cluster.servers[0].address());
     for (line, expected) in [
-        (format!("recover {dir} --force-new-cluster --yes --to-revision {revision}"), &old),
-        (format!("snapshot restore etcd.db {own}"), &new),
-        (format!("snapshot restore etcd.db {own} --to-revision {revision}"), &old),
-        (format!("snapshot restore own.snap {own} --keep-revisions"), &new),
+        (format!("backup recover {dir} --force-new-cluster --yes --to-revision {revision}"), &old),
+        (format!("backup restore etcd.db {own}"), &new),
+        (format!("backup restore etcd.db {own} --to-revision {revision}"), &old),
+        (format!("backup restore own.snap {own} --keep-revisions"), &new),
     ] {
         if line.contains("restore") {
             fs::remove_dir_all(&dir).expect("removed");
@@ -251,11 +251,11 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
         cluster.servers[0].kill();
     }
 
-    command(&cluster, "snapshot inspect own.snap").exits(0);
+    command(&cluster, "backup inspect own.snap").exits(0);
     // No read needs this value, which fills a page. So only a check of all bytes finds its damage.
     assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
-    command(&cluster, "snapshot inspect own.snap").exits(7);
-    command(&cluster, "snapshot restore own.snap --data-dir other --listen :1").exits(7);
+    command(&cluster, "backup inspect own.snap").exits(7);
+    command(&cluster, "backup restore own.snap --data-dir other --listen :1").exits(7);
 }
 
 #[test]
@@ -264,13 +264,13 @@ fn offline_commands_open_more_files_than_the_soft_limit_allows() {
     let port = start(&mut cluster)[0];
     // A segment has at most 256 KiB here.
     put_all(port, &pairs(0..600, "a", 20_000), 0);
-    at_member(&cluster, 0, "snapshot now").exits(0);
+    at_member(&cluster, 0, "backup snapshot").exits(0);
     cluster.servers[0].kill();
     let dir = cluster.servers[0].dir().display();
     for line in [
         format!("log verify {dir}"),
-        format!("snapshot save {dir} {dir}.snap"),
-        format!("recover {dir} --force-new-cluster --yes"),
+        format!("backup save {dir} {dir}.snap"),
+        format!("backup recover {dir} --force-new-cluster --yes"),
     ] {
         run(&cluster.test_dir, shell(&format!("ulimit -Sn 32 && $RAFT {line}"))).exits(0);
     }

@@ -26,7 +26,7 @@ fn the_port_of_the_members_serves_only_clients_with_the_secret() {
         run(&test_dir, command)
     };
     for secret in ["", "the secret of another cluster"] {
-        for args in ["put beer cold", "get beer", "member list", "audit"] {
+        for args in ["put beer cold", "get beer", "member list", "auth audit"] {
             client(args, secret).exits(6).says(["this port is for members"]);
         }
     }

@@ -60,9 +60,9 @@ fn values_can_contain_any_bytes() {
     }
     typed(&cluster, "$RAFT put empty ''").exits(0);
     typed(&cluster, "$RAFT get empty --file -").exits(0).shows_nothing();
-    typed(&cluster, "printf 1 | $RAFT cas empty '' -").exits(0);
+    typed(&cluster, "printf 1 | $RAFT put empty - --if-value ''").exits(0);
     assert_eq!(typed(&cluster, "$RAFT get empty").exits(0).out, "1\n");
-    assert!(typed(&cluster, "printf count | $RAFT append -").exits(0).index() > 0);
+    assert!(typed(&cluster, "printf count | $RAFT log append -").exits(0).index() > 0);
     cluster.servers[0].wait_shown("Count 1");
     typed(&cluster, "$RAFT put k --file absent").exits(2).shows_nothing().says(["absent"]);
     typed(&cluster, "$RAFT get absent --file back").exits(3);

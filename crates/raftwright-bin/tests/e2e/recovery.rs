@@ -34,18 +34,18 @@ fn saved(cluster: &Cluster) -> PathBuf {
     }
     let endpoint = cluster.servers[0].address();
     run(&cluster.test_dir, raft(["put", "beer", "cold", "--endpoints", &endpoint])).exits(0);
-    run(&cluster.test_dir, raft(["snapshot", "now", "--endpoints", &endpoint])).exits(0);
+    run(&cluster.test_dir, raft(["backup", "snapshot", "--endpoints", &endpoint])).exits(0);
     append(&cluster.test_dir, "too-late", cluster.port(0));
     let file = cluster.test_dir.join("kept.snap");
     let dir = text(cluster.servers[0].dir());
-    run(&cluster.test_dir, raft(["snapshot", "save", dir, text(&file)]))
+    run(&cluster.test_dir, raft(["backup", "save", dir, text(&file)]))
         .exits(0)
         .says(["writes after index"]);
     file
 }
 
 fn restore(test_dir: &TestDir, file: &Path, dir: &Path, more: &[&str]) -> Ended {
-    let args = ["snapshot", "restore", text(file), "--data-dir", text(dir)];
+    let args = ["backup", "restore", text(file), "--data-dir", text(dir)];
     run(test_dir, raft(args.iter().chain(more)))
 }
 
@@ -61,11 +61,11 @@ fn a_saved_snapshot_can_start_a_new_cluster() {
     let mut cluster = Cluster::start(1);
     let file = saved(&cluster);
     let dir = text(cluster.servers[0].dir()).to_owned();
-    let listed = json(&cluster.test_dir, &["snapshot", "ls", &dir]);
+    let listed = json(&cluster.test_dir, &["backup", "ls", &dir]);
     assert_eq!(listed["snapshots"][0]["fault"], Value::Null, "{listed}");
-    let seen = json(&cluster.test_dir, &["snapshot", "inspect", text(&file)]);
+    let seen = json(&cluster.test_dir, &["backup", "inspect", text(&file)]);
     assert_eq!((&seen["messages"], &seen["keys"]), (&3.into(), &1.into()), "{seen}");
-    let same = json(&cluster.test_dir, &["snapshot", "inspect", &dir]);
+    let same = json(&cluster.test_dir, &["backup", "inspect", &dir]);
     assert_eq!((&same["index"], &same["messages"]), (&seen["index"], &seen["messages"]));
     assert_eq!(json(&cluster.test_dir, &["log", "verify", &dir])["snapshots"][0]["serves"], true);
     let verified = run(&cluster.test_dir, raft(["log", "verify", &dir])).exits(0);
@@ -120,7 +120,7 @@ fn assert_is_at_revision_3(test_dir: &TestDir, port: u16) {
 fn a_snapshot_is_restored_to_a_revision_before_a_wrong_delete() {
     let cluster = after_a_wrong_delete();
     let (test_dir, file, [port, other]) = (&cluster.test_dir, saved(&cluster), free_ports());
-    let seen = run(test_dir, raft(["snapshot", "inspect", text(&file)])).exits(0);
+    let seen = run(test_dir, raft(["backup", "inspect", text(&file)])).exits(0);
     assert!(seen.out.contains("restorable  revisions 1 to 6"), "{seen:?}");
     let (new, listen) = (test_dir.join("new"), format!(":{port}"));
     let to = |revision| {
@@ -148,9 +148,9 @@ fn a_stopped_member_is_recovered_to_a_revision_in_its_log() {
     let mut cluster = after_a_wrong_delete();
     cluster.servers[0].kill();
     let (test_dir, dir) = (&cluster.test_dir, cluster.servers[0].dir());
-    let seen = json(test_dir, &["snapshot", "inspect", text(dir)]);
+    let seen = json(test_dir, &["backup", "inspect", text(dir)]);
     assert_eq!(seen["restorable"], serde_json::json!({ "start": 1, "end": 5 }), "{seen}");
-    let recover = ["recover", text(dir), "--force-new-cluster", "--to-revision", "3"];
+    let recover = ["backup", "recover", text(dir), "--force-new-cluster", "--to-revision", "3"];
     run(test_dir, raft(recover)).exits(2).says(["--to-revision 3 --yes"]);
     run(test_dir, raft(recover.iter().chain(&["--yes"]))).exits(0);
     let _server = start(test_dir, cluster.port(0), dir);
@@ -213,17 +213,15 @@ fn errors_of_save_and_restore_name_the_cause() {
     let file = test_dir.join("kept.snap");
     for verb in [&["ls", dir][..], &["save", dir, text(&file)]] {
         let ended = run(test_dir, raft(["snapshot"].iter().chain(verb))).exits(3).shows_nothing();
-        ended.says(["there is no snapshot yet", "raft snapshot now"]);
+        ended.says(["there is no snapshot yet", "raft backup snapshot"]);
     }
     let file = saved(&cluster);
     let before = fs::read(&file).expect("saved");
-    run(test_dir, raft(["snapshot", "save", dir, text(&file)])).exits(1).says(["--force"]);
-    run(test_dir, raft(["snapshot", "save", dir, text(&file), "--force"])).exits(0);
+    run(test_dir, raft(["backup", "save", dir, text(&file)])).exits(1).says(["--force"]);
+    run(test_dir, raft(["backup", "save", dir, text(&file), "--force"])).exits(0);
     assert_eq!(fs::read(&file).expect("saved"), before, "equal states have equal bytes");
     let nowhere = test_dir.join("absent/kept.snap");
-    run(test_dir, raft(["snapshot", "save", dir, text(&nowhere)]))
-        .exits(3)
-        .says(["create it first"]);
+    run(test_dir, raft(["backup", "save", dir, text(&nowhere)])).exits(3).says(["create it first"]);
 
     let new = test_dir.join("new");
     let alone = ["--listen", ":7000"];
@@ -241,15 +239,15 @@ fn errors_of_save_and_restore_name_the_cause() {
     damaged[200] ^= 1;
     fs::write(&file, damaged).expect("written");
     restore(test_dir, &file, &new, &alone).exits(7).says(["damaged at byte", "another copy"]);
-    run(test_dir, raft(["snapshot", "inspect", text(&file)])).exits(7).shows_nothing();
+    run(test_dir, raft(["backup", "inspect", text(&file)])).exits(7).shows_nothing();
     fs::write(&file, "I like beer.").expect("written");
     restore(test_dir, &file, &new, &alone).exits(7).says(["damaged"]);
     assert!(!new.exists(), "no file remains after a failed restore");
 }
 
-/// Runs `raft recover`, which must succeed. Returns the path of the old directory too.
+/// Runs `raft backup recover`, which must succeed. Returns the path of the old directory too.
 fn recover(test_dir: &TestDir, dir: &Path) -> (Ended, PathBuf) {
-    let args = ["recover", text(dir), "--force-new-cluster", "--yes", "-o", "json"];
+    let args = ["backup", "recover", text(dir), "--force-new-cluster", "--yes", "-o", "json"];
     let ended = run(test_dir, raft(args)).exits(0);
     let object: Value = serde_json::from_str(&ended.out).expect("JSON");
     (ended, PathBuf::from(object["kept"].as_str().expect("a path")))
@@ -319,7 +317,8 @@ fn a_working_cluster_cannot_be_recovered() {
     let mut cluster = Cluster::start(1);
     append(&cluster.test_dir, "precious", cluster.port(0));
     let dir = cluster.servers[0].dir().to_owned();
-    let recover = |more: &[&str]| run(&cluster.test_dir, raft(["recover"].iter().chain(more)));
+    let recover =
+        |more: &[&str]| run(&cluster.test_dir, raft(["backup", "recover"].iter().chain(more)));
     recover(&[text(&dir)]).exits(2).says(["--force-new-cluster"]);
     let force = ["--force-new-cluster", "--yes"];
     recover(&[text(&dir), force[0], force[1]]).exits(9).says(["in use by", "stop its server"]);
@@ -330,7 +329,8 @@ fn a_working_cluster_cannot_be_recovered() {
     assert_eq!(fs::read_dir(&empty).expect("listed").count(), 0, "no file was created");
 
     cluster.servers[0].kill();
-    let recover = |more: &[&str]| run(&cluster.test_dir, raft(["recover"].iter().chain(more)));
+    let recover =
+        |more: &[&str]| run(&cluster.test_dir, raft(["backup", "recover"].iter().chain(more)));
     let before = fs::read(dir.join("member/NODE")).expect("read");
     // Standard input is not a terminal, so the command cannot ask for confirmation.
     recover(&[text(&dir), force[0]]).exits(2).says(["only a terminal can confirm this", "--yes"]);

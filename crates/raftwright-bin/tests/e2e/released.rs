@@ -93,7 +93,7 @@ impl<'a> Started<'a> {
         assert_eq!(range("", &leased)["code"], 3, "a login is required");
         let time = ask(self.http, &token, "lease/timetolive", &json!({ "ID": lease }).to_string());
         assert_eq!(time["grantedTTL"], "1000000");
-        let audit = self.run("audit").exits(0).out;
+        let audit = self.run("auth audit").exits(0).out;
         assert!(audit.contains(&format!("set the password of user {name}")), "{audit}");
     }
 }
@@ -108,7 +108,7 @@ fn a_server_continues_in_the_data_directory_of_each_release() {
         let started = Started::new(&test_dir, free_ports(), &dir, &["--moved"]);
         started.has_everything();
         // The session of the first message is in the snapshot, with its owner.
-        started.run("result 2/1").exits(5).says(["session 2 belongs to another client"]);
+        started.run("log result 2/1").exits(5).says(["session 2 belongs to another client"]);
     }
 }
 
@@ -124,7 +124,7 @@ fn a_directory_of_the_first_release_keeps_its_layout_until_the_upgrade_is_finish
     Started::new(&test_dir, ports, &dir, &["--moved"]).run("member list").exits(0);
     let started = Started::new(&test_dir, ports, &dir, &[]);
     assert!(!names().iter().any(|name| name.starts_with("member")), "{:?}", names());
-    started.run("upgrade finish").exits(0);
+    started.run("member finish-upgrade").exits(0);
     drop(started);
     Started::new(&test_dir, ports, &dir, &[]).has_everything();
     assert_eq!(names(), ["member"]);
@@ -136,7 +136,7 @@ fn the_backup_of_each_release_is_restored() {
     for release in releases() {
         let test_dir = TestDir::new();
         let (dir, ports) = (test_dir.join("data"), free_ports());
-        let mut restore = raft(["snapshot", "restore", "--keep-revisions", "--listen"]);
+        let mut restore = raft(["backup", "restore", "--keep-revisions", "--listen"]);
         restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
         restore.arg(release.join("backup.snap"));
         run(&test_dir, restore).exits(0);
@@ -151,7 +151,7 @@ fn the_continuous_backup_of_each_release_is_restored() {
         let test_dir = TestDir::new();
         let (dir, key, ports) = (test_dir.join("data"), test_dir.join("key"), free_ports());
         copy(&release.join("backup.key"), &key);
-        let mut restore = raft(["snapshot", "restore", "--keep-revisions", "--listen"]);
+        let mut restore = raft(["backup", "restore", "--keep-revisions", "--listen"]);
         restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
         restore.arg("--backup-key").arg(key).arg(release.join("continuous"));
         run(&test_dir, restore).exits(0);

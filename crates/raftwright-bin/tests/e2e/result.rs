@@ -1,4 +1,4 @@
-//! Tests of `raft result`, which reports the result of a message whose answer was lost. A proxy
+//! Tests of `raft log result`, which reports the result of a message whose answer was lost. A proxy
 //! between client and server holds back single frames.
 
 use std::io::{Read, Write};
@@ -108,13 +108,13 @@ fn frame(from: &mut TcpStream) -> Option<Vec<u8>> {
 /// from the hint.
 fn append_in_vain(cluster: &Cluster, way: &Way) -> String {
     let address = format!(":{}", way.port);
-    let args = ["append", "lost", "--timeout", "2s", "--endpoints", &address];
+    let args = ["log", "append", "lost", "--timeout", "2s", "--endpoints", &address];
     let mut command = raft(args);
     // With a local secret, it would begin with TLS, which the proxy cannot read.
     command.env("HOME", cluster.test_dir.path());
     let ended = run(&cluster.test_dir, command).exits(5);
-    let hint = ended.err.lines().find(|line| line.contains("raft result ")).unwrap_or_default();
-    let (_, command) = hint.split_once("raft result ").unwrap_or_else(|| panic!("{ended:?}"));
+    let hint = ended.err.lines().find(|line| line.contains("raft log result ")).unwrap_or_default();
+    let (_, command) = hint.split_once("raft log result ").unwrap_or_else(|| panic!("{ended:?}"));
     let (name, rest) = command.split_once(' ').expect("a name and more");
     assert_eq!(rest, format!("--endpoints '{address}'"), "{ended:?}");
     name.to_owned()
@@ -127,7 +127,7 @@ fn public(name: &str) -> &str {
 
 fn result(cluster: &Cluster, name: &str, ports: &[u16]) -> Ended {
     let list = address_list(ports);
-    run(&cluster.test_dir, raft(["result", name, "--endpoints", &list]))
+    run(&cluster.test_dir, raft(["log", "result", name, "--endpoints", &list]))
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn the_result_is_available_after_the_leader_was_killed() {
     let told = result(&cluster, &name, &cluster.running()).exits(0);
     assert!(told.out.starts_with(&format!("{} was applied at index ", public(&name))), "{told:?}");
     let list = address_list(&cluster.running());
-    let args = ["result", &name, "-o", "json", "--endpoints", &list];
+    let args = ["log", "result", &name, "-o", "json", "--endpoints", &list];
     let ended = run(&cluster.test_dir, raft(args)).exits(0);
     let document: Value = serde_json::from_str(&ended.out).expect("a single document");
     assert_eq!(document["outcome"], "applied", "{ended:?}");
@@ -183,6 +183,6 @@ fn results_of_expired_sessions_are_reported_as_unknown() {
     // Nothing is known about requests that may be sent later, or that belong to another cluster.
     let unasked = result(&cluster, "7000/1", &cluster.running()).exits(5);
     unasked.shows_nothing().says(["7000/1 is still unknown", "no session of that number"]);
-    let wrong = run(&cluster.test_dir, raft(["result", "7000"]));
+    let wrong = run(&cluster.test_dir, raft(["log", "result", "7000"]));
     assert_eq!(wrong.code, Some(2), "{wrong:?}");
 }

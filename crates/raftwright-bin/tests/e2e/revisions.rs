@@ -1,4 +1,4 @@
-//! Tests of what clients see after `raft snapshot restore` and `raft recover`: revisions never go back.
+//! Tests of what clients see after `raft backup restore` and `raft backup recover`: revisions never go back.
 
 use std::fs;
 use std::io::{BufRead, Read};
@@ -31,8 +31,8 @@ impl Disaster {
         disaster.saved = disaster.put("saved");
         // This member has applied the write once it has answered the read.
         disaster.ask("get config").exits(0);
-        disaster.ask("snapshot now").exits(0);
-        disaster.run(&format!("snapshot save {} backup", disaster.dir(0))).exits(0);
+        disaster.ask("backup snapshot").exits(0);
+        disaster.run(&format!("backup save {} backup", disaster.dir(0))).exits(0);
         for _ in 0..3 {
             disaster.seen = disaster.put("lost");
         }
@@ -65,7 +65,7 @@ impl Disaster {
     fn restore(&self, member: usize, options: &str) -> Ended {
         fs::remove_dir_all(self.cluster.servers[member].dir()).expect("removed");
         let (dir, port) = (self.dir(member), self.cluster.port(member));
-        self.run(&format!("snapshot restore backup --data-dir {dir} --listen :{port} {options}"))
+        self.run(&format!("backup restore backup --data-dir {dir} --listen :{port} {options}"))
             .exits(0)
     }
 
@@ -141,7 +141,7 @@ fn watchers_are_told_of_a_restore() {
     }
 
     // A restart keeps the revision. Another restore of the same file continues above it.
-    disaster.ask("snapshot now").exits(0);
+    disaster.ask("backup snapshot").exits(0);
     disaster.cluster.kill_all();
     disaster.cluster.start_all();
     assert_eq!(disaster.put("newer"), bumped + 2);
@@ -204,7 +204,8 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
     let recover = |disaster: &mut Disaster, all_options: &[&str]| {
         disaster.cluster.kill_all();
         for options in all_options {
-            let line = format!("recover {} --force-new-cluster --yes {options}", disaster.dir(0));
+            let line =
+                format!("backup recover {} --force-new-cluster --yes {options}", disaster.dir(0));
             disaster.run(&line).exits(0);
         }
         disaster.cluster.start_all();

@@ -35,7 +35,7 @@ fn status(cluster: &Cluster, server: usize) -> Value {
 
 fn snapshot_now(cluster: &Cluster, server: usize) -> Value {
     let endpoint = cluster.servers[server].address();
-    let args = ["snapshot", "now", "-o", "json", "--endpoints", &endpoint];
+    let args = ["backup", "snapshot", "-o", "json", "--endpoints", &endpoint];
     let ended = run(&cluster.test_dir, raft(args)).exits(0);
     serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"))
 }

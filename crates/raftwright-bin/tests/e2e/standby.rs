@@ -70,7 +70,7 @@ impl Pair {
     }
 
     fn take_over_line(&self, options: &str) -> String {
-        format!("take-over --source {} {options}", urls(&self.http[..self.source.len()]))
+        format!("standby cutover --source {} {options}", urls(&self.http[..self.source.len()]))
     }
 
     fn take_over(&self, options: &str) -> Ended {
@@ -264,8 +264,8 @@ fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
     let last = source.change(7);
     pair.start_all();
     pair.wait_status("problem", "the source has compacted revision");
-    pair.at_standby("take-over --source-lost").exits(1).says(["the source is not lost"]);
-    pair.at_standby("reimport --yes").exits(0);
+    pair.at_standby("standby cutover --source-lost").exits(1).says(["the source is not lost"]);
+    pair.at_standby("standby reimport --yes").exits(0);
     callers[3].wait_imported(source, last, compacted);
     let last = source.change(8);
     callers[3..].iter().for_each(|standby| standby.wait_imported(source, last, compacted));
@@ -337,7 +337,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
     }
     // The error of a stream is an object. This code is `FailedPrecondition`.
     assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
-    for line in ["put a b", "append beer", "fence"] {
+    for line in ["put a b", "log append beer", "standby fence"] {
         pair.at_standby(line).exits(1).says(["this cluster is a standby"]);
     }
     assert_eq!(pair.at_standby("get u").exits(0).out, "1\n");
@@ -365,7 +365,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
     source.done("auth/user/delete", &json!({ "name": "alice" }));
     pair.take_over("--dry-run").exits(4).says(["cannot use the source"]);
     pair.take_over(&format!("--dry-run {login}")).exits(0);
-    for list in ["user list -o json", "role list -o json"] {
+    for list in ["auth user list -o json", "auth role list -o json"] {
         assert_eq!(pair.at_standby(list).exits(0).out, pair.at_source(list).exits(0).out);
     }
     log_in(standby.port, "bob");
@@ -378,7 +378,7 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
     source.done("lease/grant", &json!({ "ID": 7, "TTL": TTL.as_secs() }));
     let last = source.done("kv/put", &json!({ "key": "lock", "lease": 7 }));
-    let fenced = pair.at_source("fence").exits(0).out;
+    let fenced = pair.at_source("standby fence").exits(0).out;
     assert_eq!(fenced, "the cluster is fenced at revision 2\n");
     pair.start_all();
     standby.wait_equal(&source, last);
@@ -396,7 +396,7 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     assert!(watch.lines().any(|line| line.expect("a line").contains("DELETE")));
     assert_eq!([&source, &standby].map(|at| at.keys(0)["count"].take()), ["1", "1"]);
 
-    pair.at_source("fence --lift").exits(0);
+    pair.at_source("standby fence --lift").exits(0);
     standby.wait_for(last + 1);
     standby.wait_equal(&source, last + 1);
     assert_eq!(standby.keys(0)["count"], Value::Null);
@@ -499,7 +499,7 @@ fn an_interrupted_take_over_is_aborted_or_goes_on_and_waits_for_each_old_address
     assert_eq!(command.wait_end().code(), Some(0));
     wait_until("the standby has the address", || accepts(client.port));
     assert_eq!(client.put("next"), last + 1);
-    assert!(pair.at_standby("role list").exits(0).out.contains("late"));
+    assert!(pair.at_standby("auth role list").exits(0).out.contains("late"));
 }
 
 #[test]
@@ -538,10 +538,10 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     pair.take_over("").exits(7).says(["the standby has stopped following"]);
     pair.cluster.servers[0].kill();
 
-    let plan = pair.at_standby("take-over --source-lost --dry-run").exits(0).out;
+    let plan = pair.at_standby("standby cutover --source-lost --dry-run").exits(0).out;
     assert!(plan.contains("all changes after revision 5"), "{plan}");
     assert_eq!(standby.state(last), kept);
-    pair.at_standby("take-over --source-lost").exits(0);
+    pair.at_standby("standby cutover --source-lost").exits(0);
     assert_eq!(standby.keys(0)["kvs"], kept[0]["kvs"]);
     assert_eq!(standby.keys(last)["error"], COMPACTED);
     assert!(standby.put("next") > 1_000_000_000);
@@ -555,8 +555,8 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     pair.start_all();
     standby.wait_equal(&source, last);
     let kept = standby.state(last);
-    pair.at_standby("reimport --yes").exits(1).says(["needs no import"]);
-    pair.at_source("reimport --yes").exits(1).says(["is no standby"]);
+    pair.at_standby("standby reimport --yes").exits(1).says(["needs no import"]);
+    pair.at_source("standby reimport --yes").exits(1).says(["is no standby"]);
     assert_eq!(metric(standby.port, "raft_standby_problem"), Some(0.0));
     let watch = || {
         let mut lines = open(standby.port, "watch", r#"{"create_request":{"key":"new"}}"#)
@@ -570,15 +570,15 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     // The permission ends with the attempt, and does not wait for the next source.
     pair.cluster.servers[0].kill();
     pair.wait_status("problem", "cannot use the source");
-    pair.at_standby("reimport --yes").exits(1).says(["has kept its old copy"]);
+    pair.at_standby("standby reimport --yes").exits(1).says(["has kept its old copy"]);
     fs::remove_dir_all(pair.cluster.servers[0].dir()).expect("removed");
     pair.start_all();
     pair.wait_status("problem", "but this standby is a copy of");
     assert_eq!(metric(standby.port, "raft_standby_problem"), Some(1.0));
-    pair.at_standby("reimport").exits(2).says(["up to revision 5", "may be the only copy"]);
+    pair.at_standby("standby reimport").exits(2).says(["up to revision 5", "may be the only copy"]);
     assert_eq!(standby.state(last), kept);
 
-    let out = pair.at_standby("reimport --yes").exits(0).out;
+    let out = pair.at_standby("standby reimport --yes").exits(0).out;
     assert_eq!(out, "imported the source at revision 1, in the place of revision 5\n");
     assert!(old_watch.any(|line| line.contains("compact_revision")));
     let mut new_watch = watch();
@@ -602,23 +602,25 @@ fn backups_of_a_standby_say_what_they_are() {
         run(&pair.cluster.test_dir, command).exits(0)
     };
     let dir = pair.cluster.servers[1].dir().display().to_string();
-    pair.at_standby("snapshot now").exits(0);
+    pair.at_standby("backup snapshot").exits(0);
     assert!(
-        offline(&pair, &format!("snapshot inspect {dir} -o plain"))
+        offline(&pair, &format!("backup inspect {dir} -o plain"))
             .out
             .contains("standby\timporting")
     );
 
     pair.start_all();
     standby.wait_for(last);
-    pair.at_standby("role set own").exits(0).says(["the users of its source will replace this"]);
+    pair.at_standby("auth role set own")
+        .exits(0)
+        .says(["the users of its source will replace this"]);
     pair.begin_take_over().kill();
-    pair.at_standby("snapshot now").exits(0);
-    offline(&pair, &format!("snapshot save {dir} saved"));
-    let restore = "snapshot restore saved --listen :1 --data-dir";
+    pair.at_standby("backup snapshot").exits(0);
+    offline(&pair, &format!("backup save {dir} saved"));
+    let restore = "backup restore saved --listen :1 --data-dir";
     offline(&pair, &format!("{restore} same --keep-revisions"))
         .says(["remains a standby at revision 2"]);
-    assert!(offline(&pair, "snapshot inspect same -o plain").out.contains("standby\tfollowing"));
+    assert!(offline(&pair, "backup inspect same -o plain").out.contains("standby\tfollowing"));
     offline(&pair, &format!("{restore} older --to-revision 1")).says(["this was a standby"]);
 }
 
@@ -667,12 +669,12 @@ fn wrong_settings_are_refused() {
         (&format!("{plain} --source-user root"), "--source-password-file"),
         (&format!("{plain} --source-user root --source-password-file gone"), "gone"),
     ] {
-        refuses(&format!("take-over {options}"), 2, text);
+        refuses(&format!("standby cutover {options}"), 2, text);
         refuses(&format!("server --data-dir data --listen :1 {options}"), 2, text);
     }
     assert!(!test_dir.join("data").exists());
-    refuses("take-over", 2, "needs the URLs of the source");
-    refuses("take-over --abort --source-lost", 2, "--abort");
+    refuses("standby cutover", 2, "needs the URLs of the source");
+    refuses("standby cutover --abort --source-lost", 2, "--abort");
 
     // A cluster with data never becomes a standby.
     let (mut server, http) = start_raft(&test_dir);
@@ -680,6 +682,10 @@ fn wrong_settings_are_refused() {
     server.kill();
     server.add_arguments(&["--source", "http://127.0.0.1:1"]);
     server.start(&test_dir).wait_err("--source is ignored");
-    refuses(&format!("take-over {plain} --endpoints {}", server.address()), 1, "is no standby");
+    refuses(
+        &format!("standby cutover {plain} --endpoints {}", server.address()),
+        1,
+        "is no standby",
+    );
     assert_eq!(Caller::at(http).put("own"), 3);
 }

@@ -76,23 +76,23 @@ fn tools_do_not_change_the_data_of_another_state_machine() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let dir = test_dir.join("all/counter");
     let (node, _) = count(&dir, port);
-    run_line(&test_dir, &format!("snapshot now --endpoints :{port}")).exits(0);
+    run_line(&test_dir, &format!("backup snapshot --endpoints :{port}")).exits(0);
     node.write(1).wait().expect("written");
     block_on(node.shutdown()).expect("a clean stop");
-    run_line(&test_dir, "snapshot save all/counter counter.snap").exits(0);
+    run_line(&test_dir, "backup save all/counter counter.snap").exits(0);
 
     let before = files(&test_dir.join("all"));
     for line in [
-        "recover all/counter --force-new-cluster --yes",
-        "snapshot inspect all/counter",
-        "snapshot inspect counter.snap",
-        "snapshot restore counter.snap --data-dir all/new --listen :7000",
+        "backup recover all/counter --force-new-cluster --yes",
+        "backup inspect all/counter",
+        "backup inspect counter.snap",
+        "backup restore counter.snap --data-dir all/new --listen :7000",
         &format!("server --listen :{port} --data-dir all/counter"),
     ] {
         run_line(&test_dir, line).exits(10).says(BOTH_NAMES).says(["nothing was changed"]);
     }
     run_line(&test_dir, "log verify all/counter").exits(0);
-    run_line(&test_dir, "snapshot ls all/counter").exits(0);
+    run_line(&test_dir, "backup ls all/counter").exits(0);
     let stat = run_line(&test_dir, "log stat all/counter -o json").exits(0).out;
     assert_eq!(serde_json::from_str::<Value>(&stat).expect("JSON")["state_machine"], "counter");
     let dump = run_line(&test_dir, "log dump all/counter -o jsonl").exits(0).out;
@@ -115,7 +115,7 @@ fn commands_of_the_store_are_not_sent_to_another_state_machine() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let (node, _) = count(&test_dir.join("counter"), port);
     // This message has the length of a command of the counter.
-    for line in ["append 1234567", "count", "put a b", "del a", "get a", "watch a"] {
+    for line in ["log append 1234567", "log count", "put a b", "del a", "get a", "watch a"] {
         let ended = run_line(&test_dir, &format!("{line} --endpoints :{port}"));
         ended.exits(1).says(["\"counter\"", "only with the built-in store"]);
     }

@@ -12,8 +12,11 @@ use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, TestDir, raft, r
 fn a_user_may_do_what_the_roles_allow() {
     let mut cluster = Cluster::new(3);
     let secret = cluster.test_dir.join("secret");
-    run(&cluster.test_dir, raft([OsStr::new("secret"), "--secret-file".as_ref(), secret.as_ref()]))
-        .exits(0);
+    run(
+        &cluster.test_dir,
+        raft([OsStr::new("auth"), "secret".as_ref(), "--secret-file".as_ref(), secret.as_ref()]),
+    )
+    .exits(0);
     for server in &mut cluster.servers {
         server.add_arguments(&["--secret-file", secret.to_str().expect("text")]);
     }
@@ -33,31 +36,31 @@ fn a_user_may_do_what_the_roles_allow() {
         command.env("HOME", &home);
         ask(command)
     };
-    root(&["role", "set", "reader", "--read", "log", "--read", "app/*"]).exits(0);
-    root(&["user", "set", "alice", "--role", "reader"]).exits(0);
-    let join_token = root(&["join-token", "--user", "alice"]).exits(0).out;
-    alice(&["login", join_token.trim()]).exits(0);
+    root(&["auth", "role", "set", "reader", "--read", "log", "--read", "app/*"]).exits(0);
+    root(&["auth", "user", "set", "alice", "--role", "reader"]).exits(0);
+    let join_token = root(&["member", "join-token", "--user", "alice"]).exits(0).out;
+    alice(&["auth", "login", join_token.trim()]).exits(0);
 
     root(&["put", "app/color", "blue"]).exits(0);
     root(&["put", "other", "x"]).exits(0);
     assert_eq!(alice(&["get", "app/color"]).exits(0).out, "blue\n");
-    let denied = ["user alice has no permission for this", "raft login"];
+    let denied = ["user alice has no permission for this", "raft auth login"];
     alice(&["get", "other"]).exits(6).shows_nothing().says(denied);
     alice(&["put", "app/color", "red"]).exits(6).says(["not applied"]);
-    alice(&["append", "x"]).exits(6).says(["not applied"]);
-    alice(&["user", "set", "alice", "--role", "root"]).exits(6).says(denied);
+    alice(&["log", "append", "x"]).exits(6).says(["not applied"]);
+    alice(&["auth", "user", "set", "alice", "--role", "root"]).exits(6).says(denied);
     alice(&["member", "remove", &cluster.servers[0].address()]).exits(6).says(["not applied"]);
 
-    root(&["role", "set", "reader", "--write", "app/*"]).exits(0);
+    root(&["auth", "role", "set", "reader", "--write", "app/*"]).exits(0);
     alice(&["put", "app/color", "red"]).exits(0);
     alice(&["get", "app/color"]).exits(6);
-    root(&["user", "remove", "alice"]).exits(0);
+    root(&["auth", "user", "delete", "alice"]).exits(0);
     alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
     // Another user with the same name does not get the login of the first one.
-    root(&["user", "set", "alice", "--role", "reader"]).exits(0);
+    root(&["auth", "user", "set", "alice", "--role", "reader"]).exits(0);
     alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
 
-    let audit = root(&["audit", "-o", "json"]).exits(0).out;
+    let audit = root(&["auth", "audit", "-o", "json"]).exits(0).out;
     let audit: Value = serde_json::from_str(&audit).expect("a document");
     let changes: Vec<_> = audit["changes"].as_array().expect("a list").iter().collect();
     assert_eq!(changes.len(), 5, "{changes:?}");

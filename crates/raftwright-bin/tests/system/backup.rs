@@ -64,7 +64,7 @@ impl S3 {
     fn restore(self, old: Cluster) -> Vec<String> {
         let mut cluster = Cluster::in_dir(old.test_dir, old.servers.len());
         for server in &cluster.servers {
-            let mut restore = raft(["snapshot", "restore", TARGET, "--token", "monday"]);
+            let mut restore = raft(["backup", "restore", TARGET, "--token", "monday"]);
             restore.args(["--listen", &server.address(), "--cluster", &cluster.list]);
             restore.arg("--data-dir").arg(server.dir());
             run(&cluster.test_dir, self.connect(restore)).exits(0);

@@ -155,8 +155,8 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
     is_refused(&server, "start the server with --common-name-users");
     drop(server);
     let server = Server::start(&test_dir, "--common-name-users --moved");
-    is_refused(&server, "raft user set 'apiserver' --role root");
-    server.raft("user set apiserver --role root");
+    is_refused(&server, "raft auth user set 'apiserver' --role root");
+    server.raft("auth user set apiserver --role root");
     assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
     let future = "etcdserver: mvcc: required revision is a future revision";
     assert_eq!(server.grpc("apiserver", "KV/Range", FUTURE_READ), (11, future.into()));
@@ -175,13 +175,13 @@ fn a_call_runs_as_its_user_until_it_is_applied() {
         ("/v3/maintenance/hash", "{}"),
         ("/v1/log", "I like beer."),
     ] {
-        server.raft("user set bob --role root");
-        let answer = server.hold_back(path, body, || drop(server.raft("user remove bob")));
+        server.raft("auth user set bob --role root");
+        let answer = server.hold_back(path, body, || drop(server.raft("auth user delete bob")));
         assert!(answer.contains("denied"), "{path}: {answer}");
     }
-    server.raft("user set bob --role root");
+    server.raft("auth user set bob --role root");
     server.call("bob", "auth/role/add", r#"{"name":"guest"}"#);
-    let audit = server.raft("audit").out;
+    let audit = server.raft("auth audit").out;
     let last = audit.lines().last().expect("a change");
     assert!(last.contains(" bob ") && last.contains("set role guest"), "{audit}");
 }

@@ -108,7 +108,7 @@ fn a_cluster_moves_by_a_restart_with_the_newest_database() {
 
     let files = fixture.files(0);
     let alone = fixture.raft(0);
-    assert!(alone.wait_err("it still runs etcd").contains("raft take-over"));
+    assert!(alone.wait_err("it still runs etcd").contains("raft standby cutover"));
     alone.kill();
     assert_eq!(fixture.files(0), files);
 

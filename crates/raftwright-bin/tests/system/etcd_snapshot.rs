@@ -115,7 +115,7 @@ fn check_same(test_dir: &TestDir, ports: [u16; 2]) {
 fn restore(test_dir: &TestDir, file: &str) -> (Server, u16) {
     let [port, http] = free_ports();
     let mut server = Server::new(test_dir, &format!(":{port}"), port);
-    let mut command = raft(["snapshot", "restore", file, "--keep-revisions", "--listen"]);
+    let mut command = raft(["backup", "restore", file, "--keep-revisions", "--listen"]);
     command.arg(server.address()).arg("--data-dir").arg(server.dir());
     run(test_dir, command).exits(0);
     server.add_arguments(&["--http", &format!(":{http}")]);
@@ -153,7 +153,7 @@ fn a_server_continues_from_the_files_of_a_real_etcd() {
     let (_first, first) = restore(&test_dir, file);
     check_same(&test_dir, [etcd, first]);
 
-    let inspect = |file: &str| run(&test_dir, raft(["snapshot", "inspect", file]));
+    let inspect = |file: &str| run(&test_dir, raft(["backup", "inspect", file]));
     inspect(database).exits(9).says(["etcd is using it"]);
     running.signal(Signal::TERM);
     running.wait_end();

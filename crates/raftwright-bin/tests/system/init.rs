@@ -1,4 +1,4 @@
-//! Tests that one cluster stays one cluster, on machines with a network between them: `raft init`,
+//! Tests that one cluster stays one cluster, on machines with a network between them: `raft member init`,
 //! a first server that loses its data, and two clusters with one address.
 
 use std::fs;
@@ -74,7 +74,7 @@ impl Fixture {
     /// Creates a cluster at the first machine, which the other two join. Returns the join token, too.
     fn create_cluster(&self) -> ([Process; 3], String) {
         let first = self.serve(1, None);
-        let created = self.run(1, "raft init -o json").exits(0);
+        let created = self.run(1, "raft member init -o json").exits(0);
         let created: Value = serde_json::from_str(&created.out).expect("a document");
         let join_token = created["join_token"].as_str().expect("a join token");
         let servers = [first, self.serve(2, Some(join_token)), self.serve(3, Some(join_token))];
@@ -112,18 +112,21 @@ fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.serve(1, None), fixture.serve(2, None));
     fixture.serves_nobody(1);
-    let hint = format!("raft init --endpoints '{FIRST}'");
+    let hint = format!("raft member init --endpoints '{FIRST}'");
     fixture.run(1, "raft status").exits(3).says(["no cluster yet", "RAFT_JOIN", &hint]);
     fixture.run(2, &hint).exits(6).says(["access denied"]);
-    fixture.run(1, "raft init --endpoints :9990,:9991").exits(2).says(["exactly one server"]);
+    fixture
+        .run(1, "raft member init --endpoints :9990,:9991")
+        .exits(2)
+        .says(["exactly one server"]);
     fixture.follow(1, &first, "this server belongs to no cluster");
     fixture.run(1, "raft put beer cold").exits(0);
-    fixture.run(1, "raft init").exits(1).says(["already belongs to a cluster"]);
+    fixture.run(1, "raft member init").exits(1).says(["already belongs to a cluster"]);
 
     // The second server has waited with a secret of its own.
     second.wait_err("restart this one with RAFT_JOIN=TOKEN");
     second.kill();
-    let join_token = fixture.run(1, "raft join-token").exits(0).out;
+    let join_token = fixture.run(1, "raft member join-token").exits(0).out;
     fixture.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
 }
 
@@ -134,7 +137,7 @@ fn a_server_that_lost_its_data_creates_no_second_cluster() {
     first.kill();
     fixture.lose(1, Loss::Data);
     let first = fixture.serve(1, None);
-    fixture.run(1, "raft init").exits(1).says(["a cluster exists already"]);
+    fixture.run(1, "raft member init").exits(1).says(["a cluster exists already"]);
     fixture.serves_nobody(1);
     fixture.wait_for(1, "raft status", "raft member replace 'n1' ");
     fixture.follow(1, &first, "waiting to be replaced");
@@ -144,7 +147,7 @@ fn a_server_that_lost_its_data_creates_no_second_cluster() {
     second.kill();
     fixture.lose(2, Loss::Data);
     let second = fixture.serve(2, Some(&join_token));
-    fixture.run(2, "raft init").exits(1).says(["was started to join a cluster"]);
+    fixture.run(2, "raft member init").exits(1).says(["was started to join a cluster"]);
     fixture.follow(2, &second, "waiting to be replaced");
     assert_eq!(fixture.run(2, "raft get primary").exits(0).out, "b\n");
 }
@@ -156,10 +159,12 @@ fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
     first.kill();
     fixture.lose(1, Loss::DataAndSecret);
     let first = fixture.serve(1, None);
-    fixture.run(1, "raft init").exits(1).says(["a cluster exists already"]);
-    first.wait_err("nor the secret of the cluster: run raft join-token on one of its servers");
+    fixture.run(1, "raft member init").exits(1).says(["a cluster exists already"]);
+    first.wait_err(
+        "nor the secret of the cluster: run raft member join-token on one of its servers",
+    );
     first.kill();
-    let join_token = fixture.run(2, "raft join-token").exits(0).out;
+    let join_token = fixture.run(2, "raft member join-token").exits(0).out;
     let first = fixture.serve(1, Some(join_token.trim()));
     fixture.follow(1, &first, "waiting to be replaced");
     assert_eq!(fixture.run(1, "raft get primary").exits(0).out, "b\n");
@@ -173,7 +178,7 @@ fn two_clusters_with_one_address_are_reported_on_both_sides() {
         servers.iter().for_each(|server| drop(server.kill()));
         fixture.lose(1, loss);
         let first = fixture.serve(1, None);
-        fixture.run(1, "raft init").exits(0);
+        fixture.run(1, "raft member init").exits(0);
         let _others = [2, 3].map(|machine| fixture.serve(machine, Some(&join_token)));
         let metrics = "curl -s localhost:2379/metrics";
         for machine in 1..=3 {
@@ -200,16 +205,16 @@ fn commands_say_that_access_was_denied() {
         "why",
         "member list",
         "member remove n1",
-        "transfer",
+        "member move-leader",
         "get a",
         "put a b",
         "watch a",
-        "user list",
-        "audit",
-        "snapshot now",
-        "upgrade finish",
-        "join-token",
-        "init",
+        "auth user list",
+        "auth audit",
+        "backup snapshot",
+        "member finish-upgrade",
+        "member join-token",
+        "member init",
         "bench",
     ];
     let mut lines: Vec<String> =

@@ -177,8 +177,11 @@ impl Guide<'_> {
         let server = Process::spawn(unit, NAMES[place], &self.test_dir.record("server"));
         let is_member = server.wait("its state", |seen| {
             let has = |text: &str| seen.err.iter().any(|line| line.contains(text));
-            let waits =
-                ["run once: raft init", "a cluster exists already", "waiting to be replaced"];
+            let waits = [
+                "run once: raft member init",
+                "a cluster exists already",
+                "waiting to be replaced",
+            ];
             let is_waiting = waits.into_iter().any(has);
             (has(" leads in term ") || is_waiting).then_some(!is_waiting)
         });

@@ -33,17 +33,17 @@ fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
         command.current_dir(test_dir.path());
         run(&test_dir, command).exits(0);
     };
-    succeeds(&format!("snapshot now --endpoints :{port}"));
-    succeeds(&format!("snapshot save data-{port} backup"));
+    succeeds(&format!("backup snapshot --endpoints :{port}"));
+    succeeds(&format!("backup save data-{port} backup"));
     for name in ["empty", "parent"] {
         fs::create_dir(test_dir.join(name)).expect("a new folder");
         chown(test_dir.join(name), Some(NOBODY), Some(NOBODY)).expect("allowed");
     }
     // Only root may read the backup, and write next to the first directory.
     for dir in ["empty", "parent/data"] {
-        succeeds(&format!("snapshot restore backup --data-dir {dir} --listen :{port}"));
+        succeeds(&format!("backup restore backup --data-dir {dir} --listen :{port}"));
         assert_all_belongs_to_nobody(&test_dir.join(dir));
-        succeeds(&format!("recover {dir} --force-new-cluster --yes"));
+        succeeds(&format!("backup recover {dir} --force-new-cluster --yes"));
         assert_all_belongs_to_nobody(&test_dir.join(dir));
     }
 
@@ -85,16 +85,16 @@ fn users_of_the_group_of_a_volume_start_recover_and_restore_there() {
         server.wait("the count", |seen| {
             seen.out.iter().any(|line| line.ends_with(&shown)).then_some(())
         });
-        run(&test_dir, raft(["snapshot", "now", "--endpoints", &format!(":{port}")])).exits(0);
+        run(&test_dir, raft(["backup", "snapshot", "--endpoints", &format!(":{port}")])).exits(0);
     };
     serve(1001, 1);
     serve(1001, 2);
     serve(1002, 3);
-    run(&test_dir, as_user(1003, "snapshot save /mnt /mnt/backup")).exits(0);
-    run(&test_dir, as_user(1003, "recover /mnt --force-new-cluster --yes")).exits(0);
+    run(&test_dir, as_user(1003, "backup save /mnt /mnt/backup")).exits(0);
+    run(&test_dir, as_user(1003, "backup recover /mnt --force-new-cluster --yes")).exits(0);
     serve(1003, 4);
     fs::remove_dir_all(image.path().join("member")).expect("removed");
-    let restore = format!("snapshot restore /mnt/backup --data-dir /mnt --listen :{port}");
+    let restore = format!("backup restore /mnt/backup --data-dir /mnt --listen :{port}");
     run(&test_dir, as_user(1004, &restore)).exits(0);
     serve(1004, 4);
 }

@@ -51,20 +51,23 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     servers.push(start(3, SECRET));
 
     let put = |machine, secret, text: &str| {
-        run(&test_dir, raft_on(&machines, machine, secret, &["append", text, "--endpoints", &list]))
+        run(
+            &test_dir,
+            raft_on(&machines, machine, secret, &["log", "append", text, "--endpoints", &list]),
+        )
     };
     put(4, Some(SECRET), "from another machine").exits(0);
-    let own = ["append", "at home", "--endpoints", "10.99.0.1:9990"];
+    let own = ["log", "append", "at home", "--endpoints", "10.99.0.1:9990"];
     run(&test_dir, raft_on(&machines, 1, None, &own)).exits(0);
     put(4, Some("another secret than theirs"), "x")
         .exits(6)
         .says(["did not accept the secret: it has another one", "--secret-file"]);
     put(4, None, "x").exits(6).says([
         "needs a login, and no secret is set",
-        "raft join-token",
-        "raft login",
+        "raft member join-token",
+        "raft auth login",
     ]);
-    let mut plain = raft_on(&machines, 4, None, &["append", "x", "--endpoints", &list]);
+    let mut plain = raft_on(&machines, 4, None, &["log", "append", "x", "--endpoints", &list]);
     plain.env("RAFT_INSECURE", "true");
     run(&test_dir, plain).exits(6).says(["must encrypt their connections"]);
 
@@ -97,7 +100,7 @@ fn three_machines_need_one_command_each() {
         Process::spawn(on(machine, &args), &own, &test_dir.record("server"))
     };
     let first = serve(1, &[]);
-    let line = run(&test_dir, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
+    let line = run(&test_dir, on(1, &["member", "init", "--endpoints", &address(1)])).exits(0).out;
     let join_token = line.split('\'').nth(1).expect("a join token in quotes");
     let second = serve(2, &["--join", join_token]);
     let third = serve(3, &["--join", join_token]);
@@ -105,21 +108,21 @@ fn three_machines_need_one_command_each() {
         server.wait_err(" leads in term ");
     }
     // The join token was for two. A restart with it does no harm.
-    run(&test_dir, on(4, &["login", join_token])).exits(6).says(["raft join-token"]);
+    run(&test_dir, on(4, &["auth", "login", join_token])).exits(6).says(["raft member join-token"]);
     second.kill();
     let _second = serve(2, &["--join", join_token]);
 
     let own = address(3);
-    let shown = run(&test_dir, on(3, &["join-token", "--endpoints", &own])).exits(0).out;
-    run(&test_dir, on(4, &["login", shown.trim()])).exits(0);
-    run(&test_dir, on(4, &["login", shown.trim()])).exits(10).says(["exists already"]);
+    let shown = run(&test_dir, on(3, &["member", "join-token", "--endpoints", &own])).exits(0).out;
+    run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(0);
+    run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(10).says(["exists already"]);
     // The login has stored the addresses of the members, too.
-    run(&test_dir, on(4, &["append", "I like beer."])).exits(0);
+    run(&test_dir, on(4, &["log", "append", "I like beer."])).exits(0);
     first.kill();
-    run(&test_dir, on(4, &["append", "Me too."])).exits(0);
+    run(&test_dir, on(4, &["log", "append", "Me too."])).exits(0);
     let file = test_dir.join("another-secret");
     let file = file.to_str().expect("text");
-    run(&test_dir, on(4, &["login", "nonsense", "--secret-file", file])).exits(2);
+    run(&test_dir, on(4, &["auth", "login", "nonsense", "--secret-file", file])).exits(2);
 }
 
 /// Copies a program to a folder that other users can reach.
@@ -141,7 +144,7 @@ fn other_users_of_this_machine_need_permission() {
     let (_dir, program) = copy_for_all_users(Path::new(binary()));
     let ask = |user: u32| {
         let mut command = clean(&program);
-        command.args(["count", "--endpoints", &format!(":{port}")]).uid(user).gid(user);
+        command.args(["log", "count", "--endpoints", &format!(":{port}")]).uid(user).gid(user);
         command.current_dir("/");
         run(&test_dir, command)
     };

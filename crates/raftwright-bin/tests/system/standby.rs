@@ -131,11 +131,11 @@ fn keeps_its_copy_until_the_command(replace: impl Fn(&Fixture) -> Process, probl
     let _standby = fixture.start_standby(fixture.etcd);
     fixture.wait_status("problem", problem);
     assert!(fixture.raft("why").exits(3).out.contains("may be the only copy"));
-    let dry_run = format!("take-over --dry-run --source 127.0.0.1:{}", fixture.etcd);
+    let dry_run = format!("standby cutover --dry-run --source 127.0.0.1:{}", fixture.etcd);
     fixture.raft(&dry_run).exits(7).says(["may be the only copy"]);
     assert_eq!(fixture.read(), kept);
 
-    fixture.raft("reimport --yes").exits(0);
+    fixture.raft("standby reimport --yes").exits(0);
     fixture.put(&["next"]);
     fixture.raft(&dry_run).exits(0);
 }

@@ -18,7 +18,7 @@ fn a_second_signal_ends_a_server_whose_disk_hangs() {
     let cluster = Cluster::start(1);
     let server = &cluster.servers[0];
     let tracer = Tracer::attach(&cluster.test_dir, server, "fdatasync:delay_enter=600s");
-    let append = raft(["append", "beer", "--endpoints", &server.address()]);
+    let append = raft(["log", "append", "beer", "--endpoints", &server.address()]);
     let _client = Process::spawn(append, "append", &cluster.test_dir.record("append"));
     let hangs = |problems: &str| problems.contains("disk hangs");
     let status = || raft(["status", "--endpoints", &server.address()]);

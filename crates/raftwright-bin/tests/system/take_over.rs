@@ -68,28 +68,30 @@ fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_
 
     let old = start_etcd(&test_dir, &flags("old", old_peer, [secure, plain]));
     fill(plain);
-    own(&["secret"]).exits(0);
+    own(&["auth", "secret"]).exits(0);
     let command = configured(as_etcd::command(&test_dir, &flags("new", new_peer, [secure, plain])));
     let new = Process::spawn(command, "standby", &test_dir.record("standby"));
-    own(&["take-over", "--dry-run"]).exits(0).says(["compared 3922 keys"]);
+    own(&["standby", "cutover", "--dry-run"]).exits(0).says(["compared 3922 keys"]);
     // These reach the standby after its import.
     add_users(&test_dir, plain);
     put_gets(66);
-    own(&["take-over", "--source-password-file", "wrong"]).exits(4).says(["authentication failed"]);
-    own(&["take-over", "--source-ca", "client.pem"]).exits(4).says(["certificate"]);
+    own(&["standby", "cutover", "--source-password-file", "wrong"])
+        .exits(4)
+        .says(["authentication failed"]);
+    own(&["standby", "cutover", "--source-ca", "client.pem"]).exits(4).says(["certificate"]);
 
     let before = state(&test_dir, plain);
-    own(&["take-over", "--stop", &format!("kill -KILL {}", old.pid())]).exits(0);
+    own(&["standby", "cutover", "--stop", &format!("kill -KILL {}", old.pid())]).exits(0);
     old.wait_end();
     assert!(state(&test_dir, plain) == before, "the take-over has changed the state");
     put_gets(67);
 
     let before = state(&test_dir, plain);
-    own(&["fence"]).exits(0);
+    own(&["standby", "fence"]).exits(0);
     let paths = ["back.db", "back"].map(|name| test_dir.join(name));
     let [file, dir] = paths.each_ref().map(|path| path.to_str().expect("text"));
     let endpoint = format!("http://127.0.0.1:{plain}");
-    own(&["snapshot", "export", file, "--endpoints", &endpoint, "--user", "root:pw"]).exits(0);
+    own(&["backup", "export", file, "--endpoints", &endpoint, "--user", "root:pw"]).exits(0);
     new.kill();
     etcdutl(&test_dir, &["snapshot", "restore", file, "--data-dir", dir]);
     let _back = start_etcd(&test_dir, &flags("back", old_peer, [secure, plain]));
@@ -111,8 +113,11 @@ fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_stand
     etcdctl(&test_dir, plain, &["put", "precious", "beer"]);
     let command = raft(["server", "--listen", own, "--data-dir", dir, "--source", source]);
     let standby = Process::spawn(command, "standby", &test_dir.record("standby"));
-    run(&test_dir, raft(["take-over", "--dry-run", "--endpoints", own, "--source", source]))
-        .exits(0);
+    run(
+        &test_dir,
+        raft(["standby", "cutover", "--dry-run", "--endpoints", own, "--source", source]),
+    )
+    .exits(0);
     old.kill();
 
     // The same member and token give the same cluster id, and the revision is higher.

@@ -96,7 +96,10 @@ impl Fixture {
 
     fn begin(&self, options: &[&str], source: Option<&str>) -> Process {
         let endpoint = format!("127.0.0.1:{}", self.peers[0]);
-        self.spawn(raft(["take-over", "--endpoints", &endpoint].iter().chain(options)), source)
+        self.spawn(
+            raft(["standby", "cutover", "--endpoints", &endpoint].iter().chain(options)),
+            source,
+        )
     }
 
     fn take_over(&self, options: &[&str]) -> Ended {

@@ -79,7 +79,7 @@ fn the_classic_cluster_admits_only_its_own_user() {
     let own = machine.start(STRANGER, &format!("-c :{other} -p {other}"));
     own.wait_err("this server leads");
     machine.run(STRANGER, &append).exits(6).says([why]);
-    machine.run(STRANGER, &format!("count --endpoints :{other}")).exits(0);
+    machine.run(STRANGER, &format!("log count --endpoints :{other}")).exits(0);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_local_secret_that_others_can_read_opens_nothing() {
     let file = machine.home(STUDENT).join(".goraft/local-secret");
     let secret = fs::read_to_string(&file).expect("a secret");
     let count = || {
-        let mut command = machine.command(STRANGER, &format!("count --endpoints :{port}"));
+        let mut command = machine.command(STRANGER, &format!("log count --endpoints :{port}"));
         command.env("RAFT_SECRET", &secret);
         run(&machine.test_dir, command)
     };

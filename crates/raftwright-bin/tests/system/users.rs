@@ -32,16 +32,16 @@ fn clients_log_in_with_certificates_of_their_company() {
         run(&test_dir, command)
     };
     server.wait_err("listening at ");
-    ask(None, &["init"]).exits(0);
+    ask(None, &["member", "init"]).exits(0);
     server.wait_err("this server leads");
     let bob = ca.issue("bob", "DNS:bob.example", 9);
-    ask(Some(&bob), &["append", "x"]).exits(6).says(["no such user"]);
-    ask(None, &["role", "set", "writer", "--write", "log"]).exits(0);
-    ask(None, &["user", "set", "cert:bob.example", "--role", "writer"]).exits(0);
-    ask(Some(&bob), &["append", "x"]).exits(0);
+    ask(Some(&bob), &["log", "append", "x"]).exits(6).says(["no such user"]);
+    ask(None, &["auth", "role", "set", "writer", "--write", "log"]).exits(0);
+    ask(None, &["auth", "user", "set", "cert:bob.example", "--role", "writer"]).exits(0);
+    ask(Some(&bob), &["log", "append", "x"]).exits(0);
     ask(Some(&bob), &["get", "x"]).exits(6).says(["user cert:bob.example has no permission"]);
     let nobody = ca.issue("nobody", "email:bob.example", 9);
-    ask(Some(&nobody), &["append", "x"]).exits(6).says(["the certificate names no user"]);
+    ask(Some(&nobody), &["log", "append", "x"]).exits(6).says(["the certificate names no user"]);
 
     let with_certificate = |program: &str, name: &str, args: &[&str]| {
         let mut command = machines.command(2, program);
@@ -61,7 +61,7 @@ fn clients_log_in_with_certificates_of_their_company() {
         session.contains("cert:bob.example") && session.contains(r#""is_administrator":false"#)
     );
     assert!(page("bob", "/").ends_with("\n200\n"));
-    ask(None, &["user", "set", "cert:bob.example", "--role", "root"]).exits(0);
+    ask(None, &["auth", "user", "set", "cert:bob.example", "--role", "root"]).exits(0);
     assert!(page("bob", "/v1/members").ends_with("\n200\n"), "{}", page("bob", "/v1/members"));
     let metrics = page("bob", "/metrics");
     assert!(metrics.contains("raft_certificate_valid_seconds 77"), "{metrics}");
@@ -81,9 +81,9 @@ fn clients_log_in_with_certificates_of_their_company() {
         assert!(Instant::now() < until, "the certificates were not read again");
         ask(None, &["status"]);
     }
-    ask(None, &["user", "set", "cert:spiffe://ca/carol", "--role", "writer"]).exits(0);
-    ask(Some(&carol), &["append", "x"]).exits(0);
-    ask(Some(&bob), &["append", "x"]).exits(6);
+    ask(None, &["auth", "user", "set", "cert:spiffe://ca/carol", "--role", "writer"]).exits(0);
+    ask(Some(&carol), &["log", "append", "x"]).exits(0);
+    ask(Some(&bob), &["log", "append", "x"]).exits(6);
     ask(None, &["status"]).exits(0);
 }
 
@@ -178,7 +178,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
     assert!(remote("/v3/cluster/member/list", "-d {}").contains(r#"["http://10.99.0.1:2379"]"#));
     assert!(remote("/v1/log", "-d x").contains("the cluster requires logins"));
     assert!(remote("/v1/status", &format!("-H authorization:{token}")).contains("applied_index"));
-    let mut other_port = command(2, binary(), "user list --endpoints 10.99.0.1:9990");
+    let mut other_port = command(2, binary(), "auth user list --endpoints 10.99.0.1:9990");
     other_port.env("RAFT_INSECURE", "true");
     run(&test_dir, other_port).exits(6).says(["must encrypt their connections"]);
 }

@@ -4,6 +4,8 @@
 //! test here. `samples` runs each rule on small projects that break it, and on similar ones that do
 //! not.
 
+#[cfg(feature = "lab")]
+mod commands;
 mod documents;
 mod samples;
 mod source;
@@ -75,6 +77,12 @@ fn the_readme_shows_the_example() {
 #[test]
 fn the_guide_shows_the_examples() {
     holds(documents::the_guide_shows_the_examples);
+}
+
+#[cfg(feature = "lab")]
+#[test]
+fn named_subcommands_exist() {
+    holds(commands::named_subcommands_exist);
 }
 
 #[test]

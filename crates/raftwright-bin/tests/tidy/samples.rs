@@ -157,3 +157,21 @@ fn code_without_comments_and_strings() {
     );
     assert_eq!(code("parser\"x\" y"), "parser y");
 }
+
+#[cfg(feature = "lab")]
+#[test]
+fn subcommands_in_texts() {
+    let rule = crate::commands::named_subcommands_exist;
+    red(rule, &[("README.md", "First\nrun `raft frobnicate`.")], "README.md:2");
+    red(rule, &[("README.md", "$ raft backup frobnicate")], "README.md:1");
+    red(rule, &[("README.md", "`raft auth user\nfrobnicate`")], "README.md:1");
+    red(rule, &[("README.md", "`raft dev frobnicate`")], "README.md:1");
+    red(rule, &[(CORE, "hint(\"to undo it: raft frobnicate\")")], &format!("{CORE}:1"));
+    red(rule, &[(CORE, "hint(\"try raft \\\n    restore FILE\")")], &format!("{CORE}:1"));
+    green(rule, &[("README.md", "`raft backup restore file`, `raft backup`, `raft get beer`")]);
+    green(rule, &[("README.md", "`raft backup help`, $ raft -p 9990, `raft COMMAND`")]);
+    green(
+        rule,
+        &[("README.md", "If raft fails, raft dev restarts it.\n# systemctl stop raft\nlist")],
+    );
+}

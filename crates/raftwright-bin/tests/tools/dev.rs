@@ -48,7 +48,7 @@ fn subcommands_control_the_local_cluster() {
     let down = rows(&test_dir, "kept").into_iter().find(|row| row["address"] == *killed);
     assert_eq!(down.map(|row| row["process"].clone()), Some(Value::Null));
     assert_eq!(test_dir.run(&["dev", "kill", &killed]).code, Some(1), "the server is not running");
-    test_dir.ok(&["append", "beer", "--endpoints", &endpoints(&all)]);
+    test_dir.ok(&["log", "append", "beer", "--endpoints", &endpoints(&all)]);
 
     // The id of a stopped server is still known.
     let id = all.iter().find(|row| row["address"] == *killed).expect("a row of this server")["id"]
@@ -87,7 +87,7 @@ fn clients_find_the_servers_by_default() {
     let first = field(&rows(&test_dir, "kept")[0], "address").to_owned();
     test_dir.ok(&["dev", "kill", &first]);
     dev.wait_for(&format!("{first} has ended"));
-    test_dir.ok(&["append", "again"]);
+    test_dir.ok(&["log", "append", "again"]);
     test_dir.ok(&["-C", "clientcommand", "-m", "count"]);
     dev.wait_for(" Count 2");
     // A server that was added later is also an endpoint.
@@ -97,9 +97,9 @@ fn clients_find_the_servers_by_default() {
     assert_eq!(listed["members"].as_array().map(Vec::len), Some(4), "{listed}");
     // Of a long log, only the ends are shown.
     for _ in 0..3 {
-        test_dir.ok(&["append", &"x".repeat(3000)]);
+        test_dir.ok(&["log", "append", &"x".repeat(3000)]);
     }
-    test_dir.ok(&["print"]);
+    test_dir.ok(&["log", "print"]);
     dev.wait_for("Logs [again count ... 3 more ... print]");
 }
 
@@ -108,7 +108,7 @@ fn a_kept_directory_can_be_started_again() {
     let test_dir = TestDir::alone();
     let dev = begin(&test_dir, &["dev", "-n", "2", "--dir", "kept"]);
     let before = rows(&test_dir, "kept");
-    test_dir.ok(&["append", "beer", "--endpoints", &endpoints(&before)]);
+    test_dir.ok(&["log", "append", "beer", "--endpoints", &endpoints(&before)]);
     test_dir.ok(&["dev", "add"]);
 
     let second = test_dir.run(&["dev", "--dir", "kept"]);
@@ -123,7 +123,7 @@ fn a_kept_directory_can_be_started_again() {
     let after = rows(&test_dir, "kept");
     assert_eq!(after.len(), 3);
     assert!(endpoints(&after).starts_with(&endpoints(&before)));
-    test_dir.ok(&["count", "--endpoints", &endpoints(&after)]);
+    test_dir.ok(&["log", "count", "--endpoints", &endpoints(&after)]);
     dev.wait_for(" Count 2");
 }
 

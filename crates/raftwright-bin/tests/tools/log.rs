@@ -158,12 +158,12 @@ fn a_directory_in_use() {
     let row = &servers["servers"][0];
     let (address, data) =
         (row["address"].as_str().expect("text"), row["data"].as_str().expect("text"));
-    test_dir.ok(&["append", "\u{1b}[2Jbeer\u{202e}\n", "--endpoints", address]);
+    test_dir.ok(&["log", "append", "\u{1b}[2Jbeer\u{202e}\n", "--endpoints", address]);
     let mut last = BTreeSet::new();
     std::thread::scope(|scope| {
         let appending = scope.spawn(|| {
             for _ in 0..30 {
-                test_dir.ok(&["append", "beer", "--endpoints", address]);
+                test_dir.ok(&["log", "append", "beer", "--endpoints", address]);
             }
         });
         while !appending.is_finished() {
@@ -176,7 +176,7 @@ fn a_directory_in_use() {
     let dump = test_dir.ok(&["log", "dump", data]).out;
     assert!(dump.contains(r"\u{1b}[2Jbeer\u{202e}\n"), "control characters are escaped");
     assert!(!dump.contains('\u{1b}'));
-    test_dir.ok(&["append", "and it runs", "--endpoints", address]);
+    test_dir.ok(&["log", "append", "and it runs", "--endpoints", address]);
 }
 
 #[test]
@@ -191,10 +191,10 @@ fn the_data_of_a_development_version_is_refused_and_not_changed() {
     for (file, line) in [
         ("NODE", "server --listen :1 --data-dir d"),
         ("NODE", "log verify d"),
-        ("NODE", "recover d --force-new-cluster --yes"),
-        ("NODE", "snapshot save d saved"),
-        ("backup", "snapshot inspect backup"),
-        ("backup", "snapshot restore backup --data-dir new --listen :1"),
+        ("NODE", "backup recover d --force-new-cluster --yes"),
+        ("NODE", "backup save d saved"),
+        ("backup", "backup inspect backup"),
+        ("backup", "backup restore backup --data-dir new --listen :1"),
     ] {
         let done = test_dir.run(&line.split(' ').collect::<Vec<_>>());
         let what = format!("{file}: written in disk format 1 by a development version");

@@ -1,4 +1,4 @@
-//! Tests of the tools `raft log`, `raft recover`, `raft dev` and `raft sim`, with the real program.
+//! Tests of the tools `raft log`, `raft backup recover`, `raft dev` and `raft sim`, with the real program.
 
 mod dev;
 mod fuzz;

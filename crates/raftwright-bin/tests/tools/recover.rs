@@ -1,4 +1,4 @@
-//! Tests of the question that `raft recover` asks before it changes anything.
+//! Tests of the question that `raft backup recover` asks before it changes anything.
 
 use std::io::Write as _;
 use std::process::Stdio;
@@ -15,7 +15,7 @@ fn recovery_asks_for_confirmation_on_a_terminal() {
     let servers = test_dir.json(&["dev", "ls", "-o", "json"]);
     let text = |name: &str| servers["servers"][0][name].as_str().expect("text").to_owned();
     let (address, data) = (text("address"), text("data"));
-    test_dir.ok(&["append", "beer", "--endpoints", &address]);
+    test_dir.ok(&["log", "append", "beer", "--endpoints", &address]);
     dev.interrupt();
     dev.wait_end();
     wait_until_free(data.as_ref());
@@ -27,7 +27,7 @@ fn recovery_asks_for_confirmation_on_a_terminal() {
         let open = || rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty());
         let (stdin, stderr) = (open().expect("the terminal"), open().expect("the terminal"));
         ours.write_all(answer.as_bytes()).expect("typed");
-        let mut command = test_dir.command(&["recover", &data, "--force-new-cluster"]);
+        let mut command = test_dir.command(&["backup", "recover", &data, "--force-new-cluster"]);
         command.stdin(Stdio::from(stdin)).stdout(Stdio::null()).stderr(Stdio::from(stderr));
         assert_eq!(command.status().expect("the program starts").code(), Some(code), "{answer:?}");
     }

@@ -1,40 +1,77 @@
-//! `raft backup`: lists and verifies continuous backups, and creates their keys.
+//! `raft backup`: everything that saves a cluster's data, or makes a new cluster from saved data.
+//!
+//! There are three kinds of backup: the continuous backup that servers write to `--backup`, a saved snapshot, and a
+//! snapshot in etcd's format. `restore` takes any of them.
 
-use std::env;
+mod export;
+mod inspect;
+pub(super) mod recover;
+mod restore;
+mod snapshot;
+mod verify;
+
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftwright::FailureClass;
 use raftwright::backup::BackupKey;
 use raftwright::budget::raise_open_files_limit;
-use raftwright_service::recovery::ItemCounts;
-use raftwright_store::{COMMANDS_VERSION, Store};
+use raftwright_log::is_data_dir;
 use serde_json::{Value, json};
 
+use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::backup::{
-    KeyArgs, PointArgs, backup_table, describe_point, find_backups, open_target, report_object,
-    summarize, summary_object,
+    KeyArgs, backup_table, find_backups, open_target, summarize, summary_object,
 };
 use crate::output::Printer;
 use crate::output::text::format_count;
-use crate::values::address;
 
-/// Commands for continuous backups.
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// List the backups in a target, with the times and revisions that can be restored; exit code 7 if objects are missing
+    /// Take a snapshot on the contacted server, for save to copy, and wait until it is on disk
+    Snapshot(ClientArgs),
+    /// Save the newest intact snapshot of a data directory to a file, also while its server runs
+    Save {
+        /// Data directory; it is not changed
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// File to create; it gets this name when it is complete
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Overwrite an existing file
+        #[arg(long)]
+        force: bool,
+    },
+    /// Download a snapshot in etcd's format with all acknowledged writes; it fails without a quorum
+    Export(export::ExportArgs),
+    /// List the continuous backups in a target, or the snapshots in a data directory
+    ///
+    /// For a continuous backup, it shows the times and revisions that can be restored, and exits with code 7 if objects
+    /// are missing.
     Ls {
-        #[command(flatten)]
-        target: TargetArgs,
+        /// The --backup of the servers (a directory or s3://BUCKET/PREFIX), or a data directory; it is not changed
+        #[arg(value_name = "TARGET", env = "RAFT_BACKUP")]
+        target: String,
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Restore a backup, by default the one that ends last, into temporary files, and compare the hash of its state with the leader's; exit code 7 if it is
-    /// damaged
-    Verify(VerifyArgs),
+    /// Check a snapshot, or a data directory with its log; show its content and the restorable revisions
+    Inspect {
+        /// Saved snapshot, data directory, or etcd's snapshot or member/snap/db; it is not changed
+        #[arg(value_name = "PATH")]
+        path: PathBuf,
+    },
+    /// Test a continuous backup by restoring it into temporary files; exit code 7 if it is corrupt
+    ///
+    /// By default it restores the backup that ends last. It compares the hash of the restored state with the leader's.
+    Verify(verify::VerifyArgs),
+    /// Create the data directory of a new cluster from a continuous backup, a saved snapshot or an etcd snapshot
+    Restore(Box<restore::RestoreArgs>),
+    /// Start a new single-member cluster from a surviving member after the majority is permanently lost
+    Recover(recover::RecoverArgs),
     /// Create a file with a key for --backup-key
     Keygen {
         /// File to create
@@ -43,33 +80,22 @@ pub(crate) enum BackupCommand {
     },
 }
 
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct TargetArgs {
-    /// The --backup of the servers: a directory, or s3://BUCKET/PREFIX
-    #[arg(value_name = "TARGET", env = "RAFT_BACKUP")]
-    target: String,
-}
-
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct VerifyArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-    /// The state at this revision
-    #[arg(long, value_name = "REVISION")]
-    to_revision: Option<u64>,
-    #[command(flatten)]
-    point: PointArgs,
-    /// Directory for the temporary files, which take as much space as the state [default: TMPDIR, or /var/tmp]
-    #[arg(long, value_name = "DIR")]
-    temp_dir: Option<PathBuf>,
-}
-
 impl BackupCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        raise_open_files_limit();
         let output = &context.output;
         match self {
-            Self::Ls { target, key } => list(&target.target, key.backup_key.as_deref(), output),
-            Self::Verify(args) => verify(args, output),
+            Self::Snapshot(client) => snapshot::take(&client.load(context)?, output),
+            Self::Save { dir, file, force } => snapshot::save(&dir, &file, force, output),
+            Self::Export(args) => args.run(context),
+            Self::Ls { target, .. } if is_data_dir(Path::new(&target)) => {
+                snapshot::list(Path::new(&target), output)
+            }
+            Self::Ls { target, key } => list(&target, key.backup_key.as_deref(), output),
+            Self::Inspect { path } => inspect::run(&path, output),
+            Self::Verify(args) => verify::run(args, output),
+            Self::Restore(args) => restore::run(&args, output),
+            Self::Recover(args) => args.run(context),
             Self::Keygen { file } => create_key(&file, output),
         }
     }
@@ -92,61 +118,6 @@ fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Prob
         faults => Err(Problem::failed_check(Exit::Damaged, format!("{} found", format_count(faults, "fault")))
             .hint("a leader that runs adds a new checkpoint within minutes; raft backup verify tries a restore")),
     }
-}
-
-fn verify(mut args: VerifyArgs, output: &Printer) -> Result<(), Problem> {
-    raise_open_files_limit();
-    // A regular check goes on with the new backup after a restore.
-    args.point.default_to_newest(&args.target.target, output)?;
-    // /tmp is often in memory.
-    let usual = || env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
-    let parent = args.temp_dir.clone().unwrap_or_else(usual);
-    let dir = tempfile::tempdir_in(&parent).map_err(|error| {
-        Problem::new(
-            Exit::Io,
-            format!("cannot create temporary files in {}: {error}", parent.display()),
-        )
-        .hint("name another directory with --temp-dir")
-    })?;
-    // No member is created, so its address does not matter.
-    let builder = raftwright::node(dir.path()).listen(address(":1").map_err(Problem::usage)?);
-    let builder = builder.commands_version(COMMANDS_VERSION);
-    let (mut restore, report) =
-        args.point.read(&builder, &args.target.target, args.to_revision, "", output)?;
-
-    let holding = ItemCounts::of(|query| restore.query(query));
-    let differs = report.hash.is_some_and(|hash| hash.recorded != hash.restored);
-    let comparison = match report.hash {
-        Some(hash) if differs => {
-            format!("at entry {} it has another hash than the leader's state had", hash.index)
-        }
-        Some(hash) => format!(
-            "at entry {} it has the hash of the leader's state, {:016x}",
-            hash.index, hash.restored
-        ),
-        None => "the leader has recorded no hash on the way to that entry".into(),
-    };
-    let text = format!("restored {}: {holding}; {comparison}", describe_point(&report.point));
-    output.write_line(&text, report_object(&report))?;
-    report.faults.iter().for_each(|fault| output.write_note(fault));
-    // The hash has only the checksums of the values.
-    let find_unreadable = |store: &mut Store| store.map_view().all_records().find_map(Result::err);
-    let unreadable = restore.edit(find_unreadable).flatten();
-    unreadable.iter().for_each(|error| output.write_note(&error.to_string()));
-    if differs || unreadable.is_some() {
-        return Err(Problem::failed_check(Exit::Damaged, "the restored state differs from the leader's")
-            .hint("run raft verify at the cluster. Then give the servers another --backup, so that they upload everything anew"));
-    }
-    if !report.faults.is_empty() {
-        return Err(Problem::failed_check(
-            Exit::Damaged,
-            "the backup is damaged, though this point can still be restored",
-        )
-        .hint(
-            "remove the damaged objects: the leader then adds a checkpoint that does without them",
-        ));
-    }
-    Ok(())
 }
 
 fn create_key(file: &Path, output: &Printer) -> Result<(), Problem> {

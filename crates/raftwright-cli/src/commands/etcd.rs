@@ -45,7 +45,7 @@ impl EtcdArgs {
 }
 
 /// Tools look for a flag at the beginning of a line.
-fn help() -> String {
+pub(super) fn help() -> String {
     let mut text = "Usage: etcd [FLAGS]\n\nRuns a server of raft. --some-flag is also the variable ETCD_SOME_FLAG.\n".to_owned();
     for row in table::SECURITY.iter().chain(table::OTHERS) {
         text.extend(row.flags().map(|(name, values)| format!("\n  --{name} '{values}'")));

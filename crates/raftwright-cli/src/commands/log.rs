@@ -1,7 +1,11 @@
-//! `raft log`: inspects the log in a data directory, also while its server runs. It writes, locks
-//! and starts nothing, and judges the log as the start of a server does.
+//! `raft log`: appends messages to the replicated log, and inspects the log in a data directory.
+//!
+//! `stat`, `dump` and `verify` also work while the server runs: they write and lock nothing, and they apply the same
+//! checks as the start of a server.
 
+pub(crate) mod append;
 mod dump;
+mod result;
 mod stat;
 mod verify;
 
@@ -9,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::offline::open::inspect_log;
@@ -16,16 +21,25 @@ use crate::offline::snapshots::check_snapshots;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum LogCommand {
-    /// Show the member that the log belongs to, its segments and its last entry
+    /// Append a message to the log
+    Append(append::AppendArgs),
+    /// Make every server print the number of messages, by appending `count`
+    Count(ClientArgs),
+    /// Make every server print all messages, by appending `print`
+    Print(ClientArgs),
+    /// Get the outcome of a write that ended with "outcome unknown"; if it is not applied yet, it
+    /// never will be
+    Result(result::ResultArgs),
+    /// Show the member that a data directory belongs to, its segments and its last entry
     Stat(LogArgs),
-    /// Show segments, blocks and entries
+    /// Show the segments, blocks and entries in a data directory
     Dump {
         #[command(flatten)]
         log: LogArgs,
         #[command(flatten)]
         selection: dump::EntrySelection,
     },
-    /// Check the log and its snapshots for damage; exit code 7 if data is lost
+    /// Check the log and the snapshots in a data directory for corruption; exit code 7 if data is lost
     Verify(LogArgs),
 }
 
@@ -40,10 +54,14 @@ impl LogCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         raftwright::budget::raise_open_files_limit();
         let output = &context.output;
-        match &self {
+        match self {
+            Self::Append(args) => args.run(context),
+            Self::Count(client) => append::run_word(raftwright_store::COUNT, client, context),
+            Self::Print(client) => append::run_word(raftwright_store::PRINT, client, context),
+            Self::Result(args) => args.run(context),
             Self::Stat(LogArgs { dir }) => {
-                let inspection = inspect_log(dir)?;
-                stat::show_log_stat(&inspection, dir, output)?;
+                let inspection = inspect_log(&dir)?;
+                stat::show_log_stat(&inspection, &dir, output)?;
                 // The JSON document contains this fact.
                 if !output.format.is_json() {
                     verify::note_incomplete_write(&inspection, output);
@@ -55,13 +73,13 @@ impl LogCommand {
             }
             Self::Dump { log, selection } => {
                 let inspection = inspect_log(&log.dir)?;
-                dump::dump_log(&inspection, selection, output)?;
+                dump::dump_log(&inspection, &selection, output)?;
                 verify::note_incomplete_write(&inspection, output);
                 verify::check_log_intact(&inspection, false, output)
             }
             Self::Verify(LogArgs { dir }) => {
-                let mut inspection = inspect_log(dir)?;
-                check_snapshots(&mut inspection, dir)?;
+                let mut inspection = inspect_log(&dir)?;
+                check_snapshots(&mut inspection, &dir)?;
                 verify::verify_log(&inspection, output)
             }
         }

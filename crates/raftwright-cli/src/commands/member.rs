@@ -1,6 +1,12 @@
 //! `raft member`, `-C addserver` and `-C removeserver`.
 
+mod accept_loss;
 mod dry_run;
+mod finish_upgrade;
+mod init;
+mod join_token;
+mod move_leader;
+mod refill;
 
 use clap::{Args, Subcommand};
 use raftwright::client::Served;
@@ -11,10 +17,9 @@ use raftwright_protocol::{
 };
 use serde_json::{Value, json};
 
-use crate::client::{self, ClientArgs, ClientConfig, find_member};
+use crate::client::{self, ClientArgs, ClientConfig, EndpointArgs, find_member};
 use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
-use crate::commands::{accept_loss, verify};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -29,6 +34,13 @@ const GOES_ON: &str =
 pub(crate) enum MemberCommand {
     /// List the members
     List(ClientArgs),
+    /// Make a waiting server the first member of a new cluster, and print the line with which others join it
+    ///
+    /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
+    /// loopback, and servers with two or more addresses in --cluster, do not need it.
+    Init(EndpointArgs),
+    /// Create a join token, with which another machine or person can use the cluster
+    JoinToken(join_token::JoinTokenArgs),
     /// Add a running server to the cluster, or turn a learner into a voter
     Add {
         /// Address of the server
@@ -94,6 +106,12 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Transfer leadership to another member
+    MoveLeader(move_leader::MoveLeaderArgs),
+    /// Finish a rolling upgrade: switch the cluster to the newest format version
+    ///
+    /// All members must run the new binary. Afterwards, no server can go back to the previous binary.
+    FinishUpgrade(ClientArgs),
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -110,7 +128,11 @@ impl MemberCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (change, how) = match self {
             Self::List(client) => return list_members(&client.load(context)?, &context.output),
-            Self::Refill { member, client } => return verify::refill(&member, client, context),
+            Self::Init(client) => return init::run(client, context),
+            Self::JoinToken(args) => return args.run(context),
+            Self::MoveLeader(args) => return args.run(context),
+            Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
+            Self::Refill { member, client } => return refill::run(&member, client, context),
             Self::AcceptLoss { dry_run, client } => {
                 return accept_loss::run(dry_run, client, context);
             }

@@ -215,7 +215,7 @@ impl ClusterTop {
             }
             Some(problem) => problem,
             None if self.needs_secret() => Problem::new(Exit::Denied, format!("access denied by {address}: {NEEDS_SECRET}"))
-                .hint("give the same file to all servers and to this command in RAFT_SECRET_FILE; raft secret creates one"),
+                .hint("give the same file to all servers and to this command in RAFT_SECRET_FILE; raft auth secret creates one"),
             None => Problem::new(Exit::NotFound, format!("no report from {address}: {why}")).hint("for the state of the members, run: raft status"),
         }
     }

@@ -1,16 +1,15 @@
-//! `raft verify` and `raft member refill`: finds members whose state differs, and gives them the leader's.
+//! `raft verify`: finds members whose state differs.
 
-use raftwright_protocol::MemberName;
 use raftwright_protocol::verification::{Verdict, Verification};
 use serde_json::json;
 
-use crate::client::{self, ClientArgs, find_member};
+use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::{Problem, READ, refill_command};
 use crate::exit::Exit;
 use crate::output::Table;
 use crate::route::Route;
-use crate::values::{address, join_addresses};
+use crate::values::join_addresses;
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = &client.load(context)?;
@@ -60,20 +59,4 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
         )
     };
     Some(Problem::failed_check(Exit::NotFound, what).hint(hint))
-}
-
-pub(crate) fn refill(
-    member: &MemberName,
-    client: ClientArgs,
-    context: &Context,
-) -> Result<(), Problem> {
-    let config = &client.load(context)?;
-    let output = &context.output;
-    let member = find_member(&config.members_before_change(output)?, member)?.address.clone();
-    let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
-    let client = config.client(output)?;
-    client::exit_on_interrupt("interrupted: the refill goes on", output)?;
-    let at = config.wait(client.refill(&parsed), "refilled")?;
-    let text = format!("{member} has the leader's state at index {}, and serves again", at.index);
-    output.write_line(&text, json!({ "address": member, "index": at.index }))
 }

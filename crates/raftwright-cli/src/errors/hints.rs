@@ -20,14 +20,14 @@ pub(crate) fn other_program(status: &NodeStatus) -> Option<&str> {
 /// Returns how a server that waits gets the secret of an existing cluster, and asks to be added.
 pub(crate) fn how_to_join(other_program: Option<&str>) -> String {
     let token = other_program.map_or("RAFT_JOIN=TOKEN", |_| "that token");
-    format!("run raft join-token on one of its servers, and restart this one with {token}")
+    format!("run raft member join-token on one of its servers, and restart this one with {token}")
 }
 
 /// Returns both ways in which the server at `address`, which waits, gets a cluster.
 pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String {
     let join = how_to_join(other_program);
     format!(
-        "to join an existing cluster, {join}; to create a new one, run once: raft init \
+        "to join an existing cluster, {join}; to create a new one, run once: raft member init \
          --endpoints '{address}'"
     )
 }
@@ -163,7 +163,7 @@ fn hint_after_denial(route: &Route) -> &'static str {
             "give the credentials that etcdctl needs for this: --cacert, --cert and --key, or --user"
         }
         false => {
-            "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
+            "log in as a user who has permission: run raft member join-token on the machine of a server, then raft auth login \
              TOKEN here; or give the file with the secret of the cluster: --secret-file FILE. If the \
              servers have etcd's flags, give --endpoints a client URL, such as https://HOST:2379"
         }
@@ -184,11 +184,11 @@ pub(super) fn hint_after_server_failure(
             "raft server -h describes the options"
         }
         FailureClass::Exposed => {
-            "create one, and copy it to each machine of the cluster: raft secret; or use an address \
+            "create one, and copy it to each machine of the cluster: raft auth secret; or use an address \
              without a host for this machine only"
         }
         FailureClass::SecretFile => "choose another place for the secret: --secret-file FILE",
-        FailureClass::JoinToken => "create a new join token on a server: raft join-token",
+        FailureClass::JoinToken => "create a new join token on a server: raft member join-token",
         FailureClass::OtherSecret => {
             "choose another file for the secret of this one: --secret-file FILE"
         }
@@ -234,7 +234,7 @@ fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
     match obstacle {
         InitObstacle::HasCluster => {
             format!(
-                "a cluster is created only once. To let more servers join: raft join-token; to see it: {status}"
+                "a cluster is created only once. To let more servers join: raft member join-token; to see it: {status}"
             )
         }
         InitObstacle::Joining => {

@@ -80,7 +80,7 @@ pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
         ErrorKind::StorageFull | ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => (
             Exit::Io,
             "needs temporary files",
-            "make room in a writable data directory; raft snapshot inspect uses TMPDIR instead",
+            "make room in a writable data directory; raft backup inspect uses TMPDIR instead",
         ),
         _ => (Exit::Io, "cannot be read", "check the disk, or use another copy"),
     };

@@ -91,7 +91,7 @@ pub(crate) fn open_snapshots(dir: &Path) -> Result<Snapshots, Problem> {
 
 pub(crate) fn no_snapshot_problem(dir: &Path) -> Problem {
     Problem::new(Exit::NotFound, format!("{}: there is no snapshot yet", dir.display()))
-        .hint("to take one: raft snapshot now --endpoints 'ITS ADDRESS'")
+        .hint("to take one: raft backup snapshot --endpoints 'ITS ADDRESS'")
 }
 
 /// Describes an error of a snapshot file, with the next step.
@@ -105,7 +105,7 @@ impl From<Failure> for Problem {
         let problem = Self::new(Exit::of_server(class), what);
         let hint = match class {
             FailureClass::Damaged => {
-                "use another copy of the snapshot; to list those in a data directory: raft snapshot ls DIR"
+                "use another copy of the snapshot; to list those in a data directory: raft backup ls DIR"
             }
             FailureClass::TooOld => TOO_OLD_HINT,
             FailureClass::TooNew | FailureClass::StateMachine => {
@@ -135,7 +135,7 @@ pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Pro
     Ok(machine)
 }
 
-/// Returns the state at the end of a directory's log, as `raft recover` would find it.
+/// Returns the state at the end of a directory's log, as `raft backup recover` would find it.
 pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     let mut inspection = inspect_log(dir)?;
     let snapshots = open_snapshots(dir)?;

@@ -17,7 +17,7 @@ pub(crate) struct RevisionArgs {
     /// [default: continue at a much higher revision, and compact all older ones]
     #[arg(long)]
     pub(crate) keep_revisions: bool,
-    /// Begin with the keys as they were at this revision; raft snapshot inspect or raft backup ls shows the possible ones
+    /// Begin with the keys as they were at this revision; raft backup inspect or raft backup ls shows the possible ones
     #[arg(long, value_name = "REVISION", conflicts_with = "keep_revisions")]
     pub(crate) to_revision: Option<u64>,
 }

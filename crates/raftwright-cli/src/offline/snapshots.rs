@@ -118,5 +118,5 @@ pub(crate) fn check_snapshots_intact(inspection: &Inspection) -> Result<(), Prob
     let of = text::format_count(inspection.snapshots.len(), "snapshot");
     let what = format!("damaged: {damaged} of {of}; the log is intact, and a server can start");
     Err(Problem::failed_check(Exit::NotFound, what)
-        .hint("check the disk, then take a new snapshot: raft snapshot now"))
+        .hint("check the disk, then take a new snapshot: raft backup snapshot"))
 }

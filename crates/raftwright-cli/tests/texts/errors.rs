@@ -270,7 +270,7 @@ fn an_unknown_outcome_has_a_name_to_ask_by() {
     let error =
         raftwright_protocol::fill!(ClientError { request, ..error(Outcome::Unknown, None) });
     let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
-    let hint = "it may have been appended, now or later; to find out: raft result 17/1 \
+    let hint = "it may have been appended, now or later; to find out: raft log result 17/1 \
                 --endpoints ':9990,:9991'";
     assert_eq!(problem.hint.as_deref(), Some(hint));
     assert_eq!(problem.object()["error"]["request"], "17/1");

@@ -41,7 +41,7 @@ const WORDS: &[&[u8]] = &[
     b"member\n",
     b"add\n",
     b"remove\n",
-    b"transfer\n",
+    b"move-leader\n",
     b"status\n",
     b"log\n",
     b"dump\n",
@@ -89,15 +89,15 @@ server
 -p :1 --data-dir d --insecure --http :2
 -p :1 --election-timeout 1ms
 -p :1 --election-timeout 61s
-append beer
-append
-append --file -
-append beer --file f
-append beer --endpoints :1,:2 --timeout 1m30s
-append beer --timeout 0s
-append beer --timeout 9223372036854775807s
-count
-print --endpoints x
+log append beer
+log append
+log append --file -
+log append beer --file f
+log append beer --endpoints :1,:2 --timeout 1m30s
+log append beer --timeout 0s
+log append beer --timeout 9223372036854775807s
+log count
+log print --endpoints x
 member list
 member
 member add :9993
@@ -105,9 +105,9 @@ member add x
 member remove n3
 member remove :9993
 member remove n18446744073709551616
-transfer
-transfer n2
-transfer x
+member move-leader
+member move-leader n2
+member move-leader x
 status
 status --watch
 status --watch 0.5
@@ -140,17 +140,20 @@ bench --rate 0
 bench --rate 1000001
 bench --value-size 0
 bench --value-size 16777217
-completions bash
-completions x
-man
-man d
--S :1 append beer
-append beer -o json
+help --completions bash
+help --completions x
+help --man
+help --man d
+-S :1 log append beer
+log append beer -o json
 -o xml status
 --output= status
 verify d
 raft
 help
+help backup restore
+version
+snapshot save d f
 --
 - -
 -p -p";
@@ -273,7 +276,7 @@ fn arguments() {
     fuzz(&target, || {
         let line = |line: &str| named("a command line", line.replace(' ', "\n"));
         let mut made: Vec<Named> = LINES.lines().map(line).collect();
-        made.push(named("no text", *b"append\n\xff\xfe"));
+        made.push(named("no text", *b"log\nappend\n\xff\xfe"));
         made.push(named("no text as an address", *b"-C\naddserver\n-m\n\xff\n-S\n:1"));
         made.push(named("a long word", [&b"append\n"[..], &[b'x'; 1900]].concat()));
         made.push(named("many words", b"-p\n".repeat(600)));

@@ -43,15 +43,19 @@ fn help_shows_every_variable() {
 #[test]
 fn the_manual_has_a_page_for_every_subcommand_and_the_examples_line_for_line() {
     let dir = tempfile::tempdir().expect("a directory");
-    let cli = crate::parse(&[Path::new("man"), dir.path()]).expect("parsed");
+    let cli = crate::parse(&[Path::new("help"), Path::new("--man"), dir.path()]).expect("parsed");
     cli.run(Default::default()).expect("written");
     let page = |name: &str| fs::read_to_string(dir.path().join(format!("{name}.1"))).expect(name);
-    for name in Cli::command().get_subcommands().map(Command::get_name).chain(["member-add"]) {
+    for name in Cli::command()
+        .get_subcommands()
+        .map(Command::get_name)
+        .chain(["member-add", "auth-user-set"])
+    {
         assert!(page(&format!("raft-{name}")).contains(".SH SYNOPSIS"), "{name}");
     }
     let page = page("raft");
     assert!(page.contains(".SH EXAMPLES\n.nf\nraft dev "), "{page}");
-    assert!(page.contains("\nraft append \\(aqI like beer.\\(aq  "), "{page}");
+    assert!(page.contains("\nraft log append \\(aqI like beer.\\(aq  "), "{page}");
     assert!(page.contains(".SH EXIT CODES\n.nf\n0 done"), "{page}");
     assert!(page.contains("CLASSIC FLAGS"), "{page}");
 }

@@ -73,7 +73,7 @@ fn every_classic_spelling_of_a_server() {
     }
 }
 
-/// Checks that `-C clientcommand` has the arguments of `raft append`, except that its text is literal.
+/// Checks that `-C clientcommand` has the arguments of `raft log append`, except that its text is literal.
 fn assert_appends(classic: &[&str], modern: &[&str]) {
     let text = format!("{:?}", parse(classic).expect("parsed"));
     let expected = format!("{:?}", parse(modern).expect("parsed"));
@@ -90,11 +90,11 @@ fn every_classic_spelling_of_a_client() {
         &["--C=clientcommand", "--m=I like beer.", "--S=:9990"],
     ];
     for line in lines {
-        assert_appends(line, &["append", "I like beer.", "--endpoints", ":9990"]);
+        assert_appends(line, &["log", "append", "I like beer.", "--endpoints", ":9990"]);
     }
     let several = ["-C", "clientcommand", "-m", "x", "-S", ":9990, :9991"];
-    assert_appends(&several, &["append", "x", "--endpoints", ":9990,:9991"]);
-    assert_appends(&["-C", "clientcommand", "-m", "x"], &["append", "x"]);
+    assert_appends(&several, &["log", "append", "x", "--endpoints", ":9990,:9991"]);
+    assert_appends(&["-C", "clientcommand", "-m", "x"], &["log", "append", "x"]);
     assert_eq!(words("-C addserver -m :9993 -S :9990"), words("member add 9993 --endpoints 9990"));
     assert_eq!(
         words("-C removeserver -m 9993 -S 9990"),
@@ -105,10 +105,10 @@ fn every_classic_spelling_of_a_client() {
 #[test]
 fn a_message_is_whatever_the_shell_hands_over() {
     for text in ["-5", "--help", "-S", "-", "a\nb", "it's \"quoted\"", "count", " ", "append"] {
-        assert_appends(&["-C", "clientcommand", "-m", text], &["append", "--", text]);
+        assert_appends(&["-C", "clientcommand", "-m", text], &["log", "append", "--", text]);
     }
     let raw = OsString::from_vec(b"\xff\xfe".to_vec());
-    for line in [&["-C", "clientcommand", "-m"][..], &["append"]] {
+    for line in [&["-C", "clientcommand", "-m"][..], &["log", "append"]] {
         let line: Vec<OsString> = line.iter().map(OsString::from).chain([raw.clone()]).collect();
         assert_has(&parse(&line).expect("parsed"), &[&format!("text: Some({raw:?})")]);
     }
@@ -157,7 +157,7 @@ fn values_and_defaults() {
         ("put k ", &["value: Some(\"\")"]),
         ("put --file=- k", &["value: None", "file: Some(\"-\")"]),
         ("member demote n12 --dry-run", &["member: Id(", "12", "dry_run: true"]),
-        ("transfer 9991", &["to: Some(Address(\":9991\"))"]),
+        ("member move-leader 9991", &["to: Some(Address(\":9991\"))"]),
         ("log dump data", &["from: 1, to: 18446744073709551615, blocks: false"]),
         ("dev -n 5", &["nodes: 5", "election_timeout: 500ms"]),
         ("dev kill leader", &["server: Leader"]),
@@ -180,9 +180,9 @@ fn values_and_defaults() {
 fn wrong_values_are_named() {
     let cases = [
         ("member remove x3", "a member id looks like n3"),
-        ("transfer ", "a member id looks like n3"),
+        ("member move-leader ", "a member id looks like n3"),
         ("member add n3", "ADDRESS: "),
-        ("print --endpoints x", "--endpoints: "),
+        ("log print --endpoints x", "--endpoints: "),
         ("dev kill beer", "ID 'beer': "),
         ("log dump data --from 9 --to 3", "--from 9 is greater than --to 3"),
         ("get ", "KEY is empty"),
@@ -210,22 +210,22 @@ fn the_format_stands_before_or_behind() {
 #[test]
 fn the_parser_refuses() {
     for line in [
-        &["append"][..],
-        &["append", "x", "--file", "y"],
+        &["log", "append"][..],
+        &["log", "append", "x", "--file", "y"],
         &["put", "k"],
         &["put", "k", "v", "--file", "y"],
         &["get", "k", "--prefix", "--file", "y"],
-        &["append", "two", "words"],
-        &["append", "x", "--timeout", "5"],
-        &["append", "x", "--timeout", "0s"],
-        &["append", "x", "--timeout", "-5s"],
+        &["log", "append", "two", "words"],
+        &["log", "append", "x", "--timeout", "5"],
+        &["log", "append", "x", "--timeout", "0s"],
+        &["log", "append", "x", "--timeout", "-5s"],
         &["server", "--election-timeout", "1ms"],
         &["server", "--election-timeout", "1h"],
         &["dev", "-n", "0"],
         &["status", "--watch", "0"],
         &["status", "--watch", "-1"],
         &["status", "--watch", "often"],
-        &["completions", "tcsh"],
+        &["help", "--completions", "tcsh"],
         &["dev", "-n", "8"],
         &["dev", "-n", "3", "ls"],
         &["dev", "kill"],

@@ -1,26 +1,27 @@
 //! Errors and hints for command lines that do not parse.
 
+use clap::{Command, CommandFactory};
 use raftwright_cli::closest_classic_command;
 use raftwright_cli::exit::Exit;
 
-use crate::parse;
+use crate::{Cli, parse};
 
 /// Arguments, and the resulting error and hint.
 const MISTAKES: &[(&[&str], &str)] = &[
-    (&["statsu"], "unrecognized subcommand 'statsu' -> did you mean status?"),
-    (&["member", "ad", ":1"], "unrecognized subcommand 'ad' -> did you mean add?"),
+    (&["statsu"], "unrecognized subcommand 'statsu' -> did you mean raft status?"),
+    (&["member", "ad", ":1"], "unrecognized subcommand 'ad' -> did you mean raft member add?"),
     (
-        &["append", "x", "--endponts", ":1"],
+        &["log", "append", "x", "--endponts", ":1"],
         "unexpected argument '--endponts' found -> did you mean --endpoints?",
     ),
     (&["--timeuot", "5s"], "unexpected argument '--timeuot' found -> did you mean --timeout?"),
     (
-        &["append", "x", "-S", ":1"],
-        "unexpected argument '-S' found -> with raft append, use --endpoints",
+        &["log", "append", "x", "-S", ":1"],
+        "unexpected argument '-S' found -> with raft log append, use --endpoints",
     ),
     (
-        &["append", "-m", "x"],
-        "unexpected argument '-m' found -> give the message without a flag: raft append \
+        &["log", "append", "-m", "x"],
+        "unexpected argument '-m' found -> give the message without a flag: raft log append \
              'I like beer.'",
     ),
     (&["server", "-c", ":1"], "unexpected argument '-c' found -> with raft server, use --cluster"),
@@ -29,7 +30,7 @@ const MISTAKES: &[(&[&str], &str)] = &[
         "unexpected argument '--endpoints' found -> the classic flag is -S",
     ),
     (
-        &["append", "x", "-endpoints", ":1"],
+        &["log", "append", "x", "-endpoints", ":1"],
         "unexpected argument '-e' found -> a long option has two dashes: --endpoints",
     ),
     (
@@ -42,18 +43,18 @@ const MISTAKES: &[(&[&str], &str)] = &[
     ),
     (
         &["--watch"],
-        "unexpected argument '--watch' found -> this is an option of the subcommands status, top",
+        "unexpected argument '--watch' found -> this is an option of raft status and raft top",
     ),
     (
-        &["append", "two", "words"],
+        &["log", "append", "two", "words"],
         "unexpected argument 'words' found -> quote values that contain spaces: -m 'I like \
              beer.', -c ':9990, :9991'",
     ),
-    (&["append"], "missing: <TEXT> -> for the usage: raft append -h"),
+    (&["log", "append"], "missing: <TEXT> -> for the usage: raft log append -h"),
     (
-        &["append", "x", "--file", "y"],
+        &["log", "append", "x", "--file", "y"],
         "the argument '[TEXT]' cannot be used with '--file <FILE>' -> for the usage: \
-             raft append -h",
+             raft log append -h",
     ),
     (&["-x"], "unexpected argument '-x' found -> for the usage: raft -h"),
     (
@@ -62,14 +63,14 @@ const MISTAKES: &[(&[&str], &str)] = &[
              table, json, jsonl, plain",
     ),
     (
-        &["completions", "tcsh"],
-        "invalid value 'tcsh' for '<SHELL>' -> did you mean zsh? possible values: bash, zsh, \
+        &["help", "--completions", "tcsh"],
+        "invalid value 'tcsh' for '--completions <SHELL>' -> did you mean zsh? possible values: bash, zsh, \
              fish",
     ),
     (
-        &["append", "x", "--timeout", "5"],
+        &["log", "append", "x", "--timeout", "5"],
         "invalid value '5' for '--timeout <TIME>': must be a duration above zero, such as 5s, \
-             300ms or 1m30s -> for the usage: raft append -h",
+             300ms or 1m30s -> for the usage: raft log append -h",
     ),
     (
         &["sim", "--schedule", "randon"],
@@ -110,6 +111,57 @@ fn what_is_mistyped_is_recognised() {
     for (line, expected) in MISTAKES {
         assert_eq!(hint_for_command_line(line), *expected, "{line:?}");
     }
+}
+
+#[test]
+fn the_meant_command_is_found_in_the_whole_tree() {
+    let cases = [
+        ("restore file --data-dir d", "raft backup restore"),
+        ("restroe", "raft backup restore"),
+        ("-o json restore", "raft backup restore"),
+        ("snapshot save d file", "raft backup save"),
+        ("snapshot restore file", "raft backup restore"),
+        ("snapshot", "raft backup snapshot"),
+        ("user list", "raft auth user list"),
+        ("user remove alice", "raft auth user delete"),
+        ("append verify", "raft log append"),
+        ("move-leader n2", "raft member move-leader"),
+        ("transfer", "raft member move-leader"),
+        ("upgrade finish", "raft member finish-upgrade"),
+        ("take-over", "raft standby cutover"),
+        ("backup list", "raft backup ls"),
+        ("backup fence", "raft standby fence"),
+        ("bakup restore", "raft backup restore"),
+        ("member status", "raft status"),
+        ("dev kil leader", "raft dev kill"),
+        ("delete beer", "raft del or raft auth user delete or raft auth role delete"),
+        ("add :9993", "raft dev add or raft member add"),
+        ("completions bash", "raft help --completions"),
+    ];
+    for (line, meant) in cases {
+        let hint = parse(&line.split(' ').collect::<Vec<_>>()).expect_err(line).hint;
+        assert_eq!(hint, Some(format!("did you mean {meant}?")), "{line}");
+    }
+    assert!(hint_for_command_line(&["beer"]).ends_with("for the usage: raft -h"));
+    assert!(hint_for_command_line(&["backup", "beer"]).ends_with("for the usage: raft backup -h"));
+}
+
+/// Leaving out the groups in front of any command gives a hint with its full name.
+#[test]
+fn every_grouped_command_is_suggested_for_its_own_name() {
+    fn check(root: &Command, group: &Command, path: &str) {
+        for command in group.get_subcommands() {
+            let name = command.get_name();
+            let path = format!("{path} {name}");
+            if root.find_subcommand(name).is_none() {
+                let hint = hint_for_command_line(&[name]);
+                assert!(hint.contains(&path), "{path}: {hint}");
+            }
+            check(root, command, &path);
+        }
+    }
+    let root = Cli::command();
+    check(&root, &root, "raft");
 }
 
 #[test]

@@ -63,7 +63,7 @@ impl Connection {
         let mut warnings = Vec::new();
         if messages > 0 {
             warnings.push(format!(
-                "the source has {messages} messages of raft append, which a standby does not copy"
+                "the source has {messages} messages of raft log append, which a standby does not copy"
             ));
         }
         if version.starts_with("3.4.") || version.starts_with("3.5.") {

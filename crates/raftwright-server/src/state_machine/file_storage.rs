@@ -16,7 +16,7 @@ use super::{Snapshot, StateMachine};
 /// Each member has files of its own, so no response and no [hash](Snapshot::hash) may depend on them.
 pub trait FileStorage: StateMachine {
     /// Lets the state machine create files in this place. The first call on a state comes at the same index on all
-    /// members: not before `raft upgrade finish`, because release 0.3.0 cannot read such files. Later calls only
+    /// members: not before `raft member finish-upgrade`, because release 0.3.0 cannot read such files. Later calls only
     /// change the place.
     fn use_files(&mut self, files: StateFiles, at: Index);
 

@@ -174,7 +174,7 @@ async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
         return Err(not_ready());
     }
     let text = "other machines need a password, and the cluster has none yet; on the machine of a server, set one with \
-                raft user password, and run: raft user require-logins";
+                raft auth user passwd, and run: raft auth enable";
     etcd.requires_logins().then_some(()).ok_or_else(|| Status::refusal(Code::Unauthenticated, text))
 }
 

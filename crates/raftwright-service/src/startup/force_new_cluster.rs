@@ -1,4 +1,4 @@
-//! etcd's `--force-new-cluster`: a start that first recovers the data directory, as `raft recover` does.
+//! etcd's `--force-new-cluster`: a start that first recovers the data directory, as `raft backup recover` does.
 //!
 //! The flag often stays in a unit or a manifest, and a second recovery would drop the members that were added since. So
 //! each start records if it had the flag, and only the first of a series acts.

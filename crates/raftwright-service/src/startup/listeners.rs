@@ -81,7 +81,7 @@ fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
 }
 
 fn log_waiting(closed: HttpListeners) -> HttpListeners {
-    info!(target: "raft", "{} belongs to the source until raft take-over", closed.url());
+    info!(target: "raft", "{} belongs to the source until raft standby cutover", closed.url());
     closed
 }
 

@@ -67,7 +67,9 @@ fn describe_role(status: &NodeStatus) -> String {
     let id = match (status.membership_state, status.id) {
         (MembershipState::Member, Some(id)) => id,
         (MembershipState::Removed { .. }, _) => return "removed from its cluster".into(),
-        _ if status.awaits_init => return "waiting to join a cluster, or for raft init".into(),
+        _ if status.awaits_init => {
+            return "waiting to join a cluster, or for raft member init".into();
+        }
         _ => return "waiting to become a member of a cluster".into(),
     };
     let role = match &status.leader {

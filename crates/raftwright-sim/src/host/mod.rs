@@ -285,7 +285,7 @@ impl Host {
         }
     }
 
-    /// Acts as the operator who runs `raft init` at the first server, again after each crash, until
+    /// Acts as the operator who runs `raft member init` at the first server, again after each crash, until
     /// the cluster exists.
     fn request_first_cluster(&mut self, world: &mut World) {
         if self.index == 0

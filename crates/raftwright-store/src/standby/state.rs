@@ -8,7 +8,7 @@ use crate::command::refusal::Refusal;
 
 /// What an operator can do about a standby that does not follow a source, because that may have another past.
 pub const DIVERGENCE_ADVICE: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
-    run: raft take-over --source-lost. Only if the source has the right data, see: raft reimport";
+    run: raft standby cutover --source-lost. Only if the source has the right data, see: raft standby reimport";
 
 /// Time of a lease that was still unknown when the source was lost, in milliseconds.
 pub const UNKNOWN_TTL_MS: u64 = 3_600_000;

@@ -255,7 +255,7 @@ impl Restore {
     }
 }
 
-/// Opens a saved snapshot. It is public only for `raft snapshot inspect`.
+/// Opens a saved snapshot. It is public only for `raft backup inspect`.
 #[doc(hidden)]
 pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     let name = file_name(file)?;

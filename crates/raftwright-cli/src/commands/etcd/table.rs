@@ -89,7 +89,7 @@ pub const OTHERS: &[Row] = &[
     row(Honoured, "listen-peer-urls=http://localhost:2380 initial-advertise-peer-urls=http://localhost:2380",
         "the server listens at each of the first, and members dial any of the second; a member with data needs only the first"),
     row(Honoured, "initial-cluster initial-cluster-state=new", "the members of a new cluster, or of the existing one that this server joins"),
-    row(Honoured, "force-new-cluster=false", "makes this member the only one of a new cluster, as raft recover does, unless the former \
+    row(Honoured, "force-new-cluster=false", "makes this member the only one of a new cluster, as raft backup recover does, unless the former \
         cluster is seen to serve; it acts once, and again only after a start without it"),
     row(Honoured, "election-timeout=1000", "in milliseconds"),
     row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history; 0 means 2 GiB"),

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::client::ClientConfig;
-use crate::commands::append::append_result_json;
+use crate::commands::log::append::append_result_json;
 use crate::commands::member::members_object;
 use crate::commands::status::member_object;
 use crate::commands::status::survey::{SurveyedServer, survey_others};

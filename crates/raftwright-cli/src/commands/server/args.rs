@@ -25,7 +25,7 @@ use crate::values::{
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ServerArgs {
     /// Addresses of all initial members, including this server. Without others, a new server that other
-    /// machines can reach waits for `raft init`
+    /// machines can reach waits for `raft member init`
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_CLUSTER",
           value_parser = named("--cluster", addresses_or_none))]
     pub(crate) cluster: Option<Addresses>,

@@ -8,7 +8,7 @@ use raftwright_protocol::Address;
 use raftwright_service::http::{AccessError, HttpAddress};
 use raftwright_service::{Config, ConfigError, Error, ImportError, Listener};
 
-use crate::commands::recover::survivor_problem;
+use crate::commands::backup::recover::survivor_problem;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::backup::BACKUP_KEY_HINT;
@@ -83,7 +83,7 @@ fn failed_import_problem(error: ImportError) -> Problem {
     match error {
         ImportError::MixedData { database, of_etcd, .. } => Problem::new(Exit::Identity, what).hint(format!(
             "if etcd was started here by mistake, move {} away, and all earlier data is back. To go on with \
-             etcd's data instead, restore {} into another directory: raft snapshot restore",
+             etcd's data instead, restore {} into another directory: raft backup restore",
             of_etcd.display(),
             database.display()
         )),
@@ -95,7 +95,7 @@ fn failed_import_problem(error: ImportError) -> Problem {
         ImportError::File { path, source } => import_problem(&path, &source),
         ImportError::MissingWal { member_dir, .. } => Problem::new(Exit::NotFound, what).hint(format!(
             "give etcd's --wal-dir. To take the database alone, move {} away, and restore its snap/db: raft \
-             snapshot restore",
+             backup restore",
             member_dir.display()
         )),
         ImportError::Conflict(conflict) => Problem::new(Exit::Refused, what).hint(conflict_hint(&conflict)),

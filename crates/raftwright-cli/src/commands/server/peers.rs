@@ -41,7 +41,7 @@ pub(crate) struct PeerArgs {
     /// Members without a certificate get in too. Only etcd's flags can ask for that.
     #[arg(skip)]
     pub(crate) is_peer_cert_optional: bool,
-    /// For an empty data directory: new creates a cluster without `raft init`, even if --cluster names only this
+    /// For an empty data directory: new creates a cluster without `raft member init`, even if --cluster names only this
     /// server; existing joins the other servers of --cluster, after `etcdctl member add`
     #[arg(long, value_name = "new|existing", value_parser = cluster_state)]
     pub(crate) cluster_state: Option<ClusterState>,

@@ -10,7 +10,7 @@ use raftwright_protocol::{
 
 use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
-use crate::commands::recover;
+use crate::commands::backup::recover;
 use crate::errors::{
     Problem, accept_loss_command, add_command, how_to_join, init_or_join, other_program,
     refill_command, replace_command,
@@ -566,7 +566,8 @@ fn describe_no_cluster(rows: &[ServerRow]) -> String {
     };
     let all: Vec<&ServerRow> = initial_members().collect();
     if rows.iter().any(|row| row.status().is_some_and(|status| status.awaits_init)) {
-        return "no cluster: the servers that answer wait to join one, or for raft init".into();
+        return "no cluster: the servers that answer wait to join one, or for raft member init"
+            .into();
     }
     if all.is_empty() {
         return "no cluster: the servers that answer wait to be added to one, or were removed from \
@@ -600,7 +601,7 @@ fn hint_after_denial(is_answered: bool, route: &Route) -> String {
     if route.uses_client_urls() {
         return "give the credentials of a user with the role root, as for etcdctl: --cacert, --cert and --key, or --user".into();
     }
-    let login = "log in: run raft join-token on the machine of a server, then raft login TOKEN here. \
+    let login = "log in: run raft member join-token on the machine of a server, then raft auth login TOKEN here. \
                  Or use a login with more rights";
     match is_answered {
         true => format!(
@@ -693,7 +694,7 @@ fn hint_out_of_service(report: &StatusReport, row: &ServerRow, contact: &str) ->
     let address = &row.address;
     if status.diverged_at.is_some() {
         return Some(format!(
-            "stop {address}, and keep its directory. To read its data, run `raft recover` on a copy of it, \
+            "stop {address}, and keep its directory. To read its data, run `raft backup recover` on a copy of it, \
 and start that copy where no client reaches it"
         ));
     }
@@ -746,7 +747,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
 fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str], route: &Route) -> String {
     let recover = match (other_program(status), status.stats.data_dir.as_str()) {
         (Some(name), _) => format!("recover it with the program of `{name}`"),
-        (None, "") => "run `raft recover` on its data directory".to_owned(),
+        (None, "") => "run `raft backup recover` on its data directory".to_owned(),
         (None, dir) => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };
     let add = |other: &&str| format!("`raft member add '{other}' {}`", route.endpoints_option(own));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::report::StatusReport;
 use crate::client::ClientConfig;
-use crate::commands::take_over::{STILL_FENCED, read_standby};
+use crate::commands::standby::{STILL_FENCED, read_standby};
 use crate::output::Printer;
 use crate::output::text::{format_count, format_seconds};
 
@@ -45,12 +45,12 @@ impl StoreState {
     pub(in crate::commands) fn problem(&self) -> Option<String> {
         let Some(standby) = &self.standby else {
             let text = "the cluster is fenced, and refuses writes; unless a take-over is in progress, \
-                        raft fence --lift ends that";
+                        raft standby fence --lift ends that";
             return self.is_fenced.then(|| text.into());
         };
         let of_take_over = match standby.phase {
             Phase::Fencing | Phase::Stopping => Some(
-                "the source may be fenced; if raft take-over has ended, run it again, or with --abort",
+                "the source may be fenced; if raft standby cutover has ended, run it again, or with --abort",
             ),
             _ => standby.may_be_fenced.then_some(STILL_FENCED),
         };

@@ -250,7 +250,7 @@ fn without_a_majority_the_advice_is_to_recover() {
     let mut left = status_without_leader(1);
     left.stats.data_dir = "/var/lib/it's here".into();
     let hint = |seen| report_of(seen).problem().expect("not well").hint.expect("a hint");
-    let recover = "stop :9990, run `raft recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
+    let recover = "stop :9990, run `raft backup recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
                    machine, start it again, then add the others, with empty directories: `raft member \
                    add ':9991' --endpoints ':9990'`, `raft member add ':9992' --endpoints ':9990'`";
     let [second, third] = [9991, 9992].map(new_server);

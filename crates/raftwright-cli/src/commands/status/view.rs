@@ -50,7 +50,7 @@ fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
     (format < newest).then(|| {
         format!(
             "An upgrade is not finished: the cluster uses format version {format} of {newest}. When \
-             every server runs the new program: raft upgrade finish"
+             every server runs the new program: raft member finish-upgrade"
         )
     })
 }

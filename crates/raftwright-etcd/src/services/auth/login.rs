@@ -386,7 +386,7 @@ fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
     let quoted = name.replace('\'', r"'\''");
     let why = format!(
         "the certificate is for the user {name}, who does not exist; to let it in, run on a member's machine: \
-         raft user set '{quoted}' --role root --endpoints HOST:PORT"
+         raft auth user set '{quoted}' --role root --endpoints HOST:PORT"
     );
     match requires_logins {
         true => Status::new(Code::PermissionDenied, "permission denied").because(why),

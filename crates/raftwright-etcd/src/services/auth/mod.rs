@@ -1,4 +1,4 @@
-//! The service Auth: users and roles, which are those of `raft user` and `raft role`.
+//! The service Auth: users and roles, which are those of `raft auth user` and `raft auth role`.
 //!
 //! A change is planned from the users that this server knows, and carried out only if they are still the same.
 
@@ -64,7 +64,7 @@ impl AuthService<'_> {
         // The name may be a password that was typed in the wrong place, so the log does not get it.
         let wrong = || {
             invalid("authentication failed, invalid user ID or password")
-                .because("wrong name or password; to set a password: raft user password NAME")
+                .because("wrong name or password; to set a password: raft auth user passwd NAME")
         };
         if !self.etcd.passwords.verify(password, hash.unwrap_or_default()).await? {
             return Err(wrong());

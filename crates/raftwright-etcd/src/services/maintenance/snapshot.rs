@@ -1,4 +1,4 @@
-//! Snapshots: a file of etcd's database, from which `raft snapshot restore` and `etcdutl snapshot restore` make the
+//! Snapshots: a file of etcd's database, from which `raft backup restore` and `etcdutl snapshot restore` make the
 //! data directory of a new cluster.
 //!
 //! The file is never stored here. It is written twice from the same state: first to find its layout, and then

@@ -39,7 +39,7 @@ const FAREWELL: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 const WAYS_TO_MOVE: &str = "All members of etcd must move together: stop etcd on all of them, and start this program on \
-                            each data directory. Or start etcd here again, and move while it serves: raft take-over";
+                            each data directory. Or start etcd here again, and move while it serves: raft standby cutover";
 
 /// Warning about a database in which etcd has raised the alarm `CORRUPT`.
 pub const CORRUPT_WARNING: &str =

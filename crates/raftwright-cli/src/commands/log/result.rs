@@ -1,4 +1,4 @@
-//! `raft result`: shows the outcome of a write for which it was unknown.
+//! `raft log result`: shows the outcome of a write for which it was unknown.
 //!
 //! The query also decides the outcome: a write that is not applied by then never will be. The exit
 //! code is that of the write, as if its answer had arrived: 0 applied, 1 not applied, 5 still

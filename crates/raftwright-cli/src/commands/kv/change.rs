@@ -1,9 +1,10 @@
-//! `raft put`, `del`, `cas` and `txn`, which all send transactions.
+//! `raft put`, `del` and `txn`, which all send transactions.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use clap::Args;
 use raftwright::client::Written;
 use raftwright_store::{Answer, Command, Done, Keys, Op, Range, Txn};
@@ -66,6 +67,10 @@ pub(crate) struct PutArgs {
     /// Read the value from a file, unchanged (- is standard input)
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Compare and swap: write only if the current value is OLD; exit code 1 if it is not, and 3 if the key does not
+    /// exist
+    #[arg(long, value_name = "OLD", allow_hyphen_values = true)]
+    if_value: Option<OsString>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -76,10 +81,31 @@ impl PutArgs {
         let config = &self.client.load(context)?;
         let output = &context.output;
         let value = InputSource::of("VALUE", self.value, self.file).load("value")?;
-        let outcome = submit_transaction(config, Txn::put(key, value), "put", output)?;
+        let txn = match self.if_value {
+            Some(old) => Txn::cas(key.clone(), Some(old.into_vec().into()), value),
+            None => Txn::put(key.clone(), value),
+        };
+        let outcome = submit_transaction(config, txn, "put", output)?;
+        if !outcome.succeeded {
+            return Err(failed_comparison_problem(key, &outcome));
+        }
         output
             .write_line(&format!("put at revision {}", outcome.revision), outcome.object(json!({})))
     }
+}
+
+/// Describes why `--if-value` prevented a put. The transaction has read the key instead.
+fn failed_comparison_problem(key: Bytes, outcome: &TxnOutcome) -> Problem {
+    let Some(Done::Got(found)) = outcome.done.first() else {
+        return undecodable_answer_problem("no current value");
+    };
+    let Some(record) = found.records.first() else {
+        return no_such_key_problem(&Range::of(Keys::One(key)));
+    };
+    let value = format_bytes(record.value());
+    let since = record.mod_revision();
+    Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
+        .hint(format!("nothing was changed; the value is {value} since revision {since}"))
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -108,46 +134,6 @@ impl DelArgs {
         let text =
             format!("deleted {} at revision {}", format_count(count, "key"), outcome.revision);
         output.write_line(&text, outcome.object(json!({ "deleted": count })))
-    }
-}
-
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct CasArgs {
-    /// Key to change
-    key: OsString,
-    /// Expected current value
-    #[arg(allow_hyphen_values = true)]
-    old: OsString,
-    /// New value (- reads standard input)
-    #[arg(allow_hyphen_values = true)]
-    new: OsString,
-    #[command(flatten)]
-    client: ClientArgs,
-}
-
-impl CasArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let key = nonempty_key(self.key)?;
-        let old = self.old.into_vec().into();
-        let config = &self.client.load(context)?;
-        let output = &context.output;
-        let new = InputSource::of("NEW", Some(self.new), None).load("value")?;
-        let outcome =
-            submit_transaction(config, Txn::cas(key.clone(), Some(old), new), "changed", output)?;
-        if outcome.succeeded {
-            let text = format!("changed at revision {}", outcome.revision);
-            return output.write_line(&text, outcome.object(json!({})));
-        }
-        let Some(Done::Got(found)) = outcome.done.first() else {
-            return Err(undecodable_answer_problem("no current value"));
-        };
-        let Some(record) = found.records.first() else {
-            return Err(no_such_key_problem(&Range::of(Keys::One(key))));
-        };
-        let value = format_bytes(record.value());
-        let since = record.mod_revision();
-        Err(Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
-            .hint(format!("nothing was changed; the value is {value} since revision {since}")))
     }
 }
 

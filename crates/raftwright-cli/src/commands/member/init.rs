@@ -1,4 +1,4 @@
-//! `raft init`: creates a cluster at a server that waits for one.
+//! `raft member init`: creates a cluster at a server that waits for one.
 
 use raftwright::UserId;
 use raftwright::client::create_join_token;
@@ -12,13 +12,13 @@ use crate::errors::Problem;
 /// Number of servers that can join with the printed join token: with the first one they are three.
 const JOINERS: u16 = 2;
 
-pub(crate) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem> {
+pub(super) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem> {
     let config = &client.load(context)?;
     let output = &context.output;
     // With several, a second run could reach another server, and create a second cluster.
     let [server] = &config.endpoints[..] else {
-        return Err(Problem::usage("raft init needs the address of exactly one server")
-            .hint("start the first server, and name it: raft init --endpoints HOST:PORT"));
+        return Err(Problem::usage("raft member init needs the address of exactly one server")
+            .hint("start the first server, and name it: raft member init --endpoints HOST:PORT"));
     };
     let cluster = config.wait(config.client(output)?.init(), "created")?;
     let options = config.options();

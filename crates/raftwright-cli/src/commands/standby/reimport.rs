@@ -1,4 +1,4 @@
-//! `raft reimport`, which replaces the copy of a standby.
+//! `raft standby reimport`, which replaces the copy of a standby.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -12,9 +12,10 @@ use raftwright_protocol::{Consistency, Sections};
 use raftwright_store::standby::{Phase, Standby};
 use serde_json::json;
 
-use super::status::survey::survey_servers;
-use super::take_over::{TIMEOUT, problem, read_standby};
+use super::cutover::{TIMEOUT, problem};
+use super::read_standby;
 use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
+use crate::commands::status::survey::survey_servers;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -44,8 +45,8 @@ impl ReimportArgs {
                  whatever the source has now; nothing was changed",
                 before.revision
             );
-            let hint = "if the source was wiped or restored, this may be the only copy: save it first (raft snapshot now, then \
-                        raft snapshot save DIR FILE). To confirm: raft reimport --yes";
+            let hint = "if the source was wiped or restored, this may be the only copy: save it first (raft backup snapshot, then \
+                        raft backup save DIR FILE). To confirm: raft standby reimport --yes";
             return Err(Problem::usage(what).hint(hint));
         }
         config.timeout.get_or_insert(TIMEOUT);
@@ -89,14 +90,14 @@ fn check_possible(state: &Standby, config: &ClientConfig) -> Result<(), Problem>
         ),
         Phase::Importing => ("the standby has not finished its first import", "see raft status"),
         Phase::Fencing | Phase::Stopping => {
-            ("a take-over is in progress", "to end it: raft take-over --abort")
+            ("a take-over is in progress", "to end it: raft standby cutover --abort")
         }
         Phase::Following if state.diagnose(date_ms()).is_none() => {
             ("the standby follows its source, and needs no import", "see raft status")
         }
         Phase::Following if !reports.any(|it| commands_version(it.status.format) > 0) => (
             "members may still run an older version",
-            "upgrade all of them, then run: raft upgrade finish",
+            "upgrade all of them, then run: raft member finish-upgrade",
         ),
         Phase::Following => return Ok(()),
     };

@@ -1,4 +1,4 @@
-//! `raft snapshot export`: downloads a snapshot in etcd's format. Unlike `etcdctl snapshot save`, it never gets the
+//! `raft backup export`: downloads a snapshot in etcd's format. Unlike `etcdctl snapshot save`, it never gets the
 //! state of a member that is cut off.
 
 use std::fs::File;

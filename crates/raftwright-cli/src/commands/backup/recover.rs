@@ -1,4 +1,4 @@
-//! `raft recover`: creates a new cluster from one member of a cluster that lost its majority for
+//! `raft backup recover`: creates a new cluster from one member of a cluster that lost its majority for
 //! good.
 
 use std::cell::RefCell;
@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftwright::backup::{Progress, Source, Survivor};
-use raftwright::budget::raise_open_files_limit;
 use raftwright::{Failure, FailureClass};
 use raftwright_service::recovery::describe_recovery;
 use raftwright_store::COMMANDS_VERSION;
@@ -22,9 +21,9 @@ use crate::offline::storage::offline_store;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 
-/// Returns the command line of `raft recover` for this data directory.
-pub(super) fn recover_command_line(dir: &str) -> String {
-    format!("raft recover '{}' --force-new-cluster", dir.replace('\'', r"'\''"))
+/// Returns the command line of `raft backup recover` for this data directory.
+pub(crate) fn recover_command_line(dir: &str) -> String {
+    format!("raft backup recover '{}' --force-new-cluster", dir.replace('\'', r"'\''"))
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -44,7 +43,6 @@ pub(crate) struct RecoverArgs {
 
 impl RecoverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        raise_open_files_limit();
         let output = &context.output;
         let builder = raftwright::node(&self.dir)
             .commands_version(COMMANDS_VERSION)
@@ -104,7 +102,7 @@ impl RecoverArgs {
 }
 
 /// Describes why the member in `dir` cannot be recovered.
-pub(super) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
+pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
     let class = failure.class;
     let problem = Problem::from(failure);
     match class {
@@ -113,8 +111,8 @@ pub(super) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
         ),
         FailureClass::Identity => problem.hint("recover from another member"),
         FailureClass::Damaged => problem.hint(format!(
-            "recover from another member, or restore the last snapshot of this one: raft snapshot \
-             save '{}' FILE, then raft snapshot restore FILE",
+            "recover from another member, or restore the last snapshot of this one: raft backup \
+             save '{}' FILE, then raft backup restore FILE",
             dir.display()
         )),
         _ => with_data_dirs(problem, dir),

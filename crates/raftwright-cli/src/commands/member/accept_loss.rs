@@ -3,9 +3,9 @@
 use raftwright_protocol::{Sections, join_words};
 use serde_json::json;
 
-use super::status::report::{StatusReport, blocking_losses, silent_voters};
-use super::status::survey::survey_servers;
 use crate::client::ClientArgs;
+use crate::commands::status::report::{StatusReport, blocking_losses, silent_voters};
+use crate::commands::status::survey::survey_servers;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;

@@ -3,38 +3,33 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::{Args, Command, ValueEnum};
+use clap::{Command, ValueEnum};
 use clap_complete::aot;
 use clap_mangen::Man;
 use serde_json::json;
 
-use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::output::Printer;
 
 const NAME: &str = "raft";
 
 /// A shell that can complete command lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Shell {
+pub(super) enum Shell {
     Bash,
     Zsh,
     Fish,
 }
 
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct CompletionsArgs {
-    /// Shell that runs the script
+pub(super) fn write_completions(
     shell: Shell,
-}
-
-impl CompletionsArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let script = completion_script(self.shell, (context.definition)());
-        context.output.write_text(&String::from_utf8_lossy(&script))
-    }
+    root: Command,
+    output: &Printer,
+) -> Result<(), Problem> {
+    output.write_text(&String::from_utf8_lossy(&completion_script(shell, root)))
 }
 
 fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
@@ -47,31 +42,27 @@ fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
     script
 }
 
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct ManArgs {
-    /// Directory for `raft.1`, `raft-append.1` and so on; created if it does not exist
-    dir: Option<PathBuf>,
-}
-
-impl ManArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let output = &context.output;
-        let pages = render_man_pages((context.definition)())
-            .map_err(|error| Problem::new(Exit::Io, format!("{error}")))?;
-        let Some(dir) = &self.dir else {
-            let main = pages.first().map(|(_, page)| page.as_slice()).unwrap_or_default();
-            return output.write_text(&String::from_utf8_lossy(main));
-        };
-        let count = write_pages_to_dir(&pages, dir)?;
-        let text = format!("{count} pages in {}", dir.display());
-        output.write_line(&text, json!({ "pages": count, "dir": dir.display().to_string() }))
-    }
+/// Writes all pages into `dir`, as `raft.1`, `raft-member-add.1` and so on. Without `dir`, it prints the main page.
+pub(super) fn write_man_pages(
+    root: Command,
+    dir: Option<&Path>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let pages =
+        render_man_pages(root).map_err(|error| Problem::new(Exit::Io, format!("{error}")))?;
+    let Some(dir) = dir else {
+        let main = pages.first().map(|(_, page)| page.as_slice()).unwrap_or_default();
+        return output.write_text(&String::from_utf8_lossy(main));
+    };
+    let count = write_pages_to_dir(&pages, dir)?;
+    let text = format!("{count} pages in {}", dir.display());
+    output.write_line(&text, json!({ "pages": count, "dir": dir.display().to_string() }))
 }
 
 fn write_pages_to_dir(pages: &[(String, Vec<u8>)], dir: &Path) -> Result<usize, Problem> {
     let cannot = |error: io::Error| {
         Problem::new(Exit::Io, format!("cannot write the manual to {}: {error}", dir.display()))
-            .hint("use a directory that you can write to: raft man DIR")
+            .hint("use a directory that you can write to: raft help --man DIR")
     };
     fs::create_dir_all(dir).map_err(cannot)?;
     for (name, page) in pages {

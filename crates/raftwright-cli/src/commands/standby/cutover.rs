@@ -1,4 +1,4 @@
-//! `raft take-over`, which promotes a standby, and `raft fence`.
+//! `raft standby cutover`: promotes a standby.
 
 mod inspections;
 mod stop;
@@ -13,14 +13,15 @@ use raftwright_etcd::{MEMBER_CLIENT_URLS, date_ms};
 use raftwright_migrate::etcd::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
 use raftwright_migrate::{self as migrate, Error, Operator, Probe, Progress, StopCommand};
 use raftwright_protocol::{Consistency, Sections};
+use raftwright_store::Command;
 use raftwright_store::standby::{DIVERGENCE_ADVICE, Phase, Standby};
-use raftwright_store::{Answer, Command, Query};
 use serde_json::json;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use super::status::survey::survey_servers;
+use super::read_standby;
 use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
+use crate::commands::status::survey::survey_servers;
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -37,16 +38,12 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a connection to an address of the source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Id of the fence of `raft fence`.
-const FENCE: u64 = 1;
-
-pub(super) const STILL_FENCED: &str =
-    "the source may still be fenced, and refuse writes; run: raft take-over --abort --source URLS";
+pub(crate) const STILL_FENCED: &str = "the source may still be fenced, and refuse writes; run: raft standby cutover --abort --source URLS";
 
 const GO_ON: &str = "run the same command again to go on, or add --abort to go back to the source";
 
 #[derive(Debug, PartialEq, Args)]
-pub(crate) struct TakeOverArgs {
+pub(crate) struct CutoverArgs {
     /// Shell command that disables and kills all members of the source at once [default: ask for that, and wait]
     #[arg(long, value_name = "COMMAND")]
     stop: Option<String>,
@@ -74,15 +71,6 @@ pub(crate) struct TakeOverArgs {
     client: ClientArgs,
 }
 
-#[derive(Debug, PartialEq, Args)]
-pub(crate) struct FenceArgs {
-    /// Accept writes again. The fence of a take-over is lifted by its --abort
-    #[arg(long)]
-    lift: bool,
-    #[command(flatten)]
-    client: ClientArgs,
-}
-
 /// The user of the command, and this machine.
 struct Terminal<'a> {
     output: Printer,
@@ -94,41 +82,6 @@ struct Terminal<'a> {
     proxies: Vec<String>,
     compared: RefCell<ProgressLine>,
     fenced: Cell<Option<Instant>>,
-}
-
-impl FenceArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let config = &self.client.load(context)?;
-        let output = &context.output;
-        let state = read_standby(config, output, Consistency::Linearizable)?;
-        if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
-            let what = "this cluster is a standby, and a fence would outlast its promotion; nothing was changed";
-            return Err(Problem::new(Exit::Refused, what)
-                .hint("to fence its source, name that in --endpoints"));
-        }
-        let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
-        let written = config.wait(config.store_client(output)?.write(command), "applied")?;
-        let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
-            return Err(Problem::new(Exit::Refused, "the server has refused the fence"));
-        };
-        let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };
-        let object = json!({ "fenced": !self.lift, "revision": revision });
-        output.write_line(&format!("{text} at revision {revision}"), object)
-    }
-}
-
-/// Returns the state of a standby, or of a cluster that was one.
-pub(super) fn read_standby(
-    config: &ClientConfig,
-    output: &Printer,
-    consistency: Consistency,
-) -> Result<Option<Standby>, Problem> {
-    let client = config.store_client(output)?;
-    let (answer, _) = config.wait(client.read(Query::Standby.encode(), consistency), READ)?;
-    match Answer::decode(&answer.response) {
-        Ok(Answer::Standby(standby)) => Ok(standby.map(|standby| *standby)),
-        _ => Ok(None),
-    }
 }
 
 fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Problem> {
@@ -153,7 +106,7 @@ fn own_urls(config: &ClientConfig) -> Result<Vec<ClientUrl>, Problem> {
         .collect())
 }
 
-impl TakeOverArgs {
+impl CutoverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let mut config = self.client.load(context)?;
         let output = &context.output;

@@ -1,4 +1,4 @@
-//! `raft secret`: creates the secret that the servers and clients of a cluster share.
+//! `raft auth secret`: creates the secret that the servers and clients of a cluster share.
 
 use std::io::ErrorKind;
 

@@ -1,4 +1,4 @@
-//! `raft snapshot inspect`: reads a whole snapshot and shows its content.
+//! `raft backup inspect`: reads a whole snapshot and shows its content.
 
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;

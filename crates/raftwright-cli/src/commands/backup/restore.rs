@@ -1,4 +1,4 @@
-//! `raft snapshot restore`: creates the data directory of a new cluster from a continuous backup or a saved snapshot.
+//! `raft backup restore`: creates the data directory of a new cluster from a continuous backup or a saved snapshot.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `raft user`, `raft role` and `raft audit`: users, their permissions, and what administrators did.
+//! `raft auth user`, `role`, `enable` and `audit`: users, their permissions, and what administrators did.
 
 use std::io::{self, BufRead as _};
 
@@ -15,8 +15,8 @@ use raftwright_protocol::Consistency;
 use raftwright_store::standby::Phase;
 use serde_json::json;
 
-use super::take_over::read_standby;
 use crate::client::{self, ClientArgs, ClientConfig};
+use crate::commands::standby::read_standby;
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -39,16 +39,14 @@ pub(crate) enum UserCommand {
         client: ClientArgs,
     },
     /// Set the password of a user, for etcd clients; it is read from standard input
-    Password {
+    Passwd {
         /// Name of the user
         name: String,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Require a password or a certificate from all etcd clients, like `etcdctl auth enable`
-    RequireLogins(ClientArgs),
     /// Remove a user; logins of the user become invalid
-    Remove {
+    Delete {
         /// Name of the user
         name: String,
         #[command(flatten)]
@@ -75,7 +73,7 @@ pub(crate) enum RoleCommand {
         client: ClientArgs,
     },
     /// Remove a role, also from all users who have it
-    Remove {
+    Delete {
         /// Name of the role
         name: String,
         #[command(flatten)]
@@ -102,17 +100,13 @@ impl UserCommand {
             Self::Set { name, roles, client } => {
                 (AdminCommand::SetUser { name, roles: roles.into_iter().collect() }, client)
             }
-            Self::Password { name, client } => {
+            Self::Passwd { name, client } => {
                 let hash = hash_password(&read_password()?)
                     .map_err(|why| Problem::usage(why).hint("use a shorter one"))?;
                 let config = client.load(context)?;
                 return change(&config, password_command(&config, name, hash, output)?, output);
             }
-            // The first login creates the key for the tokens.
-            Self::RequireLogins(client) => {
-                (AdminCommand::RequireLogins { token_key: Some(Bytes::new()) }, client)
-            }
-            Self::Remove { name, client } => (AdminCommand::RemoveUser { name }, client),
+            Self::Delete { name, client } => (AdminCommand::RemoveUser { name }, client),
         };
         change(&client.load(context)?, command, output)
     }
@@ -128,10 +122,16 @@ impl RoleCommand {
             Self::Set { name, reads, writes, client } => {
                 (AdminCommand::SetRole { name, permissions: permissions(&reads, writes) }, client)
             }
-            Self::Remove { name, client } => (AdminCommand::RemoveRole { name }, client),
+            Self::Delete { name, client } => (AdminCommand::RemoveRole { name }, client),
         };
         change(&client.load(context)?, command, output)
     }
+}
+
+pub(super) fn enable_authentication(client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    // The first login creates the key for the tokens.
+    let command = AdminCommand::RequireLogins { token_key: Some(Bytes::new()) };
+    change(&client.load(context)?, command, &context.output)
 }
 
 impl AuditArgs {
@@ -182,13 +182,13 @@ fn read_password() -> Result<String, Problem> {
     read.map_err(|error| Problem::new(Exit::Io, format!("cannot read the password: {error}")))?;
     match password.trim_end_matches(['\r', '\n']) {
         "" => Err(Problem::usage("the password is empty")
-            .hint("write it to standard input: raft user password NAME <FILE")),
+            .hint("write it to standard input: raft auth user passwd NAME <FILE")),
         password => Ok(password.to_owned()),
     }
 }
 
 /// Returns the users and roles of the cluster, and some of the last audit records.
-pub(super) fn view(
+pub(crate) fn view(
     config: &ClientConfig,
     audit_records: u32,
     output: &Printer,
@@ -204,7 +204,7 @@ fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Res
     client::note_forwarded(&served, output);
     result.map_err(|why| {
         Problem::new(Exit::Refused, format!("nothing was changed: {why}"))
-            .hint("see the users and roles: raft user list, raft role list")
+            .hint("see the users and roles: raft auth user list, raft auth role list")
     })?;
     output.write_line(&format!("done: {text}"), json!({ "done": text }))?;
     next.into_iter().for_each(|next| output.write_note(&next));
@@ -221,15 +221,15 @@ fn next_step(command: &AdminCommand, route: &Route) -> Option<String> {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
             Some(name) => format!("programs with a certificate for {name} have these roles now"),
             None if route.uses_client_urls() => {
-                format!("to let {name} log in, set a password: raft user password '{name}'")
+                format!("to let {name} log in, set a password: raft auth user passwd '{name}'")
             }
             None => format!(
-                "to let {name} log in, create a join token on a server: raft join-token --user '{name}'; for \
-                 etcd clients, set a password: raft user password '{name}'"
+                "to let {name} log in, create a join token on a server: raft member join-token --user '{name}'; for \
+                 etcd clients, set a password: raft auth user passwd '{name}'"
             ),
         }),
         AdminCommand::SetRole { name, .. } => {
-            Some(format!("to give it to a user: raft user set USER --role '{name}'"))
+            Some(format!("to give it to a user: raft auth user set USER --role '{name}'"))
         }
         _ => None,
     }

@@ -30,12 +30,14 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
             "older revisions were compacted, or the cluster was restored: read the keys again",
         ),
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
-        Refusal::Standby => {
-            (Exit::Refused, "nothing was changed; use its source, or promote it: raft take-over")
-        }
-        Refusal::Fenced => {
-            (Exit::Refused, "nothing was changed; see raft fence -h, and raft take-over -h")
-        }
+        Refusal::Standby => (
+            Exit::Refused,
+            "nothing was changed; use its source, or promote it: raft standby cutover",
+        ),
+        Refusal::Fenced => (
+            Exit::Refused,
+            "nothing was changed; see raft standby fence -h, and raft standby cutover -h",
+        ),
         Refusal::Unreadable => (Exit::Damaged, "ask another member, and see the log of this one"),
         _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
     };

@@ -1,4 +1,4 @@
-//! `raft transfer`: hands leadership over.
+//! `raft member move-leader`: transfers leadership to another member.
 
 use clap::Args;
 use raftwright_protocol::MemberName;
@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::values::{address, parse_member};
 
 #[derive(Debug, PartialEq, Args)]
-pub(crate) struct TransferArgs {
+pub(crate) struct MoveLeaderArgs {
     /// Address or id (n3) of the new leader [default: the most up-to-date member]
     #[arg(value_parser = parse_member)]
     to: Option<MemberName>,
@@ -19,7 +19,7 @@ pub(crate) struct TransferArgs {
     client: ClientArgs,
 }
 
-impl TransferArgs {
+impl MoveLeaderArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = &self.client.load(context)?;
         let output = &context.output;

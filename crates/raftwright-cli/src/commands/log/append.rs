@@ -1,4 +1,4 @@
-//! `raft append`, `count`, `print`, and `-C clientcommand`.
+//! `raft log append`, `count`, `print`, and `-C clientcommand`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;

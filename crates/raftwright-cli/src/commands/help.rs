@@ -1,0 +1,69 @@
+//! `raft help`: the help of a command, the manual pages and the shell completions.
+
+mod manual;
+mod overview;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Args, Command};
+
+use crate::context::Context;
+use crate::errors::Problem;
+use crate::usage::Position;
+
+pub(crate) use overview::with_overview;
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct HelpArgs {
+    /// Command to describe, for example: backup restore [default: an overview of all commands]
+    #[arg(value_name = "COMMAND", conflicts_with_all = ["man", "completions"])]
+    words: Vec<String>,
+    /// Generate manual pages: all of them into DIR, which is created, or else the main one to standard output
+    #[arg(long, value_name = "DIR", conflicts_with = "completions")]
+    #[expect(clippy::option_option, reason = "this is how clap declares an optional value")]
+    man: Option<Option<PathBuf>>,
+    /// Generate the completion script for a shell
+    #[arg(long, value_name = "SHELL")]
+    completions: Option<manual::Shell>,
+}
+
+impl HelpArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let mut root = (context.definition)();
+        let output = &context.output;
+        if let Some(dir) = &self.man {
+            return manual::write_man_pages(root, dir.as_deref(), output);
+        }
+        if let Some(shell) = self.completions {
+            return manual::write_completions(shell, root, output);
+        }
+        if self.words.is_empty() {
+            return output.write_text(&with_overview(root).render_help().ansi().to_string());
+        }
+        if self.words == ["etcd"] {
+            return output.write_text(&super::etcd::help());
+        }
+        // This gives each command its full name and the global options.
+        root.build();
+        let position = Position::of(&root, &self.words);
+        if let Some(word) = position.rest.first() {
+            let what = format!("{} has no command '{word}'", position.name());
+            return Err(Problem::usage(what).hint(position.hint_command(&root)));
+        }
+        output.write_text(&position.command.clone().render_long_help().ansi().to_string())
+    }
+}
+
+/// Turns `raft backup help restore` into `raft help backup restore`. `args` begin with the name of the binary.
+///
+/// clap could add a `help` to each group itself, but then the manual and the completions would repeat the whole tree.
+pub(crate) fn move_help_to_front(root: &Command, args: &mut Vec<OsString>) {
+    let words: Vec<String> = args.iter().skip(1).map(|arg| arg.to_string_lossy().into()).collect();
+    let position = Position::of(root, &words);
+    // After a command without subcommands, `help` is an argument, as in `raft get help`.
+    if position.command.has_subcommands() && position.rest.first().is_some_and(|it| it == "help") {
+        let help = args.remove(args.len() - position.rest.len());
+        args.insert(1, help);
+    }
+}

@@ -1,0 +1,46 @@
+//! `raft standby fence`: makes a cluster refuse writes, or accept them again.
+
+use clap::Args;
+use raftwright_protocol::Consistency;
+use raftwright_store::standby::Phase;
+use raftwright_store::{Answer, Command};
+use serde_json::json;
+
+use super::read_standby;
+use crate::client::ClientArgs;
+use crate::context::Context;
+use crate::errors::Problem;
+use crate::exit::Exit;
+
+/// Id of the fence of `raft standby fence`.
+const FENCE: u64 = 1;
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct FenceArgs {
+    /// Accept writes again. The fence of a take-over is lifted by its --abort
+    #[arg(long)]
+    lift: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl FenceArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let config = &self.client.load(context)?;
+        let output = &context.output;
+        let state = read_standby(config, output, Consistency::Linearizable)?;
+        if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
+            let what = "this cluster is a standby, and a fence would outlast its promotion; nothing was changed";
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("to fence its source, name that in --endpoints"));
+        }
+        let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
+        let written = config.wait(config.store_client(output)?.write(command), "applied")?;
+        let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
+            return Err(Problem::new(Exit::Refused, "the server has refused the fence"));
+        };
+        let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };
+        let object = json!({ "fenced": !self.lift, "revision": revision });
+        output.write_line(&format!("{text} at revision {revision}"), object)
+    }
+}

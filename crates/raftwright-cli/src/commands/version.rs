@@ -1,0 +1,19 @@
+//! `raft version`: the versions of this binary. `raft status` shows those of running servers.
+
+use raftwright_etcd::ETCD_VERSION;
+use raftwright_protocol::format::newest_format;
+use raftwright_store::COMMANDS_VERSION;
+use serde_json::json;
+
+use crate::context::Context;
+use crate::errors::Problem;
+
+pub(super) fn run(context: &Context) -> Result<(), Problem> {
+    let version = env!("CARGO_PKG_VERSION");
+    let format = newest_format(COMMANDS_VERSION);
+    let text = format!(
+        "raft version: {version}\netcd API version: {ETCD_VERSION}\nnewest data format: {format}"
+    );
+    let object = json!({ "raft": version, "etcd_api": ETCD_VERSION, "newest_format": format });
+    context.output.write_line(&text, object)
+}
