@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads a data directory of format 2 and prints what a start would recover.
+"""Reads a data directory of format 3 and prints what a start would recover.
 
 usage: python3 docs/reference/read_log.py DIRECTORY
 
@@ -19,7 +19,6 @@ PAGE = 4096
 BLOCKS_AT = 2 * PAGE
 HEADER = 128
 SECTOR, SECTOR_DATA = 512, 504
-TRAILERS = 1 << 15
 INDEX_MAX = (1 << 62) - 1
 ENTRIES, HARD_STATE, TRUNCATE, PEERS, ATTEST, SEAL, KINDS = 1, 2, 4, 8, 16, 32, 63
 ENTRY_KINDS = {0: "no-op", 1: "membership", 2: "command", 3: "session",
@@ -39,8 +38,8 @@ def read_node(path):
             node[word].append(tuple(value.split(" ", 1)))
         else:
             node[word] = value
-    if node["format"] != "2":
-        raise Refused(f"{path}: format {node['format']} is not format 2")
+    if node["format"] != "3":
+        raise Refused(f"{path}: format {node['format']} is not format 3")
     return node
 
 
@@ -64,8 +63,8 @@ def header_copy(path, page, offset):
     checksum = crc32c(page[:12] + page[16:] + struct.pack("<Q", offset))
     if page[:8] != b"RAFTSLOT" or number(page, 12, 4) != checksum:
         return "damaged"
-    if number(page, 8, 2) != 1 or number(page, 16, 8) > 1:
-        raise Refused(f"{path}: the header is too new")
+    if number(page, 8, 2) != 3 or number(page, 16, 8) > 1:
+        raise Refused(f"{path}: the header has another format")
     names = {"cluster": (32, 16), "incarnation": (48, 16), "order": (64, 8), "salt": (72, 8),
              "size": (80, 8), "name": (88, 4), "used": (92, 4), "base": (96, 8),
              "chain": (104, 4), "durable": (112, 8), "before": (120, 8), "epoch": (128, 8),
@@ -122,12 +121,11 @@ def read_block(segment, at):
     if (number(head, 16, 8), number(head, 24, 8)) != (segment["order"], segment["salt"]):
         return None
     kinds, length = number(head, 4, 2), number(head, 68, 4)
-    if kinds & ~(KINDS | TRAILERS) or number(head, 48, 8) != 0:
+    if kinds & ~KINDS or number(head, 48, 8) != 0:
         raise Refused(f"{segment['path']}: offset {at}: too new")
-    room = SECTOR_DATA if kinds & TRAILERS else SECTOR
-    end = at + -(-(HEADER + length) // (room * PAGE // SECTOR)) * PAGE
+    end = at + -(-(HEADER + length) // (SECTOR_DATA * PAGE // SECTOR)) * PAGE
     pages = segment["data"][at:end]
-    joined = b"".join(pages[sector:sector + room] for sector in range(0, len(pages), SECTOR))
+    joined = b"".join(pages[sector:sector + SECTOR_DATA] for sector in range(0, len(pages), SECTOR))
     body = joined[HEADER:HEADER + length]
     return {"kinds": kinds, "crc": number(head, 8, 4), "chain": number(head, 12, 4),
             "number": number(head, 32, 8), "synced": number(head, 40, 8),
@@ -135,8 +133,7 @@ def read_block(segment, at):
             "whole": len(body) == length and crc32c(body) == number(head, 72, 4),
             "hint": number(head, 80, 8), "term": number(head, 88, 8),
             "vote": number(head, 96, 8), "voted": head[104],
-            "truncate": number(head, 112, 8), "at": at,
-            "body_crc": number(head, 72, 4), "end": end}
+            "truncate": number(head, 112, 8), "at": at, "end": end}
 
 
 def pages_after(segment, at):
@@ -162,56 +159,27 @@ def judge_sector(segment, at):
     return "written" if number(sector, SECTOR_DATA, 4) == segment["salt"] % (1 << 32) else "unwritten"
 
 
-def is_one_flipped_bit(difference, length):
-    """Whether one flipped bit in so many bytes changes their checksum by this difference."""
-    change = 1
-    for _ in range(8 * length):
-        change = (change >> 1) ^ ((change & 1) * 0x82F63B78)
-        if change == difference:
-            return True
-    return False
-
-
 def is_torn(segment, block):
     """Whether a sector of a block was never written, and none is damaged."""
     if block["end"] > segment["size"]:
         return False
-    if block["kinds"] & TRAILERS:
-        sectors = {judge_sector(segment, at) for at in range(block["at"], block["end"], SECTOR)}
-        return "unwritten" in sectors and "unknown" not in sectors
-    body = block["body"]
-    has_zeros = any(not any(body[at:at + SECTOR]) for at in range(SECTOR - HEADER, len(body), SECTOR))
-    difference = crc32c(body) ^ block["body_crc"]
-    return difference != 0 and has_zeros and not is_one_flipped_bit(difference, len(body))
+    sectors = {judge_sector(segment, at) for at in range(block["at"], block["end"], SECTOR)}
+    return "unwritten" in sectors and "unknown" not in sectors
 
 
-def judge_page(segment, at, plain, behind):
-    """Whether a page without a block is "unwritten", "body", "damaged" or "undecided"."""
+def judge_page(segment, at):
+    """Whether a page without a block is "unwritten", "body" or "damaged"."""
     first, *others = (judge_sector(segment, sector) for sector in range(at, at + PAGE, SECTOR))
     if first == "unwritten" or block_header(segment, at):
         return "unwritten"
     if first == "written":
         return "body"
     has_trace = "written" in others or resembles_block(segment, at)
-    if plain:
-        return "unwritten" if segment["used"] and not has_trace else "undecided"
-    if has_trace:
-        return "damaged"
-    if "unknown" not in others:
-        return "unwritten"
-    return "undecided" if segment["used"] and not behind else "damaged"
+    return "damaged" if has_trace or "unknown" in others else "unwritten"
 
 
-def has_old_plain_blocks(segment, at):
-    """Whether an earlier use of the segment has left blocks without trailers from an offset on."""
-    pages = (page for page in range(at, segment["size"], PAGE) if not read_block(segment, page))
-    heads = (block_header(segment, page) for page in pages)
-    return any(head and not number(head, 4, 2) & TRAILERS for head in heads)
-
-
-def find_loss(segment, at, blocks, behind):
+def find_loss(segment, at):
     """The highest index that the invalid end of the log may have had in a complete write, or 0."""
-    plain = not any(block["kinds"] & TRAILERS for block in blocks) or has_old_plain_blocks(segment, at)
     lost, previous = 0, None
     while at < segment["size"]:
         if block := read_block(segment, at):
@@ -221,7 +189,7 @@ def find_loss(segment, at, blocks, behind):
                 lost = max(lost, block["first"] + block["count"] - 1)
             previous, at = None, block["end"]
             continue
-        page = judge_page(segment, at, plain, behind)
+        page = judge_page(segment, at)
         if page == "unwritten":
             break
         if page == previous == "damaged":
@@ -266,7 +234,7 @@ def replay(segments):
             if not right and successor is None:
                 torn = judge_end(segment, at, wanted, block)
                 behind = pages_after(segment, at)
-                lost = find_loss(segment, at, blocks, behind)
+                lost = find_loss(segment, at)
                 check_seal(segment, blocks)
                 return blocks, torn, behind, lost
             if not right:

@@ -1,4 +1,4 @@
-"""Reads the snapshots of a data directory of format 2, for read_log.py: written from
+"""Reads the snapshots of a data directory of format 3, for read_log.py: written from
 disk-format.md alone. All of a snapshot is read, where a start looks at its ends only."""
 
 import re
@@ -38,7 +38,7 @@ def number(data, offset, size):
 def sections(data, magic, node, *numbers):
     """All sections of a snapshot's file, kind and body, if it is sound."""
     header, kind, found = data[:HEADER], 0, []
-    right = header[:10] == magic + b"\2\0" and not number(header, 16, 8) & ~LISTS_FILES
+    right = header[:10] == magic + b"\3\0" and not number(header, 16, 8) & ~LISTS_FILES
     right = right and number(header, 12, 4) == crc32c(header[:12] + header[16:])
     right = right and header[32:64] == struct.pack(
         "<QQQQ", *divmod(int(node["cluster"], 16), 1 << 64)[::-1], *numbers)

@@ -82,6 +82,11 @@ pub enum Error {
         /// Last entry that is missing.
         last: u64,
     },
+    /// The object with this name has an older format, and so has the whole backup.
+    #[error(
+        "the object {0} was written by version 0.4.0 or earlier, in a format that this version cannot read"
+    )]
+    TooOld(String),
     /// A newer version or another state machine has written the backup.
     #[error("{0}")]
     Unsupported(String),

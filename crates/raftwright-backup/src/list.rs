@@ -29,6 +29,8 @@ pub struct BackupSummary {
     pub faults: Vec<String>,
     /// The backup needs another key, or none.
     pub has_other_key: bool,
+    /// The backup has an older format, which this version cannot read.
+    pub is_too_old: bool,
 }
 
 /// Returns the ids of the backups in a target, sorted.
@@ -57,6 +59,12 @@ pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error
     // The first point of each range, the point of its last checkpoint, and its last entry.
     let mut ranges: Vec<(Point, Point, Index)> = Vec::new();
     while let Some((_, manifest)) = manifests.next().await {
+        // A target keeps the old backup beside the new one, and that must not hide the new one.
+        if let Err(fault @ Error::TooOld(_)) = manifest {
+            summary.is_too_old = true;
+            summary.add_fault(fault);
+            return Ok(summary);
+        }
         let complete = |it: Manifest| folder.check_complete(&it, &chunks).map(|()| it);
         let manifest = match or_unusable(manifest)?.and_then(complete) {
             Ok(manifest) => manifest,

@@ -9,15 +9,19 @@
 use raftwright_core::Index;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
+use crate::objects::FORMAT;
+
 pub(crate) const CHECKPOINTS: &str = "checkpoints";
 pub(crate) const CHUNKS: &str = "chunks";
 pub(crate) const LOG: &str = "log";
 
 const ID_DIGITS: usize = 16;
 
-/// Returns the id of a cluster's backup. Another key begins another backup, so no backup mixes two of them.
+/// Returns the id of a cluster's backup. Another key or format begins another backup, so no backup mixes two of them,
+/// and an upload never extends or removes objects that it cannot read.
 pub(crate) fn backup_id(cluster: u128, nonce: u64, key: &str) -> String {
     let mut hash = Xxh3Default::new();
+    hash.update(&[FORMAT]);
     hash.update(&cluster.to_le_bytes());
     hash.update(&nonce.to_le_bytes());
     hash.update(key.as_bytes());

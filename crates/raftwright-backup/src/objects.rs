@@ -12,7 +12,7 @@ use crate::Error;
 use crate::names::{CheckpointNumber, ChunkId};
 
 const MAGIC: &[u8] = b"raftbak";
-const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 2;
 
 /// Returns the object that has this body, in parts, under this name.
 pub(crate) fn seal(name: &str, body: &[&[u8]]) -> Bytes {
@@ -32,6 +32,7 @@ pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
         .filter(|(rest, stored)| u64::from_le_bytes(**stored) == checksum(name, rest));
     match checked.and_then(|(rest, _)| rest.strip_prefix(MAGIC)?.split_first()) {
         Some((&FORMAT, body)) => Ok(object.slice_ref(body)),
+        Some((&format, _)) if format < FORMAT => Err(Error::TooOld(name.into())),
         Some((format, _)) => Err(Error::Unsupported(format!(
             "the object {name} has format {format}, and this version reads {FORMAT}: use the newer program"
         ))),

@@ -41,15 +41,16 @@ async fn next(body: &mut ResponseBody) -> Value {
 
 impl Server {
     async fn start() -> Self {
-        Self::start_with(ApiOptions::default(), COMMANDS_VERSION).await
+        Self::start_with(ApiOptions::default()).await
     }
 
-    async fn start_with(options: ApiOptions, version: u32) -> Self {
+    async fn start_with(options: ApiOptions) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
         let address = Address::local(port.expect("a port").port());
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
-        let node = builder.commands_version(version).start(Store::default).expect("it starts");
+        let node =
+            builder.commands_version(COMMANDS_VERSION).start(Store::default).expect("it starts");
         let collector = raftwright_etcd::top::Collector::start(&node).expect("a thread");
         let etcd =
             Etcd::start(node.clone(), collector, options, |_| Err(ErrorKind::Unsupported.into()));
@@ -324,7 +325,7 @@ const SECRET: &[u8] = b"secret";
 async fn start_with_jwt() -> Server {
     let keys = JwtKeys::new("HS256", Some(SECRET), None, Duration::from_secs(900)).expect("keys");
     let options = ApiOptions { jwt: Some(keys.into()), bcrypt_cost: 4, ..ApiOptions::default() };
-    let mut server = Server::start_with(options, COMMANDS_VERSION).await;
+    let mut server = Server::start_with(options).await;
     for name in ["root", "alice"] {
         server.administer(&add_administrator(name)).await;
     }
@@ -421,9 +422,7 @@ fn many(count: usize, kind: &str) -> Value {
 async fn kv_has_the_chosen_limits() {
     for (size, txn_ops) in [(1000, 2), (4 << 20, 10_000)] {
         let limits = RequestLimits { bytes: size, txn_ops };
-        let server =
-            Server::start_with(ApiOptions { limits, ..ApiOptions::default() }, COMMANDS_VERSION)
-                .await;
+        let server = Server::start_with(ApiOptions { limits, ..ApiOptions::default() }).await;
         for kind in ["request_put", "request_range", "request_delete_range"] {
             let answer = server.call("kv/txn", many(txn_ops, kind)).await;
             assert_eq!(
@@ -443,21 +442,6 @@ async fn kv_has_the_chosen_limits() {
             "etcdserver: request is too large"
         );
     }
-}
-
-#[tokio::test]
-async fn kv_logs_no_large_transaction_before_the_upgrade_is_finished() {
-    let server = Server::start_with(
-        ApiOptions { limits: RequestLimits::CEILING, ..ApiOptions::default() },
-        0,
-    )
-    .await;
-    assert_eq!(server.call("kv/txn", many(128, "request_put")).await["succeeded"], true);
-    let last_entry = async || server.node.status().await.expect("a status").last_log_id;
-    let before = last_entry().await;
-    let refused = server.call("kv/txn", many(129, "request_put")).await;
-    assert!(refused["error"].to_string().contains("finish the upgrade"), "{refused}");
-    assert_eq!(last_entry().await, before);
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use thiserror::Error;
 use crate::disk::Disk;
 
 const TOO_OLD: &str =
-    "written in disk format 1 by a development version; this program reads only format 2";
+    "written by version 0.4.0 or earlier, in a format that this version cannot read";
 
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
@@ -76,7 +76,7 @@ pub enum OpenError {
     /// The directory holds the data of another state machine.
     #[error(transparent)]
     OtherStateMachine(#[from] OtherStateMachine),
-    /// A development version of the program wrote the file.
+    /// The file has an older format, which this version cannot read. Nothing was changed.
     #[error("{}: {TOO_OLD}", file.display())]
     TooOld {
         /// File in the older format.
@@ -201,7 +201,7 @@ pub enum SnapshotError {
         /// Description of the damage.
         what: String,
     },
-    /// A development version of the program wrote the file.
+    /// The file has an older format, which this version cannot read. Nothing was changed.
     #[error("{}: {TOO_OLD}", file.display())]
     TooOld {
         /// File in the older format.

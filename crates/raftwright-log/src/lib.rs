@@ -42,7 +42,6 @@ pub use disk::{Disk, DiskFile, FillCallback, RealDisk};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
 };
-pub use format::block::Layout;
 pub use format::entry::{
     ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
     encode_entry, encoded_len,

@@ -12,8 +12,8 @@ use std::{fs, thread};
 
 use raftwright_core::{LogId, NodeId};
 use raftwright_log::{
-    Disk, InspectError, Inspection, Kind, Layout, MemberIdentity, OpenError, RealDisk, Shown,
-    Write, inspect,
+    Disk, InspectError, Inspection, Kind, MemberIdentity, OpenError, RealDisk, Shown, Write,
+    inspect,
 };
 
 use raftwright_testkit::is_long;
@@ -179,10 +179,6 @@ fn both_readers_agree_on_stored_directories() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let mut dirs: Vec<_> =
         fs::read_dir(fixtures).unwrap().map(|entry| entry.unwrap().path()).collect();
-    // The others have an old format.
-    dirs.retain(|dir| {
-        dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"v2"))
-    });
     dirs.sort();
     let mut script = Script::start();
     for dir in dirs {
@@ -217,8 +213,7 @@ fn random_directory(seed: u64) -> MemDisk {
     for start in 0..1 + random.below(4) {
         let (_dir, mut log) = open(&disk, seed * 10 + start + 1).unwrap();
         for _ in 0..random.below(12) {
-            let layout = if seed % 3 <= start { Layout::Trailers } else { Layout::Plain };
-            log.writer.write(&[Write { layout, ..model.random_write(&mut random, 4000) }]).unwrap();
+            log.writer.write(&[model.random_write(&mut random, 4000)]).unwrap();
         }
     }
     let crash = if random.chance(2) { Crash::Process } else { Crash::PowerTorn(512) };

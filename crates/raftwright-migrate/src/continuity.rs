@@ -67,8 +67,8 @@ pub(crate) async fn users_version(
     source: &impl Source,
     before: &Standby,
 ) -> Result<Option<u64>, Error> {
-    match (source.users_version().await?, &before.users) {
-        (Some(version), Ok(copied)) if version < *copied => Err(Error::Diverged(
+    match (source.users_version().await?, before.users) {
+        (Some(version), Some(copied)) if version < copied => Err(Error::Diverged(
             "the users and roles of the source went back to an older state".into(),
         )),
         (version, _) => Ok(version),

@@ -283,10 +283,10 @@ impl<C: Cluster> Follower<'_, C> {
                 continue;
             }
             let is_due = match state.users {
-                Err(_) => true,
-                Ok(_) if self.users.problem().is_some() => true,
-                Ok(_) if now.abs_diff(checked_ms) < USERS_MS => false,
-                Ok(copied) => {
+                None => true,
+                Some(_) if self.users.problem().is_some() => true,
+                Some(_) if now.abs_diff(checked_ms) < USERS_MS => false,
+                Some(copied) => {
                     checked_ms = now;
                     let is_old = now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS;
                     users_version(source, &state).await?.map_or(is_old, |version| version != copied)
@@ -417,7 +417,7 @@ pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Resul
         return Err(Error::FenceLifted);
     }
     match source.users_version().await? {
-        Some(version) if state.users != Ok(version) => Err(Error::UsersChanged),
+        Some(version) if state.users != Some(version) => Err(Error::UsersChanged),
         _ => Ok(()),
     }
 }
@@ -478,9 +478,9 @@ async fn copy_users(
     version: Option<u64>,
 ) -> Result<(), Error> {
     // Mark the users as invalid, so that no take-over begins while they are copied.
-    apply_step(cluster, Step::INVALIDATE_USERS).await?;
+    apply_step(cluster, Step::InvalidateUsers).await?;
     snapshot.copy_users().await?;
-    apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await.map(drop)
+    apply_step(cluster, Step::Users(version.unwrap_or(0))).await.map(drop)
 }
 
 async fn copy_leases_and_compactions(

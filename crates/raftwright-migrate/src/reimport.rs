@@ -25,7 +25,7 @@ pub async fn reimport(
         let is_idle = cluster.date_ms().saturating_sub(begun.max(state.seen_ms)) > REQUEST_MS;
         if state.replaced_revisions != before.replaced_revisions {
             // The users follow the keys.
-            if state.users.is_ok() || state.trouble().is_some() || is_idle {
+            if state.users.is_some() || state.trouble().is_some() || is_idle {
                 return Ok(state);
             }
         } else if state.reimport == Reimport::No {

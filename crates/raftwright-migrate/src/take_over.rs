@@ -256,7 +256,7 @@ pub async fn check_lost(
 
         // Commit a no-op: missing polls show a lost source only if the standby is able to commit.
         let seen_before_ms = state.seen_ms;
-        state = apply_step(cluster, Step::NO_OP).await?;
+        state = apply_step(cluster, Step::NoOp).await?;
         if state.seen_ms != seen_before_ms {
             polls += 1;
         }
@@ -294,7 +294,7 @@ async fn prepare(
     let epoch = read_following(cluster).await?.epoch;
     check(cluster, source, operator).await?;
     // The standby's own users may have been changed, and etcd 3.4 does not tell if its users have.
-    apply_step(cluster, Step::INVALIDATE_USERS).await?;
+    apply_step(cluster, Step::InvalidateUsers).await?;
     await_users(cluster, source).await?;
     copy_leases(cluster, source, epoch, usize::MAX).await?;
     await_small_lag(cluster, source, operator).await?;
@@ -549,8 +549,8 @@ async fn await_small_lag(
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     let backoff = Backoff::up_to(STALL_TIMEOUT_MS);
     loop {
-        let state = wait_for_state(cluster, |state| state.users.is_ok()).await?;
-        if users_version(source, &state).await?.is_none_or(|version| state.users == Ok(version)) {
+        let state = wait_for_state(cluster, |state| state.users.is_some()).await?;
+        if users_version(source, &state).await?.is_none_or(|version| state.users == Some(version)) {
             return Ok(());
         }
         // Each round costs a snapshot.
@@ -558,7 +558,7 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
         if pause_ms == STALL_TIMEOUT_MS {
             return Err(Error::UsersChanged);
         }
-        apply_step(cluster, Step::INVALIDATE_USERS).await?;
+        apply_step(cluster, Step::InvalidateUsers).await?;
         if backoff.is_repeated() {
             cluster.sleep(pause_ms).await;
         }

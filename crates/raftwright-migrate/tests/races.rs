@@ -39,7 +39,7 @@ impl Pair {
     fn fencing() -> Self {
         let pair = Self::new(SOURCE);
         pair.import();
-        pair.apply(Step::Users(Ok(1)));
+        pair.apply(Step::Users(1));
         pair.apply(Step::Fence { epoch: FENCED - 1 });
         pair
     }
@@ -100,7 +100,7 @@ impl Cluster for Pair {
 
     async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
         // The leader copies the users as soon as it is asked to.
-        self.apply(Step::Users(Ok(1)));
+        self.apply(Step::Users(1));
         Ok(self.standby.borrow().query(&query))
     }
 

@@ -31,7 +31,7 @@ pub struct Hello {
     pub to: ::core::option::Option<ExpectedIdentity>,
     #[prost(message, repeated, tag = "5")]
     pub starts: ::prost::alloc::vec::Vec<Start>,
-    #[prost(message, optional, tag = "6")]
+    #[prost(message, optional, tag = "7")]
     pub protocol: ::core::option::Option<Protocols>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -139,12 +139,6 @@ impl Address {
         [first].into_iter().chain(self.others.iter().cloned()).collect()
     }
 
-    /// Returns `true` if release 0.3.0 can read the address: it has no alternatives, no zone and no final dot.
-    #[must_use]
-    pub fn suits_first_release(&self) -> bool {
-        self.others.is_empty() && !self.host.contains('%') && !self.host.ends_with('.')
-    }
-
     /// Parses an `http` or `https` URL with a host and a port. Also returns `true` for `https`.
     pub fn parse_url(text: &str) -> Result<(Self, bool), AddressError> {
         let given = text.trim();

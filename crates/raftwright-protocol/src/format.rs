@@ -9,10 +9,10 @@
 //! member finish-upgrade`, which requires that every member understands the new version. Before that, each
 //! member can go back to the previous program; after it, older programs are refused.
 
-/// The oldest version that this program reads and writes.
-pub const FORMAT_OLDEST: u32 = 1;
+/// The oldest version that this program reads and writes. Versions 1 and 2 were never released.
+pub const FORMAT_OLDEST: u32 = 3;
 /// The newest version that this program reads and writes.
-pub const FORMAT_NEWEST: u32 = 2;
+pub const FORMAT_NEWEST: u32 = 3;
 
 /// Step of the format version from one version of an embedding program's commands to the next.
 pub const COMMANDS_STEP: u32 = 1000;
@@ -27,13 +27,6 @@ pub const fn newest_format(commands_version: u32) -> u32 {
 #[must_use]
 pub const fn commands_version(format: u32) -> u32 {
     format / COMMANDS_STEP
-}
-
-/// Returns `true` if members of a cluster with this format version may run release 0.3.0, or go back to it. Such a
-/// cluster writes no sector trailers, and repairs no member.
-#[must_use]
-pub const fn allows_first_release(format: u32) -> bool {
-    format % COMMANDS_STEP <= 1
 }
 
 /// Longest program version that is read, in bytes.

@@ -28,7 +28,7 @@ use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
 
-/// Divisor of the memory that messages and keys may use without `--quota`. It is a third, because small ones
+/// Divisor of the memory that messages and leases may use without `--quota`. It is a third, because small ones
 /// take twice their size, and a member that receives a snapshot holds its state twice for a while.
 const STATE_SHARE: u64 = 3;
 
@@ -139,11 +139,9 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
 fn store_limits(config: &Config) -> Limits {
     let defaults = Limits::default();
     let room = available_memory() / STATE_SHARE;
-    let default_quota = config.default_quota.unwrap_or(defaults.map_bytes_max).min(room);
     let limits = Limits {
         memory_bytes_max: if config.quota.is_none() { Some(room) } else { None },
         text_bytes_max: config.text_log_max.unwrap_or(defaults.text_bytes_max.min(room)),
-        map_bytes_max: config.quota.unwrap_or(default_quota),
         print_bytes_max: config.print_max.unwrap_or(defaults.print_bytes_max),
         history: config.history,
         has_source: config.source.is_some(),

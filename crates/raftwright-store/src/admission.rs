@@ -22,8 +22,8 @@ use crate::mvcc::cost::{scanning_txn, txn_in};
 use crate::permissions::leases_of;
 use crate::standby::{STANDBY_FORMAT, Step};
 use crate::{
-    Command, LARGE_TXN_FORMAT, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal,
-    Store, TXN_FORMAT, status,
+    Command, LEASE_FORMAT, MESSAGE_BYTES, MESSAGE_FORMAT, RECORD_BYTES, Refusal, Store, TXN_FORMAT,
+    status,
 };
 
 /// Upper bound for the bytes of stored records, as a multiple of the bytes of their command. The
@@ -52,7 +52,7 @@ impl Area {
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
-            Some(TXN_FORMAT | LARGE_TXN_FORMAT | LEASE_FORMAT | STANDBY_FORMAT) => Ok(Self::Map),
+            Some(TXN_FORMAT | LEASE_FORMAT | STANDBY_FORMAT) => Ok(Self::Map),
             first => Err(invalid(Refusal::UnknownFormat { format: first.unwrap_or_default() })),
         }
     }
@@ -108,7 +108,7 @@ impl Admission for Store {
             bytes_max: self.staged_bytes_max(),
         };
         let mut quotas = vec![self.text_log_quota(), self.map_quota(history), self.history_quota()];
-        quotas.extend(self.memory_quota(history));
+        quotas.extend(self.memory_quota());
         if self.is_following() {
             quotas.push(staged);
         }
@@ -173,10 +173,9 @@ impl Store {
         Err(NotAdmitted::Full(why.into()))
     }
 
-    /// Refuses a new lease, or a key for one, if the memory is full. Of a map on disk, only these stay in memory.
+    /// Refuses a new lease, or a key for one, if the memory is full. Of the map, only these stay in memory.
     fn check_memory_for_leases(&self, command: &Bytes) -> Result<(), NotAdmitted> {
-        let memory =
-            self.memory_quota(0).filter(|memory| self.map.is_on_disk() && memory.room() == 0);
+        let memory = self.memory_quota().filter(|memory| memory.room() == 0);
         let needs_memory = |command| match command {
             Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
             command => matches!(command, Command::GrantLease { .. }),
@@ -258,28 +257,27 @@ impl Store {
     fn map_quota(&self, history_bytes: u64) -> Quota {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES;
         let bytes = self.map.bytes + history_bytes + lease_bytes;
-        let on_disk = self.storage.quota().filter(|_| self.map.is_on_disk());
-        Quota { what: status::MAP, bytes, bytes_max: on_disk.unwrap_or(self.limits.map_bytes_max) }
+        let bytes_max = self.storage.quota().unwrap_or(self.limits.map_bytes_max);
+        Quota { what: status::MAP, bytes, bytes_max }
     }
 
-    /// Returns the quota of the text log together with what the map needs in memory, if there is one.
-    fn memory_quota(&self, history_bytes: u64) -> Option<Quota> {
-        let of_map = match self.map.is_on_disk() {
-            true => self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes(),
-            false => self.map_quota(history_bytes).bytes,
-        };
-        let bytes = self.text_log_quota().bytes + of_map;
+    /// Returns the quota of what must stay in memory, if there is one: the text log, the leases and their keys.
+    fn memory_quota(&self) -> Option<Quota> {
+        let lease_bytes = self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes();
+        let bytes = self.text_log_quota().bytes + lease_bytes;
         Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
 
-    /// Returns the quota of an area, or that of the memory if it has less room.
+    /// Returns the quota of an area. For the text log, that is the quota of the memory if it has less room.
     fn tightest_quota(&self, area: Area, history_bytes: u64) -> Quota {
-        let own = match area {
-            Area::TextLog => self.text_log_quota(),
-            Area::Map if self.map.is_on_disk() => return self.map_quota(history_bytes),
-            Area::Map => self.map_quota(history_bytes),
-        };
-        self.memory_quota(history_bytes).filter(|memory| memory.room() < own.room()).unwrap_or(own)
+        if area == Area::Map {
+            return self.map_quota(history_bytes);
+        }
+        let text_log = self.text_log_quota();
+        match self.memory_quota() {
+            Some(memory) if memory.room() < text_log.room() => memory,
+            _ => text_log,
+        }
     }
 
     fn history_quota(&self) -> Quota {

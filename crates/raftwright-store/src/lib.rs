@@ -59,7 +59,7 @@ use raftwright_server::{
 use admission::{adds_data, ends_refusal};
 use alarms::Alarms;
 use command::answer::encode_txn;
-use command::{is_large_txn, parse_single_put};
+use command::parse_single_put;
 use lsm::Spool;
 use mvcc::MvccMap;
 use retention::RevisionTimes;
@@ -75,8 +75,7 @@ pub use command::txn::{
     NESTING_MAX, OPS_MAX, Only, Op, Range, Txn,
 };
 pub use command::{
-    COMMANDS_VERSION, Command, LARGE_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
-    TXN_FORMAT, message,
+    COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
 pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use mvcc::{
@@ -140,8 +139,7 @@ pub struct Limits {
     /// Maximum bytes of the line that `print` shows. Of a longer one it shows the beginning and the
     /// end.
     pub print_bytes_max: u64,
-    /// Maximum bytes of text log and map together, if the memory of the process is known. Of a map that uses files, only
-    /// the leases and their keys count.
+    /// Maximum bytes of the text log, the leases and the leases' keys together, if the memory of the process is known.
     pub memory_bytes_max: Option<u64>,
     /// History that is kept.
     pub history: Retention,
@@ -448,10 +446,6 @@ impl StateMachine for Store {
         Ok(answer.encode())
     }
 
-    fn needed_version(command: &Bytes) -> u32 {
-        (Step::is_reimport(command) || is_large_txn(command)).into()
-    }
-
     fn next_wake(&self) -> Option<u64> {
         self.map.leases.next_end().filter(|_| self.write_refusal().is_none())
     }
@@ -487,9 +481,8 @@ impl StateMachine for Store {
 }
 
 impl FileStorage for Store {
-    fn use_files(&mut self, files: StateFiles, at: Index) {
-        // Sequence 0 is that of an import.
-        self.map.use_files(files, &self.storage, at.0 + 1);
+    fn use_files(&mut self, files: StateFiles) {
+        self.map.use_files(files, &self.storage);
     }
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {

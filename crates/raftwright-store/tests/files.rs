@@ -129,12 +129,9 @@ fn run_with_two_members(seed: u64) {
     let mut members = [0, 1].map(|number| Member::new(2 * seed + number, options(&mut chance)));
     let mut oracle = empty_store();
     let mut log: Vec<(Bytes, Bytes)> = Vec::new();
-    let upgrade = [0, 150][chance.below(2) as usize];
+    members.iter_mut().for_each(Member::use_files);
     let mut absent = None;
     for position in 0..700 {
-        if position == upgrade {
-            members.iter_mut().for_each(Member::use_files);
-        }
         let command = command(&mut chance, &oracle);
         let answer = apply_at(&mut oracle, position, &command).unwrap();
         log.push((command, answer));
@@ -147,14 +144,12 @@ fn run_with_two_members(seed: u64) {
             if position % 100 == 99 {
                 compare_all(&member.store, &oracle);
             }
-            if position >= upgrade {
-                disturb(member, &mut chance);
-            }
+            disturb(member, &mut chance);
         }
 
         let [first, second] = &mut members;
         match absent {
-            _ if position < upgrade || chance.below(40) > 0 => {}
+            _ if chance.below(40) > 0 => {}
             None => absent = Some(chance.below(2) as usize),
             Some(at) => {
                 let (member, leader) = if at == 0 { (first, second) } else { (second, first) };
@@ -175,6 +170,20 @@ fn stores_with_any_files_answer_like_one_in_memory() {
         let run = std::panic::catch_unwind(|| run_with_two_members(seed));
         assert!(run.is_ok(), "seed {seed}");
     }
+}
+
+#[test]
+fn a_store_that_was_filled_without_files_stays_in_memory() {
+    let mut member = Member::new(1, TINY);
+    let put = |key: u32| Command::from(Txn::put(key.to_string(), vec![7; 1000])).encode();
+    member.apply(&put(0));
+    member.use_files();
+    for key in 1..20 {
+        member.apply(&put(key));
+    }
+    member.checkpoint();
+    member.restart().unwrap();
+    assert_eq!((member.store.key_count(), member.file_bytes()), (20, 0));
 }
 
 /// Returns a member that has applied this many random commands, and the oracle for it.

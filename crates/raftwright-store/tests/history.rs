@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, StateMachine};
 use raftwright_store::watcher::{Selection, compacted_revision};
-use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Store, Txn, message};
+use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Store, Txn};
 
 use support::saved;
 
@@ -117,16 +117,6 @@ fn the_oldest_history_goes_before_a_write_is_refused() {
         assert_eq!(store.admits(&put("large", bytes), 0), Ok(()));
         assert_eq!(history_bytes(&store), kept);
     }
-}
-
-#[test]
-fn the_history_makes_way_for_a_message() {
-    let mut store = Store::new(Limits { memory_bytes_max: Some(10_000), ..Limits::default() });
-    (0..5).for_each(|_| apply(&mut store, 0, put("k", 1000)));
-    let long = message(&[0; 8000]);
-    assert!(matches!(store.admits(&long, 0), Err(NotAdmitted::Undecided(_))));
-    assert!(lead(&mut store, 0));
-    assert_eq!(store.admits(&long, 0), Ok(()));
 }
 
 #[test]

@@ -5,8 +5,9 @@ use super::MemDisk;
 
 pub const PAGE: usize = 4096;
 pub const DATA: usize = 8192;
-/// The flag of a block whose sectors have trailers.
-const TRAILERS: u16 = 1 << 15;
+/// Bytes of a block in each of its sectors. The trailer follows.
+pub const SECTOR_DATA: usize = 504;
+pub const SECTOR: usize = 512;
 
 /// The fields of a block header: name, offset, length.
 pub const BLOCK_FIELDS: [(&str, usize, usize); 19] = [
@@ -106,12 +107,11 @@ pub fn blocks(segment: &[u8]) -> Vec<BlockPlace> {
     {
         let body = u32_at(segment, at + 68) as usize;
         let flags = u16::from_le_bytes(segment[at + 4..at + 6].try_into().unwrap());
-        let in_page = if flags & TRAILERS == 0 { PAGE } else { 8 * 504 };
-        let length = (128 + body).div_ceil(in_page) * PAGE;
+        let length = (128 + body).div_ceil(8 * SECTOR_DATA) * PAGE;
         found.push(BlockPlace {
             offset: at,
             length,
-            flags: flags & !TRAILERS,
+            flags,
             first: u64_at(segment, at + 56),
             count: u64::from(u32_at(segment, at + 64)),
             body,
@@ -120,6 +120,11 @@ pub fn blocks(segment: &[u8]) -> Vec<BlockPlace> {
         at += length;
     }
     found
+}
+
+/// The offset from the start of a block at which this byte of the block is stored, between the trailers.
+pub const fn stored_at(byte: usize) -> usize {
+    byte / SECTOR_DATA * SECTOR + byte % SECTOR_DATA
 }
 
 pub fn flip(bytes: &mut [u8], at: usize) {

@@ -318,6 +318,8 @@ impl Builder {
     fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
         check_state_machine_name(M::NAME)?;
         let address = self.checked_address()?;
+        // This comes before the secret, which may create a file or use up a join token.
+        layout::refuse_older_format(&self.dir)?;
         self.obtain_secret(&address)?;
         let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
         database::attach(&mut dir, &machine)?;
@@ -333,7 +335,6 @@ impl Builder {
             .map_err(Failure::cannot("start a thread"))?;
         let mut context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
-        context.flat_dir = layout::has_old_layout(&self.dir).then(|| self.dir.clone());
         #[cfg(feature = "backup")]
         context.set_backup(self.backup);
         let events = context.outside_sender.clone();
@@ -380,7 +381,7 @@ impl Builder {
         // A node of this process that is stopping still holds the lock.
         stopping::wait_for(&self.dir);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
-        layout::settle(&self.dir, &holder)?;
+        layout::settle(&self.dir)?;
         let files = layout::member_dir(&self.dir);
         let disk = RealDisk::open(&files)
             .and_then(RealDisk::keeping_owner)

@@ -236,7 +236,7 @@ pub enum FailureClass {
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.
     InitialMembers,
-    /// The data was written by a development version, in a format that is no longer read.
+    /// The data was written by version 0.4.0 or earlier, in a format that this version cannot read. Nothing was changed.
     TooOld,
     /// The data was written by a newer version.
     TooNew,

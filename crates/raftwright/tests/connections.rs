@@ -51,7 +51,7 @@ fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
         let mut wire = Wire::new(stream);
         assert!(matches!(wire.hear(), Some(Frame::Hello(_))));
         wire.say(&Frame::Welcome(Welcome {
-            protocol: 1,
+            protocol: raftwright_protocol::format::FORMAT_NEWEST,
             from: place.other(1),
             membership_state: MembershipState::Member,
             frame_bytes_max: 1 << 20,

@@ -10,9 +10,8 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// exitRefused is the exit code of the previous release on a data directory after the upgrade and a restart. The files
-// are in member/ by then, which release 0.3.0 takes for etcd's.
-const exitRefused = 10
+// exitRefused is the exit code of the previous release on a data directory after the upgrade: the data is too new.
+const exitRefused = 11
 
 // upgrade is a cluster on its way between two programs.
 type upgrade struct {
@@ -27,8 +26,7 @@ func checkUpgrade(s settings, options cluster.Options, previous string) error {
 	// With frequent snapshots, each program also reads those of the other one.
 	classic, asEtcd := options, options
 	classic.IsNative, classic.Flags = true, []string{"--snapshot-entries", "300"}
-	// The previous release takes no commands at a client URL.
-	asEtcd.HasSecret, asEtcd.Variables = true, []string{"RAFT_SNAPSHOT_ENTRIES=300"}
+	asEtcd.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
 	fmt.Println("== with the classic flags")
 	if err := checkUpgradeWith(s, classic, previous); err != nil {
 		return err

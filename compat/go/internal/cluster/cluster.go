@@ -58,8 +58,6 @@ type Options struct {
 	Variables []string
 	// Whether raft gets its own flags and a secret. Otherwise it gets those of etcd.
 	IsNative bool
-	// Whether raft gets a secret beside etcd's flags.
-	HasSecret bool
 }
 
 // Cluster is a running cluster. Only one goroutine at a time may use it and its members.
@@ -197,7 +195,7 @@ func (c *Cluster) start() (err error) {
 			return err
 		}
 	}
-	if c.options.IsNative || c.options.HasSecret {
+	if c.options.IsNative {
 		if err := run(c.options.Program, "auth", "secret", "--secret-file", c.path("secret")); err != nil {
 			return err
 		}
@@ -304,9 +302,6 @@ func (c *Cluster) command(m *Member) []string {
 	}
 	for _, other := range c.Members {
 		server.InitialCluster = append(server.InitialCluster, other.Name+"="+c.scheme()+other.peerAddress())
-	}
-	if c.options.HasSecret {
-		server.Variables = append(slices.Clone(server.Variables), "RAFT_SECRET_FILE="+c.path("secret"))
 	}
 	if c.source != nil {
 		server.Variables = append(c.standbyVariables(), "RAFT_HTTP="+m.ClientAddress())

@@ -131,6 +131,14 @@ impl Settings {
     }
 }
 
+/// Where a new leader continues the backup.
+enum Resume {
+    /// The entries up to this index need no upload.
+    After(Index),
+    /// The cluster has no backup yet, or the existing one has another history.
+    NewBackup,
+}
+
 /// The upload of one leader into one backup.
 struct Upload<'a, L, T> {
     leader: &'a L,
@@ -195,9 +203,16 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         self.change_needs(|needs| needs.log_after = Some(Index(0)));
         self.report(|_| {});
         loop {
-            let error = match self.find_end().await {
-                Ok(()) => break,
-                Err(error) => error,
+            let error = match self.resume_point().await {
+                Ok(Resume::After(index)) => {
+                    self.uploaded.set(index);
+                    break;
+                }
+                Ok(Resume::NewBackup) => {
+                    self.ask_for_new_backup();
+                    None
+                }
+                Err(error) => Some(error),
             };
             self.report(|progress| progress.entries_error = error);
             if self.leader.has_stopped() {
@@ -208,10 +223,10 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         select(pin!(self.upload_entries()), pin!(self.audit_regularly())).await;
     }
 
-    /// Finds the entry after which this leader continues the backup. Without an error, the cluster needs a new one.
-    async fn find_end(&self) -> Result<(), Option<Error>> {
+    /// Finds the entry after which this leader continues the backup.
+    async fn resume_point(&self) -> Result<Resume, Error> {
         if self.view().nonce.is_none() {
-            return Err(self.ask_for_new_backup());
+            return Ok(Resume::NewBackup);
         }
         let newest = self.folder.checkpoints().await?.pop();
         let manifest = match newest {
@@ -220,22 +235,20 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         };
         let Some(manifest) = manifest else {
             // The audit uploads a checkpoint, and that needs no earlier entries.
-            self.uploaded.set(self.view().applied);
-            return Ok(());
+            return Ok(Resume::After(self.view().applied));
         };
         let last = self.folder.log_after(manifest.last_index()).await?.pop();
         let end = last.map_or(manifest.last_index(), |range| range.last);
         // Earlier leaders have uploaded only entries that this one has applied. A deposed one can commit no nonce.
         if end > self.view().applied {
-            return Err(self.ask_for_new_backup());
+            return Ok(Resume::NewBackup);
         }
         match self.compare_end(manifest.at(), last).await? {
             History::Same => {}
-            History::Other => return Err(self.ask_for_new_backup()),
+            History::Other => return Ok(Resume::NewBackup),
             History::Unknown => self.unproven_before.set(self.view().applied),
         }
-        self.uploaded.set(end);
-        Ok(())
+        Ok(Resume::After(end))
     }
 
     /// Returns `true` if a checkpoint at this entry may have another state than the cluster had. The next one must then
@@ -244,15 +257,10 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         checkpoint < self.unproven_before.get().max(self.view().outvoted_at)
     }
 
-    /// Asks the cluster for a new nonce, which ends this upload. Returns an error if it cannot get one.
-    fn ask_for_new_backup(&self) -> Option<Error> {
+    /// Asks the cluster for a new nonce, which ends this upload.
+    fn ask_for_new_backup(&self) {
         let nonce = self.leader.random() >> 1;
         self.change_needs(|needs| needs.nonce = needs.nonce.or(Some(nonce)));
-        let why = format!(
-            "the backup {} has another history than this cluster, which begins a new one when its upgrade is finished",
-            self.folder.id
-        );
-        (!self.view().can_commit_nonce).then_some(Error::Local(why))
     }
 
     /// Waits until the member no longer leads in this term, or the backup has another id.

@@ -35,6 +35,7 @@ mod power;
 mod prometheus;
 mod readme;
 mod reads;
+mod released;
 mod routes;
 mod security;
 mod small_volume;

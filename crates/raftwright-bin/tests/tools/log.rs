@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::Value;
@@ -118,7 +117,7 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
     }
     let dir = damaged(&test_dir, "last", "wal/03.seg", 6 * PAGE + 40);
     assert_eq!(test_dir.run(&["log", "verify", &dir]).code, Some(7));
-    let dir = text(&kept("v2-torn")).to_owned();
+    let dir = text(&kept("torn")).to_owned();
     let done = test_dir.ok(&["log", "verify", &dir]);
     assert_eq!(done.out, "intact: 2 entries, last 2@1\n");
     assert!(done.err.contains("incomplete last write: "));
@@ -177,30 +176,4 @@ fn a_directory_in_use() {
     assert!(dump.contains(r"\u{1b}[2Jbeer\u{202e}\n"), "control characters are escaped");
     assert!(!dump.contains('\u{1b}'));
     test_dir.ok(&["log", "append", "and it runs", "--endpoints", address]);
-}
-
-#[test]
-fn the_data_of_a_development_version_is_refused_and_not_changed() {
-    let test_dir = TestDir::new();
-    copy_dir(&kept("v1"), &test_dir.path("d"));
-    fs::copy(kept("v1.snapshot"), test_dir.path("backup")).expect("copied");
-    // Git does not store the modes.
-    for (name, mode) in [("d", 0o700), ("d/NODE", 0o600), ("backup", 0o600)] {
-        fs::set_permissions(test_dir.path(name), fs::Permissions::from_mode(mode)).expect("set");
-    }
-    for (file, line) in [
-        ("NODE", "server --listen :1 --data-dir d"),
-        ("NODE", "log verify d"),
-        ("NODE", "backup recover d --force-new-cluster --yes"),
-        ("NODE", "backup save d saved"),
-        ("backup", "backup inspect backup"),
-        ("backup", "backup restore backup --data-dir new --listen :1"),
-    ] {
-        let done = test_dir.run(&line.split(' ').collect::<Vec<_>>());
-        let what = format!("{file}: written in disk format 1 by a development version");
-        let is_told = done.err.contains(&what) && done.err.contains("the program that wrote it");
-        assert!(done.code == Some(11) && is_told, "{line}: {:?}: {}", done.code, done.err);
-        let files = fs::read_dir(test_dir.path("d")).expect("listed").count();
-        assert_eq!((files, test_dir.path("new").exists()), (1, false), "{line}");
-    }
 }

@@ -176,9 +176,9 @@ impl Drop for Running {
     }
 }
 
-/// The stored data directory of format 2.
+/// The stored data directory of a member that was started twice.
 pub(crate) fn golden() -> PathBuf {
-    kept("v2")
+    kept("two-starts")
 }
 
 /// A stored data directory of raftwright-log.

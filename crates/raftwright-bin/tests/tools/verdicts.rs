@@ -19,55 +19,65 @@ type Change = fn(&Path);
 /// nothing follows the last commit. `v1-compacted` begins with its older snapshot, and
 /// `v1-installed` with its only one.
 const STATES: [(&str, &str, Change); 45] = [
-    ("whole", "v2", |_| {}),
-    ("whole, nothing proves the last commit yet", "v2-recycled", |_| {}),
-    ("whole, of a removed member", "v2-removed", |_| {}),
-    ("never a member's", "v2-new", |_| {}),
-    ("a crash tore the last commit", "v2-torn", |_| {}),
-    ("the last commit was damaged", "v2-recycled", |dir| turn(dir, "wal/03.seg", 4 * PAGE + 200)),
-    ("the last commit reads as zeros", "v2-recycled", |dir| zero(dir, "wal/03.seg", 4)),
-    ("the mark behind the last commit is damaged", "v2", |dir| turn(dir, "wal/03.seg", 6 * PAGE)),
-    ("something stands behind the end", "v2", |dir| turn(dir, "wal/03.seg", 7 * PAGE)),
-    ("one copy of a segment's header is damaged", "v2", |dir| turn(dir, "wal/01.seg", 100)),
-    ("the other copy of a segment's header is damaged", "v2", |dir| {
+    ("whole", "two-starts", |_| {}),
+    ("whole, nothing proves the last commit yet", "recycled", |_| {}),
+    ("whole, of a removed member", "removed", |_| {}),
+    ("never a member's", "new", |_| {}),
+    ("a crash tore the last commit", "torn", |_| {}),
+    ("the last commit was damaged", "recycled", |dir| turn(dir, "wal/03.seg", 4 * PAGE + 200)),
+    ("the last commit reads as zeros", "recycled", |dir| zero(dir, "wal/03.seg", 4)),
+    ("the mark behind the last commit is damaged", "two-starts", |dir| {
+        turn(dir, "wal/03.seg", 6 * PAGE)
+    }),
+    ("something stands behind the end", "two-starts", |dir| turn(dir, "wal/03.seg", 7 * PAGE)),
+    ("one copy of a segment's header is damaged", "two-starts", |dir| turn(dir, "wal/01.seg", 100)),
+    ("the other copy of a segment's header is damaged", "two-starts", |dir| {
         turn(dir, "wal/03.seg", PAGE + 9)
     }),
-    ("SHOWN is lost", "v2", |dir| remove(dir, "SHOWN")),
-    ("SHOWN is damaged", "v2", |dir| {
+    ("SHOWN is lost", "two-starts", |dir| remove(dir, "SHOWN")),
+    ("SHOWN is damaged", "two-starts", |dir| {
         turn(dir, "SHOWN", 8);
         turn(dir, "SHOWN", PAGE + 8);
     }),
-    ("LOCK is lost", "v2", |dir| remove(dir, "LOCK")),
-    ("a spare is lost", "v2", |dir| remove(dir, "wal/02.seg")),
-    ("the body of a proven block is damaged", "v2", |dir| turn(dir, "wal/03.seg", 5 * PAGE + 300)),
-    ("the header of a proven block is damaged", "v2", |dir| turn(dir, "wal/03.seg", 3 * PAGE + 40)),
-    ("a proven block reads as zeros", "v2", |dir| zero(dir, "wal/03.seg", 5)),
-    ("two blocks changed places", "v2", |dir| swap(dir, "wal/03.seg", 3, 5)),
-    ("the body of a certified block is damaged", "v2", |dir| turn(dir, "wal/01.seg", 4 * PAGE)),
-    ("the header of a certified block is damaged", "v2", |dir| turn(dir, "wal/01.seg", 3 * PAGE)),
-    ("two segments are damaged", "v2", |dir| {
+    ("LOCK is lost", "two-starts", |dir| remove(dir, "LOCK")),
+    ("a spare is lost", "two-starts", |dir| remove(dir, "wal/02.seg")),
+    ("the body of a proven block is damaged", "two-starts", |dir| {
+        turn(dir, "wal/03.seg", 5 * PAGE + 300)
+    }),
+    ("the header of a proven block is damaged", "two-starts", |dir| {
+        turn(dir, "wal/03.seg", 3 * PAGE + 40)
+    }),
+    ("a proven block reads as zeros", "two-starts", |dir| zero(dir, "wal/03.seg", 5)),
+    ("two blocks changed places", "two-starts", |dir| swap(dir, "wal/03.seg", 3, 5)),
+    ("the body of a certified block is damaged", "two-starts", |dir| {
+        turn(dir, "wal/01.seg", 4 * PAGE)
+    }),
+    ("the header of a certified block is damaged", "two-starts", |dir| {
+        turn(dir, "wal/01.seg", 3 * PAGE)
+    }),
+    ("two segments are damaged", "two-starts", |dir| {
         turn(dir, "wal/00.seg", 3 * PAGE);
         turn(dir, "wal/01.seg", 4 * PAGE);
     }),
-    ("both copies of a segment's header are damaged", "v2", |dir| {
+    ("both copies of a segment's header are damaged", "two-starts", |dir| {
         turn(dir, "wal/01.seg", 100);
         turn(dir, "wal/01.seg", PAGE + 100);
     }),
-    ("both copies of a segment's header read as zeros", "v2", |dir| {
+    ("both copies of a segment's header read as zeros", "two-starts", |dir| {
         zero(dir, "wal/01.seg", 0);
         zero(dir, "wal/01.seg", 1);
     }),
-    ("a segment is lost", "v2", |dir| remove(dir, "wal/01.seg")),
-    ("the newest segment is lost with its start", "v2", |dir| remove(dir, "wal/03.seg")),
-    ("the newest segment is lost", "v2-recycled", |dir| remove(dir, "wal/03.seg")),
-    ("a segment was cut", "v2", |dir| cut(dir, "wal/01.seg", 5 * PAGE)),
-    ("two segments changed places", "v2", |dir| {
+    ("a segment is lost", "two-starts", |dir| remove(dir, "wal/01.seg")),
+    ("the newest segment is lost with its start", "two-starts", |dir| remove(dir, "wal/03.seg")),
+    ("the newest segment is lost", "recycled", |dir| remove(dir, "wal/03.seg")),
+    ("a segment was cut", "two-starts", |dir| cut(dir, "wal/01.seg", 5 * PAGE)),
+    ("two segments changed places", "two-starts", |dir| {
         let [one, other] = ["wal/00.seg", "wal/01.seg"].map(|name| dir.join(name));
         let kept = read(&one);
         fs::copy(&other, &one).expect("copied");
         fs::write(&other, kept).expect("written");
     }),
-    ("a segment of another directory", "v2", |dir| {
+    ("a segment of another directory", "two-starts", |dir| {
         reword(
             dir,
             "NODE",
@@ -75,27 +85,27 @@ const STATES: [(&str, &str, Change); 45] = [
             &format!("cluster {:032x}", 7),
         );
     }),
-    ("NODE is damaged", "v2", |dir| turn(dir, "NODE", 30)),
-    ("NODE is lost", "v2", |dir| remove(dir, "NODE")),
-    ("NODE is that of the day before", "v2", |dir| {
-        fs::copy(kept("v2-new").join("NODE"), dir.join("NODE")).map(drop).expect("copied");
+    ("NODE is damaged", "two-starts", |dir| turn(dir, "NODE", 30)),
+    ("NODE is lost", "two-starts", |dir| remove(dir, "NODE")),
+    ("NODE is that of the day before", "two-starts", |dir| {
+        fs::copy(kept("new").join("NODE"), dir.join("NODE")).map(drop).expect("copied");
     }),
-    ("NODE is of a newer format", "v2", |dir| reword(dir, "NODE", "format 2", "format 3")),
-    ("a segment is of a newer format", "v2", |dir| newer_segment(dir, "wal/03.seg")),
-    ("whole, with snapshots", "v2-compacted", |_| {}),
-    ("whole, installed from a snapshot", "v2-installed", |_| {}),
-    ("the newest snapshot is damaged", "v2-compacted", |dir| turn(dir, "snap/5-2", 165)),
-    ("the older snapshot was cut", "v2-compacted", |dir| cut(dir, "snap/4-2", 300)),
-    ("a part that all snapshots share is damaged", "v2-compacted", |dir| {
+    ("NODE is of a newer format", "two-starts", |dir| reword(dir, "NODE", "format 3", "format 4")),
+    ("a segment is of a newer format", "two-starts", |dir| newer_segment(dir, "wal/03.seg")),
+    ("whole, with snapshots", "compacted", |_| {}),
+    ("whole, installed from a snapshot", "installed", |_| {}),
+    ("the newest snapshot is damaged", "compacted", |dir| turn(dir, "snap/5-2", 165)),
+    ("the older snapshot was cut", "compacted", |dir| cut(dir, "snap/4-2", 300)),
+    ("a part that all snapshots share is damaged", "compacted", |dir| {
         turn(dir, "snap/00000000000000a1.part", 1000);
     }),
-    ("a part that all snapshots share is lost", "v2-compacted", |dir| {
+    ("a part that all snapshots share is lost", "compacted", |dir| {
         remove(dir, "snap/00000000000000a1.part");
     }),
-    ("the only snapshot is damaged", "v2-installed", |dir| turn(dir, "snap/40-3", 165)),
-    ("the only snapshot is lost", "v2-installed", |dir| remove(dir, "snap/40-3")),
-    ("NODE is lost beside snapshots", "v2-compacted", |dir| remove(dir, "NODE")),
-    ("a snapshot that was never installed is damaged", "v2-installed", |dir| {
+    ("the only snapshot is damaged", "installed", |dir| turn(dir, "snap/40-3", 165)),
+    ("the only snapshot is lost", "installed", |dir| remove(dir, "snap/40-3")),
+    ("NODE is lost beside snapshots", "compacted", |dir| remove(dir, "NODE")),
+    ("a snapshot that was never installed is damaged", "installed", |dir| {
         fs::copy(dir.join("snap/40-3"), dir.join("snap/90-4")).map(drop).expect("copied");
     }),
 ];
@@ -149,7 +159,7 @@ fn newer_segment(dir: &Path, name: &str) {
     change(dir, name, |bytes| {
         for at in [0, PAGE] {
             let page = &mut bytes[at..at + PAGE];
-            page[8] = 2;
+            page[8] = 4;
             let crc = crc32c::crc32c_append(crc32c::crc32c(&page[..12]), &page[16..]);
             let crc = crc32c::crc32c_append(crc, &(at as u64).to_le_bytes());
             page[12..16].copy_from_slice(&crc.to_le_bytes());

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::client::ClientArgs;
 use crate::context::Context;
-use crate::errors::Problem;
+use crate::errors::{Problem, TOO_OLD_HINT};
 use crate::exit::Exit;
 use crate::offline::backup::{
     KeyArgs, backup_table, find_backups, open_target, summarize, summary_object,
@@ -102,11 +102,17 @@ impl BackupCommand {
 }
 
 fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Problem> {
-    let summaries = summarize(&find_backups(&open_target(location, key)?)?)?;
+    let mut summaries = summarize(&find_backups(&open_target(location, key)?)?)?;
     let objects = summaries.iter().map(summary_object).collect();
     output.write_table(&backup_table(&summaries), "backups", objects, Value::Null)?;
     summaries.iter().flat_map(|it| &it.faults).for_each(|fault| output.write_note(fault));
 
+    summaries.retain(|summary| !summary.is_too_old);
+    if summaries.is_empty() {
+        return Err(
+            Problem::new(Exit::TooNew, "each backup there has an older format").hint(TOO_OLD_HINT)
+        );
+    }
     // A backup with another key is not damaged, but one of them must be readable.
     let readable = || summaries.iter().filter(|it| !it.has_other_key || !it.ranges.is_empty());
     if readable().next().is_none() {

@@ -64,8 +64,10 @@ pub(crate) fn refill_command(member: &str, contact: &str, route: &Route) -> Stri
 }
 
 /// Next step for data in a format that is no longer read.
-pub(crate) const TOO_OLD_HINT: &str = "nothing was changed; read the data with the program that wrote it, and \
-    write it to a new cluster in an empty directory";
+pub(crate) const TOO_OLD_HINT: &str = "nothing was changed. To move the data, serve it with the old binary (restore a \
+    snapshot or backup with that binary first; raft server needs --http), and run: etcdctl snapshot save FILE. Then, with \
+    this binary: raft backup restore FILE --data-dir NEW. This moves keys, leases, users and roles, but not the message \
+    log, client sessions or the audit log";
 
 /// Next step for the user of a tool that found the data of another state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =

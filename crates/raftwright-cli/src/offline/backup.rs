@@ -143,7 +143,9 @@ impl PointArgs {
         if self.backup_id.is_some() || backups.len() == 1 {
             return Ok(());
         }
-        let summaries = summarize(&backups)?;
+        let mut summaries = summarize(&backups)?;
+        // A backup in an older format is never the newest.
+        summaries.retain(|summary| !summary.is_too_old);
         let are_dated = summaries.iter().all(|summary| !summary.ranges.is_empty());
         if let Some(BackupSummary { id, .. }) = summaries.last().filter(|_| are_dated) {
             output.write_note(&format!(
@@ -287,7 +289,13 @@ pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
             );
         }
         if summary.ranges.is_empty() {
-            let why = if summary.has_other_key { "needs another key" } else { "no checkpoint" };
+            let why = if summary.is_too_old {
+                "older format"
+            } else if summary.has_other_key {
+                "needs another key"
+            } else {
+                "no checkpoint"
+            };
             add(why.into(), "-".into(), "-".into());
         }
     }

@@ -24,6 +24,7 @@ use crate::output::progress_line::ProgressLine;
 
 /// Opens a data directory read-only.
 fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
+    raftwright_log::layout::refuse_older_format(dir).map_err(Failure::from)?;
     let disk = RealDisk::open_data_dir_read_only(dir).map_err(|error| {
         let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };

@@ -364,9 +364,7 @@ fn dial_error(error: Failure) -> DialError {
     let what = reason.as_ref().unwrap_or(text).clone();
     let is = |code| has_code(&error, code);
     if is(Code::Unimplemented) {
-        DialError::Denied(Reason::Invalid(
-            "it is etcd, release 0.3.0, or an address for metrics".into(),
-        ))
+        DialError::Denied(Reason::Invalid("it is etcd, or an address for metrics".into()))
     } else if text.ends_with("request is too large") || text.contains("message larger than max") {
         // etcd's codes for these are also those for a missing login and for a busy server.
         DialError::Denied(Reason::Invalid(what))

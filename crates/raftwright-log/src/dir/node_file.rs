@@ -9,6 +9,8 @@ use std::io;
 
 use raftwright_core::{Index, NUMBER_MAX, NodeId};
 
+use crate::format::DISK_FORMAT;
+
 /// State of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeState {
@@ -90,7 +92,7 @@ pub(crate) enum NodeFileError {
 }
 
 const TITLE: &str = "raft data directory";
-const FORMAT: u64 = 2;
+const FORMAT: u64 = DISK_FORMAT as u64;
 
 /// Longest name of a state machine, in bytes.
 const NAME_BYTES_MAX: usize = 64;

@@ -22,18 +22,6 @@ pub(crate) const BODY_BYTES_MAX: usize = 1024 * 1024;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RBLK");
 const CRC_AT: usize = 8;
-/// Bit among the kinds that stands for [`Layout::Trailers`]. So 0.3.0 refuses such a block as too new.
-const TRAILERS_BIT: u16 = 1 << 15;
-
-/// The way in which the bytes of a block lie in its pages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Layout {
-    /// Without gaps, as release 0.3.0 reads them.
-    #[default]
-    Plain,
-    /// With a checksum at the end of each sector, which tells a torn write from damage.
-    Trailers,
-}
 
 /// Bit set that describes the contents of a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,7 +60,6 @@ impl Flags {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BlockHeader {
     pub(crate) flags: Flags,
-    pub(crate) layout: Layout,
     /// `true` while the log still lacks the entries that its segment's header calls lost.
     pub(crate) lacks_entries: bool,
     /// Checksum of the previous block's header.
@@ -95,16 +82,10 @@ pub(crate) struct BlockHeader {
     pub(crate) truncate_from: Index,
 }
 
-impl Layout {
-    /// Returns the space that a block with a body of this length takes in its segment file, in bytes.
-    pub(crate) const fn block_bytes(self, body_len: usize) -> u64 {
-        let bytes = BLOCK_HEADER_BYTES + body_len;
-        let stored = match self {
-            Self::Plain => bytes,
-            Self::Trailers => bytes.div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES,
-        };
-        stored.next_multiple_of(PAGE_BYTES) as u64
-    }
+/// Returns the space that a block with a body of this length takes in its segment file, in bytes.
+pub(crate) const fn block_bytes(body_len: usize) -> u64 {
+    let sectors = (BLOCK_HEADER_BYTES + body_len).div_ceil(SECTOR_DATA_BYTES);
+    (sectors * SECTOR_BYTES).next_multiple_of(PAGE_BYTES) as u64
 }
 
 impl BlockHeader {
@@ -114,23 +95,16 @@ impl BlockHeader {
         let (header, crc) = self.encode(offset);
         pages.extend_from_slice(&header);
         for slice in body {
-            match self.layout {
-                Layout::Plain => pages.extend_from_slice(slice),
-                Layout::Trailers => append_between_trailers(pages, slice),
-            }
+            append_between_trailers(pages, slice);
         }
         pages.resize(begin + self.bytes() as usize, 0);
-        if self.layout == Layout::Trailers {
-            write_trailers(&mut pages[begin..], offset, self.salt);
-        }
+        write_trailers(&mut pages[begin..], offset, self.salt);
         crc
     }
 
     /// Returns the body in the pages of this block; `None` if it does not match its checksum.
     pub(crate) fn decode_body(&self, mut pages: Vec<u8>) -> Option<Bytes> {
-        if self.layout == Layout::Trailers {
-            remove_trailers(&mut pages);
-        }
+        remove_trailers(&mut pages);
         let body = BLOCK_HEADER_BYTES..BLOCK_HEADER_BYTES + self.body_len as usize;
         let is_intact = crc32c::crc32c(pages.get(body.clone())?) == self.body_crc;
         is_intact.then(|| Bytes::from(pages).slice(body))
@@ -141,8 +115,7 @@ impl BlockHeader {
     pub(crate) fn encode(&self, offset: u64) -> ([u8; BLOCK_HEADER_BYTES], u32) {
         let mut bytes = [0; BLOCK_HEADER_BYTES];
         le::put_u32(&mut bytes, 0, MAGIC);
-        let layout = if self.layout == Layout::Trailers { TRAILERS_BIT } else { 0 };
-        le::put(&mut bytes, 4, &(self.flags.0 | layout).to_le_bytes());
+        le::put(&mut bytes, 4, &self.flags.0.to_le_bytes());
         le::put_u32(&mut bytes, 12, self.chain);
         le::put_u64(&mut bytes, 16, self.segment_seq);
         le::put_u64(&mut bytes, 24, self.salt);
@@ -177,10 +150,8 @@ impl BlockHeader {
             return None;
         }
         let at = |offset| le::u64_at(bytes, offset);
-        let kinds = le::u16_at(bytes, 4);
         let header = Self {
-            flags: Flags(kinds & !TRAILERS_BIT),
-            layout: if kinds & TRAILERS_BIT == 0 { Layout::Plain } else { Layout::Trailers },
+            flags: Flags(le::u16_at(bytes, 4)),
             lacks_entries: bytes[105] != 0,
             chain: le::u32_at(bytes, 12),
             segment_seq: at(16),
@@ -213,7 +184,7 @@ impl BlockHeader {
 
     /// Returns the space that this block takes in its segment file, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.layout.block_bytes(self.body_len as usize)
+        block_bytes(self.body_len as usize)
     }
 
     /// Returns the index of the last entry in this block; without entries, the index before
@@ -234,7 +205,6 @@ mod tests {
     fn header() -> BlockHeader {
         BlockHeader {
             flags: Flags::ENTRIES.with(Flags::TRUNCATE),
-            layout: Layout::Trailers,
             lacks_entries: true,
             chain: 1,
             segment_seq: 2,
@@ -278,11 +248,6 @@ mod tests {
 
     #[test]
     fn a_block_takes_whole_pages() {
-        for (layout, room) in [(Layout::Plain, 3968), (Layout::Trailers, 3904)] {
-            assert_eq!(
-                [0, room, room + 1].map(|body| layout.block_bytes(body)),
-                [4096, 4096, 8192]
-            );
-        }
+        assert_eq!([0, 3904, 3905].map(block_bytes), [4096, 4096, 8192]);
     }
 }

@@ -5,3 +5,6 @@ pub(crate) mod entry;
 pub(crate) mod le;
 pub(crate) mod sector;
 pub(crate) mod segment;
+
+/// Version of the disk format. NODE, segment headers and snapshot files all carry it.
+pub(crate) const DISK_FORMAT: u16 = 3;

@@ -20,7 +20,7 @@ pub(crate) enum Sector {
     Written,
     /// Zeros, or an intact sector of an earlier use.
     Unwritten,
-    /// Damage, or a part of a block without trailers.
+    /// Neither of those, so the sector is corrupt.
     Unknown,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn classify_sectors(pages: &[u8], offset: u64, salt: u64) -> Vec<Sect
     sectors.map(|(sector, offset)| Sector::of(sector, offset, salt)).collect()
 }
 
-pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 

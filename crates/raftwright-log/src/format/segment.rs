@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, NUMBER_MAX, NodeId, Term};
 
 use crate::disk::DiskFile;
-use crate::format::le;
+use crate::format::{DISK_FORMAT, le};
 
 /// Size of a page in bytes. Blocks begin at multiples of it; a copy of the header takes one page.
 pub(crate) const PAGE_BYTES: usize = 4096;
@@ -31,7 +31,6 @@ pub(crate) const PEER_BYTES: usize = 40;
 const SEGMENT_NUMBER_MAX: u32 = 1 << 30;
 const PEERS_OFFSET: usize = 256;
 const MAGIC: [u8; 8] = *b"RAFTSLOT";
-const MAJOR: u16 = 1;
 const MINOR: u16 = 0;
 const CRC_AT: usize = 12;
 /// Bit set of the required features that this version supports.
@@ -108,6 +107,7 @@ pub(crate) enum HeaderCopy {
     /// The page was never written.
     Zero,
     Damaged,
+    TooOld,
     TooNew(String),
 }
 
@@ -136,7 +136,7 @@ impl SegmentHeader {
     pub(crate) fn encode(&self, offset: u64) -> [u8; PAGE_BYTES] {
         let mut page = [0; PAGE_BYTES];
         le::put(&mut page, 0, &MAGIC);
-        le::put(&mut page, 8, &MAJOR.to_le_bytes());
+        le::put(&mut page, 8, &DISK_FORMAT.to_le_bytes());
         le::put(&mut page, 10, &MINOR.to_le_bytes());
         le::put_u64(&mut page, 16, if self.first_segment_seq == 0 { 0 } else { COMPACTED });
         le::put_u128(&mut page, 32, self.cluster);
@@ -200,7 +200,10 @@ impl SegmentHeader {
             return HeaderCopy::Damaged;
         }
         let (major, minor) = (le::u16_at(page, 8), le::u16_at(page, 10));
-        if major != MAJOR {
+        if major < DISK_FORMAT {
+            return HeaderCopy::TooOld;
+        }
+        if major > DISK_FORMAT {
             return HeaderCopy::TooNew(format!("{major}.{minor}"));
         }
         let unknown = le::u64_at(page, 16) & !REQUIRED_FEATURES;

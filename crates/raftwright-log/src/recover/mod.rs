@@ -393,6 +393,9 @@ pub(crate) fn load_and_check_segment(
     let is_damaged = [&first, &second].iter().any(|copy| matches!(copy, HeaderCopy::Damaged));
     let file = SegmentFile { number, file, bytes };
     let header = match (first, second) {
+        (HeaderCopy::TooOld, _) | (_, HeaderCopy::TooOld) => {
+            return Err(OpenError::TooOld { file: disk.path(name) });
+        }
         (HeaderCopy::TooNew(version), _) | (_, HeaderCopy::TooNew(version)) => {
             return Err(OpenError::TooNew { file: disk.path(name), version });
         }

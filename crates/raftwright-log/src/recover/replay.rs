@@ -277,7 +277,6 @@ impl Replay {
             self.state.peers = decode_peers(&block.body);
         }
         self.state.observe_commit(header.commit_hint);
-        self.state.layout = self.state.layout.max(header.layout);
         self.state.lost_through.take_if(|_| !header.lacks_entries);
         self.last_seq = header.block_seq;
         self.chain = block.crc;
@@ -337,7 +336,7 @@ impl Replay {
         for (hard_state, block_seq) in &behind.hard_states {
             self.observe_hard_state(*hard_state, *block_seq);
         }
-        let lost = match find_loss(scan, offset, self.state.layout, &behind)? {
+        let lost = match find_loss(scan, offset)? {
             Loss::Nothing => None,
             // A term is written before its entries, so none of them has a later one.
             Loss::Entries(index) => Some(LogId { term: self.state.hard_state.term, index }),

@@ -7,7 +7,7 @@ use raftwright_core::{HardState, Index, NUMBER_MAX};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, Layout};
+use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags};
 use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, segment_name};
 
 /// Bytes to read at once.
@@ -52,8 +52,6 @@ pub(crate) struct BlocksBehind {
     pub(crate) resumes_at: Option<Index>,
     /// Hard states in these headers, with the numbers of their blocks.
     pub(crate) hard_states: Vec<(HardState, u64)>,
-    /// An earlier use of the segment has left blocks without trailers there.
-    pub(crate) has_old_plain_blocks: bool,
 }
 
 impl<'a> SegmentScan<'a> {
@@ -99,10 +97,6 @@ impl<'a> SegmentScan<'a> {
                 if header.flags.has(Flags::HARD_STATE) && counted {
                     behind.hard_states.push((header.hard_state, header.block_seq));
                 }
-            } else if let Some(bytes) = self.read_bytes(at, BLOCK_HEADER_BYTES)?
-                && let Some((old, _)) = BlockHeader::decode(bytes, at)
-            {
-                behind.has_old_plain_blocks |= old.layout == Layout::Plain;
             }
             at += PAGE_BYTES as u64;
         }

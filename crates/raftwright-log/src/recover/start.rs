@@ -9,7 +9,7 @@ use raftwright_core::{Index, LogId};
 
 use crate::disk::Disk;
 use crate::error::{OpenError, WriteError};
-use crate::format::block::{BlockHeader, Layout};
+use crate::format::block::BlockHeader;
 use crate::format::segment::{
     Boot, DATA_OFFSET, PAGE_BYTES, SegmentFile, SegmentHeader, segment_name,
 };
@@ -73,11 +73,9 @@ impl StartupState {
         spare
             .repair_header()
             .map_err(|source| self.io_error(&spare.file, "repair the header", source))?;
-        if self.replay.state.layout == Layout::Trailers {
-            spare
-                .erase_unknown_sectors()
-                .map_err(|source| self.io_error(&spare.file, "erase", source))?;
-        }
+        spare
+            .erase_unknown_sectors()
+            .map_err(|source| self.io_error(&spare.file, "erase", source))?;
         let segment = spare.file;
         let (cursor, chain, moved) = self.copy_blocks(&segment, &header, &handover)?;
         write_header(&segment, &header, &mut WriteCounters::default())

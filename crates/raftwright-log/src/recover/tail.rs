@@ -7,10 +7,10 @@
 use raftwright_core::Index;
 
 use crate::error::OpenError;
-use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, Layout};
-use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors, is_zero};
+use crate::format::block::{BlockHeader, Flags};
+use crate::format::sector::{Sector, classify_sectors};
 use crate::format::segment::PAGE_BYTES;
-use crate::recover::scan::{BlocksBehind, SegmentScan};
+use crate::recover::scan::SegmentScan;
 
 /// What a member may have acknowledged in the invalid end of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,17 +30,10 @@ enum Page {
     Body,
     /// It was written, and its first sector is damaged.
     Damaged,
-    /// It is damaged, or has old bytes without trailers.
-    Undecided,
 }
 
-/// Examines the segment from its first invalid block at `offset` on. The last valid block has this layout.
-pub(super) fn find_loss(
-    scan: &mut SegmentScan<'_>,
-    mut offset: u64,
-    layout: Layout,
-    behind: &BlocksBehind,
-) -> Result<Loss, OpenError> {
+/// Examines the segment from its first invalid block at `offset` on.
+pub(super) fn find_loss(scan: &mut SegmentScan<'_>, mut offset: u64) -> Result<Loss, OpenError> {
     let mut loss = Loss::Nothing;
     let mut previous = None;
     loop {
@@ -56,7 +49,7 @@ pub(super) fn find_loss(
             offset += header.bytes();
             continue;
         }
-        match classify_page(scan, offset, layout, behind)? {
+        match classify_page(scan, offset)? {
             Page::Unwritten => return Ok(loss),
             // A term and a vote are written to two pages in a row.
             Page::Damaged if previous == Some(Page::Damaged) => return Ok(Loss::Vote),
@@ -69,33 +62,11 @@ pub(super) fn find_loss(
 
 /// Returns `true` if a sector of this block was never written, and none is damaged.
 fn is_torn(header: &BlockHeader, pages: &[u8], offset: u64) -> bool {
-    if header.layout == Layout::Trailers {
-        let sectors = classify_sectors(pages, offset, header.salt);
-        return sectors.contains(&Sector::Unwritten) && !sectors.contains(&Sector::Unknown);
-    }
-    // Without trailers, only zeros show an unwritten sector. An entry may have such zeros, too.
-    let used = &pages[..BLOCK_HEADER_BYTES + header.body_len as usize];
-    let body = &used[BLOCK_HEADER_BYTES..];
-    let difference = crc32c::crc32c(body) ^ header.body_crc;
-    difference != 0
-        && used.chunks(SECTOR_BYTES).any(is_zero)
-        && !is_one_flipped_bit(difference, body.len())
+    let sectors = classify_sectors(pages, offset, header.salt);
+    sectors.contains(&Sector::Unwritten) && !sectors.contains(&Sector::Unknown)
 }
 
-/// Returns `true` if one flipped bit in that many bytes changes their CRC-32C by `difference`. A CRC is linear, so
-/// the change depends only on the bit's distance from the end.
-fn is_one_flipped_bit(difference: u32, bytes: usize) -> bool {
-    const POLYNOMIAL: u32 = 0x82f6_3b78;
-    let bit_before = |change: &u32| Some((change >> 1) ^ ((change & 1) * POLYNOMIAL));
-    std::iter::successors(Some(POLYNOMIAL), bit_before).take(8 * bytes).any(|it| it == difference)
-}
-
-fn classify_page(
-    scan: &mut SegmentScan<'_>,
-    offset: u64,
-    layout: Layout,
-    behind: &BlocksBehind,
-) -> Result<Page, OpenError> {
+fn classify_page(scan: &mut SegmentScan<'_>, offset: u64) -> Result<Page, OpenError> {
     let segment = scan.header;
     let Some(page) = scan.read_bytes(offset, PAGE_BYTES)? else { return Ok(Page::Unwritten) };
     let sectors = classify_sectors(page, offset, segment.salt);
@@ -108,19 +79,9 @@ fn classify_page(
     }
     let has_trace = sectors.contains(&Sector::Written)
         || BlockHeader::resembles_block(page, segment.segment_seq, segment.salt);
-    if layout == Layout::Plain || behind.has_old_plain_blocks {
-        // Such old bytes follow each regular end of a reused segment.
-        return Ok(if segment.recycled && !has_trace { Page::Unwritten } else { Page::Undecided });
+    if has_trace || sectors[1..].contains(&Sector::Unknown) {
+        return Ok(Page::Damaged);
     }
-    Ok(if has_trace {
-        Page::Damaged
-    } else if !sectors[1..].contains(&Sector::Unknown) {
-        // One bad sector in unused space.
-        Page::Unwritten
-    } else if segment.recycled && behind.resumes_at.is_none() {
-        // This may be the rest of the last plain block, whose header is overwritten.
-        Page::Undecided
-    } else {
-        Page::Damaged
-    })
+    // One bad sector in unused space.
+    Ok(Page::Unwritten)
 }

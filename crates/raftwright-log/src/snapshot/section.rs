@@ -13,7 +13,7 @@ use super::state_file::Writing;
 use super::streamed::StreamedFile;
 use crate::disk::{Disk, DiskFile};
 use crate::error::SnapshotError;
-use crate::format::le;
+use crate::format::{DISK_FORMAT, le};
 
 /// Size of the file's header in bytes.
 pub(super) const HEADER_BYTES: usize = 128;
@@ -25,7 +25,6 @@ pub(super) const SECTION_BYTES_MAX: usize = 1024 * 1024;
 const END_BODY_BYTES: usize = 40;
 const END_BYTES: usize = SECTION_HEADER_BYTES + END_BODY_BYTES;
 
-const MAJOR: u16 = 2;
 /// Feature of a snapshot that lists state files.
 const LISTS_FILES: u64 = 1;
 const SECTION_MAGIC: u32 = u32::from_le_bytes(*b"RSEC");
@@ -102,7 +101,7 @@ impl FileId {
     pub(super) fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         le::put(&mut bytes, 0, &self.kind.magic());
-        le::put(&mut bytes, 8, &MAJOR.to_le_bytes());
+        le::put(&mut bytes, 8, &DISK_FORMAT.to_le_bytes());
         le::put_u128(&mut bytes, 32, self.cluster);
         le::put_u64(&mut bytes, 48, self.numbers.0);
         le::put_u64(&mut bytes, 56, self.numbers.1);
@@ -129,10 +128,10 @@ impl FileId {
             return damaged("the header does not match its checksum");
         }
         let (major, features) = (le::u16_at(bytes, 8), le::u64_at(bytes, 16));
-        if major < MAJOR {
+        if major < DISK_FORMAT {
             return Err(SnapshotError::TooOld { file: of.path.clone() });
         }
-        if major > MAJOR || features & !LISTS_FILES != 0 {
+        if major > DISK_FORMAT || features & !LISTS_FILES != 0 {
             let minor = le::u16_at(bytes, 10);
             let version = format!("{major}.{minor} with features {features:#x}");
             return Err(SnapshotError::TooNew { file: of.path.clone(), version });

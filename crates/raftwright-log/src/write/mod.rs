@@ -13,7 +13,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId};
 
 use crate::error::{SpareSegmentError, WriteError};
-use crate::format::block::{BlockHeader, Flags, Layout};
+use crate::format::block::{BlockHeader, Flags, block_bytes};
 use crate::format::segment::{Boot, DATA_OFFSET, PAGE_BYTES, PeerBoot, SegmentFile, SegmentHeader};
 use crate::nonces::NonceGenerator;
 use crate::write::catalog::{BlockLocation, SegmentUse};
@@ -42,8 +42,6 @@ pub struct Write {
     pub commit_hint: Index,
     /// Complete table of peers, if it changed.
     pub peers: Option<Vec<PeerBoot>>,
-    /// Newest layout that the log may use, from this write on.
-    pub layout: Layout,
     /// The member needs no lost entries any more: ends [`crate::RecoveredLog::lost_through`].
     pub is_log_complete: bool,
 }
@@ -128,7 +126,6 @@ impl LogWriter {
     pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
         for write in writes {
-            self.state.layout = self.state.layout.max(write.layout);
             self.state.lost_through.take_if(|_| write.is_log_complete);
         }
         let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
@@ -326,7 +323,7 @@ impl LogWriter {
         // returned.
         let synced_seq = self.next_seq - 1;
         let begin = self.segment.cursor;
-        let bytes: u64 = drafts.iter().map(|it| self.state.layout.block_bytes(it.body_len)).sum();
+        let bytes: u64 = drafts.iter().map(|it| block_bytes(it.body_len)).sum();
         let mut pages = Vec::with_capacity(bytes as usize);
         for draft in drafts {
             let header = draft.header(self, synced_seq);
@@ -397,7 +394,6 @@ impl BlockDraft {
     fn header(&self, writer: &LogWriter, synced_seq: u64) -> BlockHeader {
         BlockHeader {
             flags: self.flags,
-            layout: writer.state.layout,
             lacks_entries: writer.state.lost_through.is_some(),
             chain: writer.chain,
             segment_seq: writer.segment.segment_seq,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};
 
 use crate::error::SpareSegmentError;
-use crate::format::block::{BODY_BYTES_MAX, Flags, Layout};
+use crate::format::block::{BODY_BYTES_MAX, Flags, block_bytes};
 use crate::format::entry::{ENTRY_HEADER_BYTES, encoded_len};
 use crate::format::le;
 use crate::format::segment::{PEERS_MAX, PeerBoot, encode_peers};
@@ -49,7 +49,6 @@ pub(crate) struct WritePlanner<'a> {
     /// Size of the segment that is being filled, and the room left in it, in bytes.
     segment_bytes: u64,
     room: u64,
-    layout: Layout,
     open: Option<BlockDraft>,
     last: Index,
     commit_hint: Index,
@@ -116,7 +115,6 @@ impl<'a> WritePlanner<'a> {
             segments: vec![SegmentPlan::default()],
             segment_bytes,
             room,
-            layout: state.layout,
             open: None,
             last: state.last().index,
             commit_hint: state.commit_hint,
@@ -180,7 +178,7 @@ impl<'a> WritePlanner<'a> {
             let allowed = write.truncate_from.is_some() && cut > self.commit_hint;
             assert!(allowed, "entries from {cut} on may not be replaced");
             self.close_block()?;
-            self.ensure_segment_room(self.layout.block_bytes(0))?;
+            self.ensure_segment_room(block_bytes(0))?;
             self.last = cut.previous();
             let truncate_from = cut;
             let flags = Flags::TRUNCATE;
@@ -201,7 +199,7 @@ impl<'a> WritePlanner<'a> {
         assert!(at.index > Index(0), "a log that is reset goes on after an entry");
         assert!(at.index >= self.commit_hint, "what is committed up to there is in the snapshot");
         self.close_block()?;
-        self.begin_next_segment(self.layout.block_bytes(0))?;
+        self.begin_next_segment(block_bytes(0))?;
         if let Some(segment) = self.segments.last_mut() {
             segment.reset = Some(at);
         }
@@ -226,7 +224,7 @@ impl<'a> WritePlanner<'a> {
                 }
                 start = at;
                 self.close_block()?;
-                self.ensure_segment_room(self.layout.block_bytes(length))?;
+                self.ensure_segment_room(block_bytes(length))?;
             }
             self.last = index;
             self.commit_hint = self.commit_hint.max(hint.min(index));
@@ -249,7 +247,7 @@ impl<'a> WritePlanner<'a> {
     fn fits_in_open_block(&self, length: usize) -> bool {
         self.open.as_ref().is_some_and(|open| {
             let body = open.body_len + length;
-            (body <= BODY_BYTES_MAX || body == length) && self.layout.block_bytes(body) <= self.room
+            (body <= BODY_BYTES_MAX || body == length) && block_bytes(body) <= self.room
         })
     }
 
@@ -261,7 +259,7 @@ impl<'a> WritePlanner<'a> {
     }
 
     fn place_block(&mut self, draft: BlockDraft) -> Result<(), SpareSegmentError> {
-        let bytes = self.layout.block_bytes(draft.body_len);
+        let bytes = block_bytes(draft.body_len);
         self.ensure_segment_room(bytes)?;
         self.room -= bytes;
         if let Some(segment) = self.segments.last_mut() {

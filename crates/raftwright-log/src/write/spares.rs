@@ -183,8 +183,8 @@ impl SpareSegment {
         file.sync_data()
     }
 
-    /// Erases old pages that would pass for a damaged last write if the log ended before them: those without
-    /// trailers, and damaged ones. A start needs that, because it often reuses a segment that had nearly the same end.
+    /// Erases old corrupt pages, which would look like a corrupt last write if the log ended just before them. A start
+    /// needs this, because it often reuses a segment whose log ended at nearly the same offset.
     pub(crate) fn erase_unknown_sectors(&self) -> io::Result<()> {
         if !self.recycled {
             return Ok(());

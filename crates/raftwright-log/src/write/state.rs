@@ -3,7 +3,6 @@
 
 use raftwright_core::{HardState, Index, LogId, Term};
 
-use crate::format::block::Layout;
 use crate::format::segment::PeerBoot;
 
 /// State of the log after a block was read or written: its bounds and terms, the vote, the commit
@@ -19,8 +18,6 @@ pub(crate) struct LogState {
     pub(crate) hard_state: HardState,
     pub(crate) commit_hint: Index,
     pub(crate) peers: Vec<PeerBoot>,
-    /// Layout of new blocks. It never goes back to the older one.
-    pub(crate) layout: Layout,
     pub(crate) lost_through: Option<LogId>,
 }
 

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Kind, Layout, ListedFile, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
+    DataDir, Kind, ListedFile, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
     SnapshotError, SnapshotPart, Snapshots, Span, StateFiles, Write, encode_entry,
 };
 
@@ -382,9 +382,7 @@ impl<'a> Life<'a> {
 
     fn write(&mut self, part: &Part) -> Write {
         let model = &mut self.attempted;
-        // As in a new cluster, the first writes have no trailers.
-        let layout = if model.hard_state.term.0 < 2 { Layout::Plain } else { Layout::Trailers };
-        let mut write = Write { layout, ..Write::default() };
+        let mut write = Write::default();
         let mut sizes: &[usize] = &[];
         match part {
             Part::Any(size_max) => return model.random_write(&mut self.random, *size_max),

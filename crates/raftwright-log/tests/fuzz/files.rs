@@ -15,8 +15,8 @@ fn node_file() {
     let target = Target {
         name: "node_file",
         words: &[
-            b"\nformat 2\n",
-            b"format 3",
+            b"\nformat 3\n",
+            b"format 4",
             b"state member",
             b"state new",
             b"state removed",
@@ -70,7 +70,7 @@ fn node_file() {
 
 /// Valid and invalid NODE files with correct checksums.
 fn node_files() -> Vec<Named> {
-    let head = "raft data directory\nformat 2\n";
+    let head = "raft data directory\nformat 3\n";
     let one = "00000000000000000000000000000005";
     let initial_member = format!("founder {one} :9990\n");
     let member =
@@ -89,9 +89,9 @@ fn node_files() -> Vec<Named> {
             format!("{head}state-machine counter\nstate member\n{member}epoch 3\n"),
         ),
         ("a bad name", format!("{head}state-machine a b\nstate member\n{member}epoch 3\n")),
-        ("a newer format", "raft data directory\nformat 3\nwhat else\n".into()),
+        ("a newer format", "raft data directory\nformat 4\nwhat else\n".into()),
         ("a format beyond numbers", format!("raft data directory\nformat {}0\n", u64::MAX)),
-        ("no title", "a directory\nformat 2\n".into()),
+        ("no title", "a directory\nformat 3\n".into()),
         ("only a title", "raft data directory\n".into()),
         ("nothing", String::new()),
         ("a line too much", format!("{new}epoch 0\nepoch 0\n")),
@@ -126,7 +126,7 @@ fn node_files() -> Vec<Named> {
         (what.to_owned(), [vec![1], text].concat())
     };
     let mut made: Vec<Named> = made.into_iter().map(sealed).collect();
-    made.push(named("no checksum", b"\0raft data directory\nformat 2\n".to_vec()));
+    made.push(named("no checksum", b"\0raft data directory\nformat 3\n".to_vec()));
     made.push(named("no text", b"\0\xff\xfe\0".to_vec()));
     made
 }

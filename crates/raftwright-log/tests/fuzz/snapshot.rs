@@ -59,7 +59,8 @@ fn saved_snapshot() {
             let (_, file) = written(LogId::new(5, 1), &[length, 0, 3], sealed);
             made.push(named("a snapshot", [vec![0], file.clone()].concat()));
             for (what, at, value) in [
-                ("a newer version", 8, 2),
+                ("an older version", 8, 2),
+                ("a newer version", 8, 4),
                 ("a feature", 16, 1),
                 ("an optional feature", 24, 1),
                 ("of entry 0", 48, 0),

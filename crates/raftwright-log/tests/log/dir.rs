@@ -153,7 +153,7 @@ fn every_identity_is_stored() {
     }
     assert!(dir.set_identity(NodeState::New { incarnation: 1 }).is_err());
     let text = String::from_utf8(disk.read("NODE")).unwrap();
-    assert!(text.starts_with("raft data directory\nformat 2\nstate member\n"), "{text}");
+    assert!(text.starts_with("raft data directory\nformat 3\nstate member\n"), "{text}");
 }
 
 #[test]

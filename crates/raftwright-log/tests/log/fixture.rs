@@ -1,7 +1,6 @@
-//! Tests with stored data directories of format 2. Every later version must open them.
+//! Tests with stored data directories, which detect an unintended change of the disk format.
 //!
-//! `RAFT_LOG_WRITE_FIXTURE=1` writes missing directories. Existing ones are never changed, because
-//! users have the same bytes.
+//! `RAFT_LOG_WRITE_FIXTURE=1` writes missing directories. It never changes an existing one.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Read;
@@ -22,13 +21,13 @@ use raftwright_testkit::log::{MemDisk, holder, identity};
 type History = fn(&MemDisk);
 
 const KEPT: [(&str, History); 7] = [
-    ("v2", two_starts),
-    ("v2-new", never_a_member),
-    ("v2-removed", removed),
-    ("v2-torn", torn),
-    ("v2-recycled", recycled),
-    ("v2-compacted", compacted),
-    ("v2-installed", installed),
+    ("two-starts", two_starts),
+    ("new", never_a_member),
+    ("removed", removed),
+    ("torn", torn),
+    ("recycled", recycled),
+    ("compacted", compacted),
+    ("installed", installed),
 ];
 
 fn fixture(name: &str) -> PathBuf {
@@ -195,7 +194,7 @@ fn sizes(log: &Log) -> Vec<usize> {
 
 #[test]
 fn a_member_opens() {
-    let (_temp, dir) = opened("v2");
+    let (_temp, dir) = opened("two-starts");
     let mut dir = dir.unwrap();
     let NodeState::Member(member) = dir.identity().clone() else { panic!("not a member") };
     assert_eq!(member, identity(member.incarnation));
@@ -213,17 +212,9 @@ fn a_member_opens() {
     assert_eq!(sizes(&log), [8, 1000, 1000, 1000, 1000, 500, 500, 800, 800, 800]);
 }
 
-/// `v1` is the file NODE of a development version.
-#[test]
-fn a_directory_of_format_1_is_refused_and_not_changed() {
-    let (temp, dir) = opened("v1");
-    assert!(matches!(dir, Err(OpenError::TooOld { .. })), "{dir:?}");
-    assert_eq!(files_in(temp.path()), 1);
-}
-
 #[test]
 fn a_new_directory_opens() {
-    let (_temp, dir) = opened("v2-new");
+    let (_temp, dir) = opened("new");
     let mut dir = dir.unwrap();
     assert!(matches!(dir.identity(), NodeState::New { .. }));
     assert_eq!(dir.open_shown_mark().unwrap().1, Shown::At(Index(0)));
@@ -232,7 +223,7 @@ fn a_new_directory_opens() {
 
 #[test]
 fn the_directory_of_a_removed_member_opens_without_a_log() {
-    let (_temp, dir) = opened("v2-removed");
+    let (_temp, dir) = opened("removed");
     let mut dir = dir.unwrap();
     let incarnation = dir.identity().incarnation();
     assert_eq!(*dir.identity(), NodeState::Removed(identity(incarnation), Index(3)));
@@ -244,7 +235,7 @@ fn the_directory_of_a_removed_member_opens_without_a_log() {
 
 #[test]
 fn an_incomplete_last_commit_keeps_its_vote() {
-    let (_temp, dir) = opened("v2-torn");
+    let (_temp, dir) = opened("torn");
     let log = dir.unwrap().open_log(options(3)).unwrap();
     let recovered = &log.recovered;
     assert!(recovered.is_tail_cut);
@@ -254,7 +245,7 @@ fn an_incomplete_last_commit_keeps_its_vote() {
 
 #[test]
 fn a_directory_with_reused_segments_opens() {
-    let (_temp, dir) = opened("v2-recycled");
+    let (_temp, dir) = opened("recycled");
     let log = dir.unwrap().open_log(options(9)).unwrap();
     let recovered = &log.recovered;
     assert_eq!(recovered.boot.epoch, 5);
@@ -266,7 +257,7 @@ fn a_directory_with_reused_segments_opens() {
 
 #[test]
 fn a_compacted_directory_opens() {
-    let (_temp, dir) = opened("v2-compacted");
+    let (_temp, dir) = opened("compacted");
     let mut dir = dir.unwrap();
     let log = dir.open_log(options(9)).unwrap();
     let recovered = &log.recovered;
@@ -287,7 +278,7 @@ fn a_compacted_directory_opens() {
 
 #[test]
 fn a_directory_after_a_reset_opens() {
-    let (_temp, dir) = opened("v2-installed");
+    let (_temp, dir) = opened("installed");
     let log = dir.unwrap().open_log(options(9)).unwrap();
     let recovered = &log.recovered;
     let id = LogId::new(40, 3);
@@ -297,11 +288,9 @@ fn a_directory_after_a_reset_opens() {
     assert_eq!(sizes(&log), [70; 2]);
 }
 
-/// The same operations must produce the same bytes, so this test detects an unintended change of
-/// the format. An intended change needs a new format number and new directories. The old ones must
-/// remain readable.
+/// After a release, an intended change needs a new format number, and the stored directories must remain readable.
 #[test]
-fn format_2_is_still_written() {
+fn the_same_operations_write_the_same_bytes() {
     let write = std::env::var_os("RAFT_LOG_WRITE_FIXTURE").is_some();
     for (kept, history) in KEPT {
         let disk = MemDisk::default();
@@ -316,7 +305,7 @@ fn format_2_is_still_written() {
         let names = disk.names();
         for name in &names {
             let was = fs::read(dir.join(name)).unwrap();
-            assert!(disk.read(name) == was, "{kept}/{name} differs from format 2");
+            assert!(disk.read(name) == was, "{kept}/{name} differs from the stored file");
         }
         assert_eq!(names.len(), files_in(&dir), "files of {kept}");
     }

@@ -46,7 +46,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn the_directory_of_format_1_can_be_inspected() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v2");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/two-starts");
     let before = files(&dir);
     let inspection = look(Arc::new(RealDisk::open_read_only(&dir).unwrap())).unwrap();
     assert_eq!((inspection.identity.id, &*inspection.identity.address), (NodeId(1), ":9990"));

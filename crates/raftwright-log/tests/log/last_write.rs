@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use raftwright_core::{Index, LogId, NodeId};
-use raftwright_log::{Layout, OpenError, RecoveredLog, Write};
+use raftwright_log::{OpenError, RecoveredLog, Write};
 use raftwright_testkit::log::format::{self, PAGE};
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open};
@@ -22,10 +22,10 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(layout: Layout, is_reused: bool, last: Write) -> Self {
+    fn new(is_reused: bool, last: Write) -> Self {
         let disk = MemDisk::default();
         let (_dir, mut log) = open(&disk, 1).unwrap();
-        log.writer.write(&[Write { layout, ..vote(1, Some(1)) }]).unwrap();
+        log.writer.write(&[vote(1, Some(1))]).unwrap();
         for index in 1..LAST.index.0 {
             let size = if is_reused { 9000 } else { 10 };
             let commit_hint = Index(index);
@@ -47,8 +47,8 @@ impl Fixture {
         Self { disk: disk.crash(Crash::PowerNothing, &mut Random(1)), segment, before, written }
     }
 
-    fn with_entry(layout: Layout, is_reused: bool) -> Self {
-        Self::new(layout, is_reused, entries(LAST.index.0, 1, 1, 3800))
+    fn with_entry(is_reused: bool) -> Self {
+        Self::new(is_reused, entries(LAST.index.0, 1, 1, 3800))
     }
 
     fn changed(&self, change: impl FnOnce(&mut [u8])) -> MemDisk {
@@ -69,7 +69,7 @@ fn has_or_misses_last_entry(log: &RecoveredLog) -> bool {
 #[test]
 fn no_torn_write_counts_as_a_loss() {
     for is_reused in [false, true] {
-        let fixture = Fixture::with_entry(Layout::Trailers, is_reused);
+        let fixture = Fixture::with_entry(is_reused);
         for missing in 1..=u8::MAX {
             let disk = fixture.changed(|page| {
                 let old = fixture.before[fixture.written.clone()].chunks(SECTOR);
@@ -86,13 +86,11 @@ fn no_torn_write_counts_as_a_loss() {
 
 #[test]
 fn no_flipped_bit_passes_for_a_torn_write() {
-    for layout in [Layout::Plain, Layout::Trailers] {
-        for is_reused in [false, true] {
-            let fixture = Fixture::with_entry(layout, is_reused);
-            for at in (0..160).chain((160..PAGE).step_by(23)) {
-                let log = start(&fixture.changed(|page| page[at] ^= 1 << (at % 8)));
-                assert!(has_or_misses_last_entry(&log), "{layout:?} {is_reused} {at}");
-            }
+    for is_reused in [false, true] {
+        let fixture = Fixture::with_entry(is_reused);
+        for at in (0..160).chain((160..PAGE).step_by(23)) {
+            let log = start(&fixture.changed(|page| page[at] ^= 1 << (at % 8)));
+            assert!(has_or_misses_last_entry(&log), "{is_reused} {at}");
         }
     }
 }
@@ -100,7 +98,7 @@ fn no_flipped_bit_passes_for_a_torn_write() {
 #[test]
 fn no_overwritten_sectors_pass_for_a_torn_write() {
     for is_reused in [false, true] {
-        let fixture = Fixture::with_entry(Layout::Trailers, is_reused);
+        let fixture = Fixture::with_entry(is_reused);
         for first in 0..8 {
             for end in first + 1..=8 {
                 let log =
@@ -113,7 +111,7 @@ fn no_overwritten_sectors_pass_for_a_torn_write() {
 
 #[test]
 fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
-    let disk = Fixture::with_entry(Layout::Trailers, false).changed(|page| page[300] ^= 1);
+    let disk = Fixture::with_entry(false).changed(|page| page[300] ^= 1);
     for (seed, writes) in [(2, 0), (3, 1), (4, 20), (5, 0)] {
         let (_dir, mut log) = open(&disk, seed).unwrap();
         assert_eq!(log.recovered.lost_through, Some(LAST));
@@ -131,7 +129,7 @@ fn a_loss_outlives_starts_and_segments_until_the_log_is_complete() {
 fn old_damage_in_a_reused_segment_is_no_new_loss() {
     let disk = MemDisk::default();
     let (dir, mut log) = open(&disk, 1).unwrap();
-    log.writer.write(&[Write { layout: Layout::Trailers, ..vote(1, Some(1)) }]).unwrap();
+    log.writer.write(&[vote(1, Some(1))]).unwrap();
     drop((dir, log));
     for seed in 2..8 {
         let old = format::segments(&disk).pop().unwrap();
@@ -143,7 +141,7 @@ fn old_damage_in_a_reused_segment_is_no_new_loss() {
 
 #[test]
 fn a_vote_survives_one_damaged_copy_and_is_never_forgotten() {
-    let fixture = Fixture::new(Layout::Trailers, false, vote(2, Some(3)));
+    let fixture = Fixture::new(false, vote(2, Some(3)));
     for copy in [0, PAGE] {
         let log = start(&fixture.changed(|pages| pages[copy + 90] ^= 1));
         assert_eq!(log.hard_state.voted_for, Some(NodeId(3)));

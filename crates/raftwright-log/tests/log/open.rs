@@ -280,7 +280,7 @@ fn a_torn_last_commit_is_cut() {
             let disk = fixture.with(fixture.newest(), |segment| segment[from..end].fill(0));
             let case = format!("nothing from byte {from} on");
             // The entries end before the block, whose last sectors are padding.
-            if from >= last.offset + 128 + last.body {
+            if from >= last.offset + format::stored_at(128 + last.body) {
                 fixture.whole(&disk, &case);
                 continue;
             }
@@ -403,10 +403,10 @@ fn a_copied_or_foreign_segment_is_refused() {
 #[test]
 fn the_error_for_a_newer_format_names_it() {
     let fixture = Fixture::new();
-    for (at, version) in [(8, "2.0"), (16, "1.0 with features 0x2")] {
+    for (at, version) in [(8, "4.0"), (16, "3.0 with features 0x4")] {
         let disk = fixture.with(fixture.newest(), |segment| {
             for copy in [0, PAGE] {
-                segment[copy + at] = 2;
+                segment[copy + at] = 4;
                 let page = &segment[copy..copy + PAGE];
                 let crc = crc32c::crc32c_append(crc32c::crc32c(&page[..12]), &page[16..]);
                 let crc = crc32c::crc32c_append(crc, &(copy as u64).to_le_bytes());

@@ -97,7 +97,7 @@ impl HelloRefused {
         let Self { reason, refuser, refused } = self;
         match reason {
             HelloReason::Unsupported { theirs, .. } if theirs.max == 0 => {
-                "one of them runs a development version of the program, with another protocol"
+                "one of them runs version 0.4.0 or earlier, whose protocol is not supported; use the same version on both"
                     .into()
             }
             HelloReason::Unsupported { ours, theirs } => {

@@ -101,7 +101,7 @@ fn an_address_may_have_alternatives() {
     assert_eq!(both.to_string(), "a:1+b:2");
     assert_eq!(both.urls(true), ["https://a:1", "https://b:2"]);
     assert!(both.is_same_address(&address("B:2+c:3")) && !both.is_same_address(&address("a:2")));
-    assert!(!both.suits_first_release() && !address("127.0.0.1:1+a:1").is_loopback());
+    assert!(!address("127.0.0.1:1+a:1").is_loopback());
     for text in ["a:1+", "a:1+:2", "a:1+b"] {
         assert!(text.parse::<Address>().is_err(), "{text}");
     }
@@ -110,14 +110,13 @@ fn an_address_may_have_alternatives() {
 
 #[test]
 fn the_forms_of_etcds_peer_urls_are_understood() {
-    for (given, shown, is_old) in [
-        ("HTTP://Node_1:1/", "http://Node_1:1", true),
-        ("https://a.example.:1", "https://a.example.:1", false),
-        ("http://[fe80::1%25eth0]:1", "http://[fe80::1%25eth0]:1", false),
+    for (given, shown) in [
+        ("HTTP://Node_1:1/", "http://Node_1:1"),
+        ("https://a.example.:1", "https://a.example.:1"),
+        ("http://[fe80::1%25eth0]:1", "http://[fe80::1%25eth0]:1"),
     ] {
         let (parsed, is_https) = Address::parse_url(given).expect("a URL");
         assert_eq!(parsed.urls(is_https), [shown]);
-        assert_eq!(parsed.suits_first_release(), is_old);
         assert_eq!(address(&parsed.to_string()), parsed);
     }
 }

@@ -140,24 +140,25 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) refuses :9991 (n1): it speaks protocol 3 to 4, and :9992 (n2) speaks 1 to 2"
+        ":9992 (n2) refuses :9991 (n1): it speaks protocol 4 to 5, and :9992 (n2) speaks 3"
     );
 }
 
-/// Development versions name their formats in field 1 of the hello, which is skipped.
+/// Versions up to 0.4.0 name their formats in a field of the hello that is skipped.
 #[test]
-fn a_development_version_is_refused() {
+fn a_version_before_the_first_release_is_refused() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
         let old = Hello { protocol: Protocols { min: 0, max: 0 }, ..hello(role, party(1)) };
         let text = server().text(&old);
-        assert!(text.contains("runs a development version"), "{role:?}: {text}");
+        assert!(text.contains("runs version 0.4.0 or earlier"), "{role:?}: {text}");
     }
 }
 
 #[test]
 fn an_upgraded_cluster_refuses_members_with_an_older_version() {
-    let upgraded = Server { formats: Protocols { min: 2, max: 2 }, ..server() };
-    let older = Protocols { min: 1, max: 1 };
+    let next = FORMAT_NEWEST + 1;
+    let upgraded = Server { formats: Protocols { min: next, max: next }, ..server() };
+    let older = Protocols::OURS;
     let hello = |role| Hello { protocol: older, ..hello(role, party(1)) };
     for role in [Role::Peer, Role::Snapshot, Role::Admission] {
         let refused = HelloReason::Unsupported { ours: upgraded.formats, theirs: older };
@@ -372,7 +373,7 @@ fn the_dialling_server_checks_the_welcome() {
     let hello = Hello { to: to.clone(), ..hello(Role::Peer, party(2)) };
     let answer = |from| {
         let welcome = Welcome {
-            protocol: 1,
+            protocol: FORMAT_NEWEST,
             from,
             membership_state: MembershipState::Member,
             frame_bytes_max: 1,

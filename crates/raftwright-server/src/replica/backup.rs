@@ -8,7 +8,6 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::Answer;
-use raftwright_protocol::format::allows_first_release;
 
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Origin, Replica};
@@ -28,8 +27,6 @@ pub struct BackupView {
     pub term: Term,
     /// With the id of the cluster, it names the backup; `None` until a restored cluster has committed one.
     pub nonce: Option<u64>,
-    /// The cluster's format has entries for nonces.
-    pub can_commit_nonce: bool,
     /// Last applied entry.
     pub applied: Index,
     /// No later entry can have changed the state machine or the users.
@@ -101,7 +98,6 @@ impl Replica {
         self.uploads_backup().then(|| BackupView {
             term: self.raft.term(),
             nonce: Some(self.machine.backup_nonce).filter(|nonce| *nonce != AWAITED_NONCE),
-            can_commit_nonce: !allows_first_release(self.machine.format()),
             applied: self.machine.applied(),
             last_change: self.machine.changed_at,
             digest: self.machine.digest().value,
@@ -187,7 +183,7 @@ impl Replica {
     fn propose_nonce(&mut self, now: Time, nonce: u64) {
         // Until then, the entry with this nonce may be on its way.
         let is_ready = self.machine.applied() >= self.own_command_at;
-        if !is_ready || !self.accepts_entries() || allows_first_release(self.machine.format()) {
+        if !is_ready || !self.accepts_entries() {
             return;
         }
         self.proposals.queue(QueuedRequest {

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
-use raftwright_protocol::format::{
-    FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, allows_first_release, commands_version,
-};
+use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
 use raftwright_protocol::payload::{EntryTime, Payload, time_of};
 use raftwright_protocol::verification::{Verdict, Verification};
@@ -140,16 +138,17 @@ impl Machine {
         }
     }
 
-    /// Sets the place for the files of the state machine. It gets that place once the cluster's format allows files.
+    /// Sets the place for the files of the state machine.
     pub fn set_files(&mut self, files: StateFiles) {
         self.files = Some(files);
         self.offer_files();
     }
 
     fn offer_files(&mut self) {
-        let may_use_files = !allows_first_release(self.format) && !self.is_on_disk();
-        if let Some(files) = self.files.clone().filter(|_| may_use_files) {
-            self.apply.use_files(files, self.applied);
+        if let Some(files) = &self.files
+            && !self.is_on_disk()
+        {
+            self.apply.use_files(files.clone());
         }
     }
 
@@ -282,7 +281,9 @@ impl Machine {
     /// not empty, but shares the database with `self`.
     #[must_use]
     pub fn fresh(&self) -> Self {
-        self.empty_around(self.apply.fresh())
+        let mut fresh = self.empty_around(self.apply.fresh());
+        fresh.offer_files();
+        fresh
     }
 
     /// Returns the machine without sessions that the replica holds while a job owns `self`.
@@ -576,8 +577,7 @@ impl Machine {
 
     fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
         let outvotes = result.members.iter().any(|member| member.verdict == Verdict::Outvoted);
-        // The snapshots of the first release lack the field, and have no files that a backup could reuse.
-        if outvotes && !allows_first_release(self.format()) {
+        if outvotes {
             self.outvoted_at = index;
         }
         Answer::Verified(result)
@@ -591,7 +591,6 @@ impl Machine {
             return Err(Halt::for_unknown_entry(at, &what));
         }
         self.format = self.format.max(version);
-        self.offer_files();
         Ok(Answer::UpgradeFinished { format: self.format })
     }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use raftwright_core::{NodeId, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::MemberData;
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::member_data::{DataByMember, MEMBER_NAME, encode_member_data};
 
 use super::proposals::{EntryHeader, QueuedRequest};
@@ -23,7 +22,7 @@ impl Replica {
     ) {
         // Until then, an entry that changes the record may still be on its way.
         let is_ready = self.raft.is_leader() && self.machine.applied() >= self.own_command_at;
-        if !is_ready || allows_first_release(self.machine.format()) {
+        if !is_ready {
             return;
         }
         let changed = running.filter(|(id, data)| self.machine.needs_record(*id, data));

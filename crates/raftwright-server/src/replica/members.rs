@@ -9,7 +9,7 @@ use raftwright_core::{
 };
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::{FormatChange, allows_first_release};
+use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
     Refusal, fill,
@@ -245,11 +245,6 @@ impl Replica {
         // Two spellings of one address would count as two members.
         if joiner.to_string() != address {
             return Err(Reason::Invalid(format!("'{address}' is written {joiner}")));
-        }
-        if allows_first_release(self.machine.format()) && !joiner.suits_first_release() {
-            return Err(Reason::Invalid(format!(
-                "release 0.3.0 cannot dial {address}; use one plain address, or finish the upgrade first"
-            )));
         }
         if cluster && !joiner.is_loopback() {
             return Err(Reason::HostlessCluster { address: address.to_owned() });

@@ -11,10 +11,10 @@ use raftwright_core::{
     Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Membership, Message, NodeId,
     Output, ProposeRefused, Raft, ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
 };
-use raftwright_log::{Kind, Layout};
+use raftwright_log::Kind;
 use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::format::{FormatChange, allows_first_release};
+use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
 use backup::BackupService;
@@ -261,10 +261,6 @@ impl Replica {
 
         if let Some((write_id, mut write)) = self.log.take_write(&self.raft) {
             write.is_log_complete = self.raft.lost_through().is_none();
-            // Release 0.3.0 cannot read sector trailers, so they are written only after the upgrade is finished.
-            if !allows_first_release(self.machine.format()) {
-                write.layout = Layout::Trailers;
-            }
             self.space.add_submitted_write(write_id, &write.entries);
             self.ready.write = Some((write_id, write));
         }

@@ -3,7 +3,6 @@
 //! The progress of a repair follows from the configuration alone, so a new leader continues it.
 
 use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
 
 use super::{Origin, Replica};
@@ -11,11 +10,8 @@ use super::{Origin, Replica};
 impl Replica {
     /// Gives the server of a damaged member a new id, if this member leads.
     pub(crate) fn begin_repair(&mut self, now: Time, id: NodeId) {
-        // A server that runs release 0.3.0 would accept its old id again, although it has lost that id's votes.
-        if !allows_first_release(self.machine.format()) {
-            self.begin_call(now);
-            self.propose_repair_step(now, Change::Readmit(id));
-        }
+        self.begin_call(now);
+        self.propose_repair_step(now, Change::Readmit(id));
     }
 
     /// Removes the learner `new` that a repair has added, because the server runs as `old` again with intact files.

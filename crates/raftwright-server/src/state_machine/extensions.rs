@@ -184,7 +184,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
     pub(super) reclaim: fn(&mut M) -> bool,
-    pub(super) use_files: fn(&mut M, StateFiles, Index),
+    pub(super) use_files: fn(&mut M, StateFiles),
     /// `None` if the state is captured like any other, without a lock for writing.
     pub(super) checkpoint: Option<Checkpoint<M>>,
     pub(super) restore: Restore<M>,
@@ -211,7 +211,7 @@ impl<M: StateMachine> Extensions<M> {
         has_changes: |_, _, _| true,
         leader_proposal: |_, _| None,
         reclaim: |_| false,
-        use_files: |_, _, _| {},
+        use_files: |_, _| {},
         checkpoint: None,
         restore: |state, from, files| match files.is_empty() {
             true => state.restore(from),

@@ -4,7 +4,6 @@ use std::fmt;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use raftwright_core::Index;
 use raftwright_log::{ListedFile, StateFiles};
 
 use super::{Snapshot, StateMachine};
@@ -15,10 +14,9 @@ use super::{Snapshot, StateMachine};
 ///
 /// Each member has files of its own, so no response and no [hash](Snapshot::hash) may depend on them.
 pub trait FileStorage: StateMachine {
-    /// Lets the state machine create files in this place. The first call on a state comes at the same index on all
-    /// members: not before `raft member finish-upgrade`, because release 0.3.0 cannot read such files. Later calls only
-    /// change the place.
-    fn use_files(&mut self, files: StateFiles, at: Index);
+    /// Lets the state machine create files in this place. The server calls it on a new state before the first entry, and
+    /// again after each restore and whenever the place changes.
+    fn use_files(&mut self, files: StateFiles);
 
     /// Captures the state for a snapshot file. Unlike [`StateMachine::snapshot`], the result may list files. The server
     /// writes such snapshots in the order of these calls, and drops one for which the disk has no room.

@@ -85,7 +85,7 @@ pub trait DynStateMachine: Send {
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
     /// Lets the state machine create files in this place.
-    fn use_files(&mut self, files: StateFiles, at: Index);
+    fn use_files(&mut self, files: StateFiles);
 
     /// Returns what the state machine's files need from the server.
     fn file_needs(&self) -> FileNeeds;
@@ -380,8 +380,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         }
     }
 
-    fn use_files(&mut self, files: StateFiles, at: Index) {
-        (M::EXTENSIONS.use_files)(&mut self.state.write(), files, at);
+    fn use_files(&mut self, files: StateFiles) {
+        (M::EXTENSIONS.use_files)(&mut self.state.write(), files);
     }
 
     fn file_needs(&self) -> FileNeeds {

@@ -4,19 +4,13 @@
 //! does the simulator: both take a [`Task`], execute it, and report the result.
 
 use raftwright_core::{Index, LogId, Time, WriteId};
-use raftwright_log::{Layout, Write, WriteError};
+use raftwright_log::{Write, WriteError};
 
 use crate::replica::Compaction;
 
-/// Returns the milliseconds without a write after which the last batch is *attested*: a further block records that
-/// it was synced. The next write would record that too. The delay is short without sector trailers, because nothing
-/// else then tells damage from a torn write.
-const fn attest_after(layout: Layout) -> u64 {
-    match layout {
-        Layout::Plain => 100,
-        Layout::Trailers => 1000,
-    }
-}
+/// Milliseconds without a write after which the last batch is *attested*: a further block records that it was synced.
+/// The next write would record that too.
+const ATTEST_AFTER_MS: u64 = 1000;
 
 /// Milliseconds after which a batch that found no room on the disk is tried again.
 const NO_SPACE_RETRY_MS: u64 = 500;
@@ -39,7 +33,6 @@ pub struct GroupCommit {
     attest_at: Option<Time>,
     /// Highest index that is committed, and durable in this log.
     commit_hint: Index,
-    layout: Layout,
     is_stopping: bool,
     has_failed: bool,
     report: CommitReport,
@@ -80,7 +73,6 @@ impl GroupCommit {
     /// Queues a log write for the next group commit. Without a write id, nothing waits for it to be
     /// durable.
     pub fn submit(&mut self, write_id: Option<WriteId>, write: Write) {
-        self.layout = self.layout.max(write.layout);
         self.queued.push(write);
         self.queued_write_id = write_id.unwrap_or(self.queued_write_id);
         // Retry at once: a new segment may exist by now, and a vote must not be delayed.
@@ -154,7 +146,7 @@ impl GroupCommit {
         assert!(!self.has_failed, "no write is durable after the log has failed");
         self.report.durable = Some(self.writing);
         self.retry_at = None;
-        self.attest_at = Some(now + attest_after(self.layout));
+        self.attest_at = Some(now + ATTEST_AFTER_MS);
     }
 
     /// Records that a compaction has ended: the log now begins after the entry `start`.

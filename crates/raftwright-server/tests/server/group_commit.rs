@@ -53,7 +53,7 @@ fn a_write_id_is_durable_with_its_own_write() {
     assert_eq!(thread.written(5), Some(WriteId(2)), "the third write was not part of this commit");
     assert_eq!(thread.next(5), Task::Write);
     assert_eq!(thread.written(9), Some(WriteId(3)));
-    assert_eq!(thread.next(9), Task::Wait(Some(Time(109))));
+    assert_eq!(thread.next(9), Task::Wait(Some(Time(1009))));
 }
 
 #[test]
@@ -72,15 +72,15 @@ fn the_last_commit_is_attested_after_a_pause_and_at_the_end() {
     assert_eq!(thread.next(7), Task::Write);
     thread.written(10);
     assert!(!thread.commits.note_commit(Index(1)), "a commit costs no further write");
-    assert_eq!(thread.next(109), Task::Wait(Some(Time(110))));
-    assert_eq!(thread.next(110), Task::Attest(Index(1)));
-    assert_eq!(thread.next(110), Task::Wait(None));
+    assert_eq!(thread.next(1009), Task::Wait(Some(Time(1010))));
+    assert_eq!(thread.next(1010), Task::Attest(Index(1)));
+    assert_eq!(thread.next(1010), Task::Wait(None));
     thread.submit(2);
     thread.commits.stop();
-    assert_eq!(thread.next(120), Task::Write, "queued writes are written before the end");
-    thread.written(121);
-    assert_eq!(thread.next(121), Task::Attest(Index(1)));
-    assert_eq!(thread.next(121), Task::End);
+    assert_eq!(thread.next(1020), Task::Write, "queued writes are written before the end");
+    thread.written(1021);
+    assert_eq!(thread.next(1021), Task::Attest(Index(1)));
+    assert_eq!(thread.next(1021), Task::End);
 }
 
 #[test]

@@ -40,8 +40,6 @@ struct DiskDamage {
     old: usize,
     /// First entry that the disk may have forgotten, and the damage to the newest commit.
     forgets: Option<(Index, DamageKind)>,
-    /// The server has found damage, and has not run as a member since.
-    awaits_repair: bool,
     has_found_damage: bool,
     /// What the present start has written is damaged already.
     is_start_damaged: bool,
@@ -60,7 +58,6 @@ impl DiskDamage {
 impl DamageChecker {
     /// Records a member's start, and if the file `NODE` counts it.
     pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
-        self.hosts.entry(host).and_modify(|damage| damage.awaits_repair = false);
         if is_counted {
             self.uncounted.remove(&host);
         } else {
@@ -138,7 +135,6 @@ impl DamageChecker {
 
     fn damage_found(&mut self, host: usize) {
         let damage = self.hosts.entry(host).or_default();
-        damage.awaits_repair = true;
         damage.has_found_damage = true;
     }
 
@@ -232,10 +228,6 @@ impl Checkers {
     /// Returns `true` if a server has ever found damage, which has interrupted its service.
     pub(crate) fn has_found_damage(&self, host: usize) -> bool {
         self.damage.hosts.get(&host).is_some_and(|damage| damage.has_found_damage)
-    }
-
-    pub(crate) fn awaits_repair(&self, host: usize) -> bool {
-        self.damage.hosts.get(&host).is_some_and(|damage| damage.awaits_repair && !damage.refuses)
     }
 
     /// Records that a server has damage that no repair mends.

@@ -388,11 +388,7 @@ impl StateMachine for ObservedStore {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        if command.first() == Some(&LEASE_FORMAT) {
-            COMMANDS_VERSION
-        } else {
-            Store::needed_version(command)
-        }
+        if command.first() == Some(&LEASE_FORMAT) { COMMANDS_VERSION } else { 0 }
     }
 
     fn revision(&self) -> u64 {
@@ -415,10 +411,10 @@ impl StateMachine for ObservedStore {
 
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl FileStorage for ObservedStore {
-    fn use_files(&mut self, files: StateFiles, at: Index) {
+    fn use_files(&mut self, files: StateFiles) {
         if self.limits.storage.is_some() {
             let mut state = lock(&self.state);
-            state.store.use_files(files.clone(), at);
+            state.store.use_files(files.clone());
             state.files = Some(files);
         }
     }

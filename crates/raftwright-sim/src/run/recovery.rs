@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::member_data::MEMBER_NAME;
 use raftwright_protocol::{Address, Answer, Reason};
 use raftwright_server::server::Member;
@@ -177,8 +176,7 @@ impl Cluster {
     }
 
     /// Checks that all members of the newest configuration run, agree and have nothing left to do.
-    /// Returns their hosts and applied indexes. Members that stay down or that no repair mends are
-    /// left out.
+    /// Returns their hosts and applied indexes. Members that stay down are left out.
     pub(crate) fn find_agreeing_members(&self) -> Result<Vec<(usize, Index)>, String> {
         let leader = self.running_members().find(|(_, member)| {
             let raft = member.replica().raft();
@@ -186,9 +184,7 @@ impl Cluster {
                 && raft.commit_index().0 == self.world.checkers.committed_count() as u64
         });
         let leader = leader.ok_or("nobody leads")?.1.replica();
-        let repairs = !allows_first_release(leader.machine().format());
-        let has_names = self.world.settings.schedule == Schedule::ChurnWhileTransferring
-            && !allows_first_release(leader.machine().format());
+        let has_names = self.world.settings.schedule == Schedule::ChurnWhileTransferring;
         let recorded = leader.machine().member_data();
         let leader = leader.raft();
         let membership = leader.membership();
@@ -208,9 +204,7 @@ impl Cluster {
                 let is_lost = own.is_some_and(|host| self.lost.contains(&host));
                 // A server may refuse its disk before its first start with this id.
                 let is_down = own.or(at).is_some_and(|host| self.world.checkers.is_down(host));
-                let is_damaged =
-                    own.or(at).is_some_and(|host| self.world.checkers.awaits_repair(host));
-                if is_dead || is_lost || is_down || is_damaged && !repairs {
+                if is_dead || is_lost || is_down {
                     continue;
                 }
                 return Err(format!("{id} does not run"));

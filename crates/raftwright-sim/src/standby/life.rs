@@ -78,7 +78,7 @@ impl Life {
     /// Returns `true` if a standby loses nothing by following this.
     pub(super) fn fits(&self, standby: &Store) -> bool {
         let state = standby.standby().expect("a standby");
-        let has_users = !state.users.as_ref().is_ok_and(|version| *version > self.users);
+        let has_users = state.users.is_none_or(|version| version <= self.users);
         state.phase == Phase::Importing
             || self.id == state.source && has_users && self.has_keys_of(standby)
     }

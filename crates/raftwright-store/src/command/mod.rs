@@ -24,11 +24,9 @@ pub const TXN_FORMAT: u8 = 2;
 /// First byte of a command for leases, the history or alarms.
 pub const LEASE_FORMAT: u8 = 3;
 
-/// First byte of a [large](txn::LARGE_OPS_MAX) transaction.
-pub const LARGE_TXN_FORMAT: u8 = 5;
-
-/// Version of the commands. A release with a new command increases it, and tells in `needed_version`.
-pub const COMMANDS_VERSION: u32 = 1;
+/// Version of the store's commands. A release that adds a command increases it, and returns it for that command from
+/// `StateMachine::needed_version`. The leader then refuses the command until `raft member finish-upgrade`.
+pub const COMMANDS_VERSION: u32 = 0;
 
 /// Maximum number of leases that one command renews.
 pub const RENEWED_MAX: usize = 10_000;
@@ -92,7 +90,7 @@ impl Command {
             Self::Message(text) => message(text),
             Self::Txn(txn) => {
                 let mut bytes = Vec::with_capacity(txn.max_added_bytes() as usize + OTHER_BYTES);
-                bytes.push(if txn.is_large() { LARGE_TXN_FORMAT } else { TXN_FORMAT });
+                bytes.push(TXN_FORMAT);
                 txn.encode(&mut bytes);
                 bytes.into()
             }
@@ -117,8 +115,8 @@ impl Command {
             Some(&LEASE_FORMAT) => Self::decode_numbers(bytes),
             Some(&STANDBY_FORMAT) => Step::decode(bytes).map(Self::Standby),
             _ => {
-                let mut reader = txn_reader(bytes)?;
-                let txn = Txn::decode(&mut reader, is_large_txn(bytes))?;
+                let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
+                let txn = Txn::decode(&mut reader)?;
                 reader.end()?;
                 Ok(Self::Txn(txn))
             }
@@ -141,15 +139,6 @@ impl Command {
             _ => return Err(Refusal::Malformed),
         })
     }
-}
-
-pub(crate) fn is_large_txn(command: &[u8]) -> bool {
-    command.first() == Some(&LARGE_TXN_FORMAT)
-}
-
-/// Creates a reader for a command that must be a transaction, in either format.
-fn txn_reader(command: &Bytes) -> Result<Reader, Refusal> {
-    Reader::of_format(command, if is_large_txn(command) { LARGE_TXN_FORMAT } else { TXN_FORMAT })
 }
 
 /// Encodes a command that consists of numbers.

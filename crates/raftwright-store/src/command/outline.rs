@@ -4,10 +4,11 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::command::codec::Reader;
 use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
-use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, parse_single_put, txn_reader};
+use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_single_put};
 use crate::standby::STANDBY_FORMAT;
 
 /// Describes a command: a message by its text, a transaction as `put KEY`, `del KEY`, `cas KEY`, or
@@ -50,7 +51,7 @@ fn outline_transaction(start: &Bytes) -> Option<String> {
 /// Returns the verb and the key of a transaction's first condition, or of its first operation if it has none, and
 /// whether it names more keys.
 fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refusal> {
-    let mut reader = txn_reader(start)?;
+    let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.u32()?;
     if compares > 0 {
         return Ok(Some(("txn", reader.start_of_piece()?, compares > 1)));
@@ -69,9 +70,9 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refus
 /// Returns `true` if the transaction only sets a value, on condition that the key has a given value
 /// or does not exist.
 fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
-    let mut reader = txn_reader(start)?;
+    let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.list(COMMAND_OPS_MAX, Compare::decode)?;
-    let ops = reader.list(COMMAND_OPS_MAX, |from| Op::decode(from, 0, 0))?;
+    let ops = reader.list(COMMAND_OPS_MAX, |from| Op::decode(from, 0))?;
     let ([Compare { key, test }], [Op::Put(changed, _)]) = (&*compares, &*ops) else {
         return Ok(false);
     };

@@ -26,7 +26,7 @@ pub const NESTING_MAX: usize = 16;
 /// Maximum number of compares and operations in a transaction and all those within it.
 pub const NESTED_OPS_MAX: usize = 4096;
 /// Maximum number of compares and operations in a large transaction, which is one above [`COMMAND_OPS_MAX`] or
-/// [`NESTED_OPS_MAX`]. It has a format of its own, because release 0.3.0 applies it as a refusal.
+/// [`NESTED_OPS_MAX`].
 pub const LARGE_OPS_MAX: usize = 128 * 1024;
 /// Maximum bytes of a key: more than fit into a request of etcd's API.
 pub const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -324,24 +324,20 @@ impl Txn {
         put_list(to, &self.failure, Op::encode);
     }
 
-    pub(crate) fn decode(from: &mut Reader, is_large: bool) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         // The memory for the parts, and the time of their checks, grow faster than their bytes.
-        from.limit_items(if is_large { LARGE_OPS_MAX } else { NESTED_OPS_MAX });
-        let ops_max = if is_large { LARGE_OPS_MAX } else { COMMAND_OPS_MAX };
-        let txn = Self::decode_parts(from, NESTING_MAX, ops_max)?;
-        if is_large && !txn.is_large() {
-            return Err(Refusal::Malformed);
-        }
+        from.limit_items(LARGE_OPS_MAX);
+        let txn = Self::decode_parts(from, NESTING_MAX)?;
         txn.check_keys()?;
         Ok(txn)
     }
 
-    fn decode_parts(from: &mut Reader, nesting: usize, ops_max: usize) -> Result<Self, Refusal> {
-        let op = |from: &mut Reader| Op::decode(from, nesting, ops_max);
+    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+        let op = |from: &mut Reader| Op::decode(from, nesting);
         Ok(Self {
-            compares: from.list(ops_max, Compare::decode)?,
-            success: from.list(ops_max, op)?,
-            failure: from.list(ops_max, op)?,
+            compares: from.list(LARGE_OPS_MAX, Compare::decode)?,
+            success: from.list(LARGE_OPS_MAX, op)?,
+            failure: from.list(LARGE_OPS_MAX, op)?,
         })
     }
 }
@@ -458,12 +454,8 @@ impl Op {
         }
     }
 
-    /// Decodes an operation with at most `nesting` transactions within each other, whose lists have at most `ops_max` items.
-    pub(crate) fn decode(
-        from: &mut Reader,
-        nesting: usize,
-        ops_max: usize,
-    ) -> Result<Self, Refusal> {
+    /// Decodes an operation with at most `nesting` transactions within each other.
+    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
         match from.u8()? {
             0 => Ok(Self::Put(from.piece()?, from.piece()?)),
             1 => Ok(Self::Delete(Keys::decode(from)?)),
@@ -474,7 +466,7 @@ impl Op {
                 Ok(Self::Update { key, value, lease: from.optional(Reader::u64)? })
             }
             4 if nesting > 0 => {
-                Txn::decode_parts(from, nesting - 1, ops_max).map(|txn| Self::Txn(Box::new(txn)))
+                Txn::decode_parts(from, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
             }
             _ => Err(Refusal::Malformed),
         }

@@ -138,7 +138,7 @@ impl Storage {
         Arc::new(Self { options, ..Self::default() })
     }
 
-    /// Sets the quota of a map that uses files. It then takes the place of [`Limits::map_bytes_max`](crate::Limits).
+    /// Sets the quota of the map, which may change while the server runs. It replaces [`Limits::map_bytes_max`](crate::Limits).
     pub fn set_quota(&self, bytes: u64) {
         self.quota.store(bytes, Ordering::Relaxed);
     }

@@ -12,7 +12,7 @@ use raftwright_server::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Only, Op, Range, Txn};
-use crate::command::{Command, LARGE_TXN_FORMAT, TXN_FORMAT, parse_single_put};
+use crate::command::{Command, TXN_FORMAT, parse_single_put};
 
 use crate::lsm::ReadMode;
 
@@ -66,9 +66,7 @@ impl Add for Scans {
 
 /// Returns the transaction in a command, unless that is a single put.
 pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
-    if !matches!(command.first(), Some(&(TXN_FORMAT | LARGE_TXN_FORMAT)))
-        || parse_single_put(command).is_some()
-    {
+    if command.first() != Some(&TXN_FORMAT) || parse_single_put(command).is_some() {
         return None;
     }
     let Ok(Command::Txn(txn)) = Command::decode(command) else { return None };

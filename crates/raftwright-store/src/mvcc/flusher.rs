@@ -7,18 +7,19 @@ use std::io;
 use std::mem;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use bytes::Bytes;
 use raftwright_server::{FileNeeds, FileWork, ListedFile, StateFiles, Writing, is_full};
 
-use crate::command::txn::Keys;
-use crate::lsm::{Change, FileSet, FlushPoint, LsmTree, Revision, Storage};
+use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage};
 
-use super::history::{ChangeHistory, Lookup};
+use super::MvccMap;
+use super::history::ChangeHistory;
 use super::memtable::Memtable;
-use super::{MvccMap, Record};
 
 /// Memory that a record takes in a memtable besides its bytes.
 pub(super) const RECORD_OVERHEAD: u64 = 128;
+
+/// Sequence of a map that began empty. An import has sequence 0, and the copy of a standby has a higher one.
+const FIRST_SEQUENCE: u64 = 1;
 
 /// Number of full memtables that may wait for their flush before apply does it.
 const WAITING_MAX: u64 = 4;
@@ -38,10 +39,6 @@ pub(super) struct Flusher {
     queued: Vec<Arc<Flush>>,
     /// End of the last flush that was queued.
     queued_end: Revision,
-    /// Revision whose records have no sub revisions yet, because they are older than the files.
-    base: Option<u64>,
-    /// Those records take more than a memtable, and are not flushed yet.
-    is_converting: bool,
     /// Memory of the changes since the last flush was queued, and since the last checkpoint.
     new_bytes: u64,
     bytes_since_checkpoint: u64,
@@ -55,8 +52,6 @@ struct Flush {
     /// The changes of a memtable, and its first revision.
     history: ChangeHistory,
     memtable_start: Revision,
-    /// For the first flush, all keys, and the revision at which they precede the changes.
-    base: Option<(Memtable, u64)>,
     start: Revision,
     point: FlushPoint,
     bytes: u64,
@@ -82,8 +77,6 @@ impl Flusher {
             sequence,
             queued: Vec::new(),
             queued_end: end,
-            base: None,
-            is_converting: false,
             new_bytes: 0,
             bytes_since_checkpoint: 0,
             checkpoint_gc_watermark: gc_watermark,
@@ -118,27 +111,10 @@ impl Flush {
         if let Some(result) = self.result.get() {
             return Ok(result);
         }
-        let base = self.base.as_ref().map(|(memtable, revision)| base_changes(memtable, *revision));
-        let mut changes = base.unwrap_or_default();
-        changes.extend(self.history.flushed_changes(self.memtable_start, self.start));
+        let changes = Vec::from_iter(self.history.flushed_changes(self.memtable_start, self.start));
         let set = self.tree.flush(dir, &changes, self.point, self.writing)?;
         Ok(self.result.get_or_init(|| set))
     }
-}
-
-/// Returns the records of a revision as changes that create their keys. All members give them the same sub revisions: in the
-/// order of their main revisions, and then of their keys.
-fn base_changes(memtable: &Memtable, revision: u64) -> Vec<Change<'_>> {
-    let all = memtable.scan(&Keys::From(Bytes::new()), revision, false);
-    let mut records: Vec<&Record> = all.filter_map(Lookup::record).collect();
-    records.sort_by_cached_key(|record| record.mod_revision());
-    let mut free = Revision::default();
-    let change = |record| {
-        let rev = free.claim(Record::mod_revision(record));
-        free = rev.next();
-        Change { rev, record, existed: false, had_lease: false, history_bytes: 0 }
-    };
-    records.into_iter().map(change).collect()
 }
 
 /// Runs flushes in their order. Returns the files after the last one.
@@ -155,23 +131,16 @@ impl CheckpointFiles {
 }
 
 impl MvccMap {
-    /// Sets the directory for new files. A map without files begins to use them, with this number for its revisions.
-    pub(crate) fn use_files(&mut self, dir: StateFiles, storage: &Arc<Storage>, sequence: u64) {
-        if self.flusher.is_none() {
-            // Members differ in the older changes that they hold for their watchers.
-            self.released_through = self.oldest;
+    /// Sets the directory for new files. An empty map begins to use files. A map that was filled without them stays in memory.
+    pub(crate) fn use_files(&mut self, dir: StateFiles, storage: &Arc<Storage>) {
+        if self.flusher.is_none() && self.revision == 1 && self.bytes == 0 {
             self.end = Revision::after(self.revision);
-            let bytes = self.memory_bytes();
-            self.flusher = Some(Flusher {
-                queued_end: Revision::after(self.oldest),
-                base: Some(self.oldest),
-                is_converting: bytes > storage.options.memtable_bytes,
-                new_bytes: bytes,
-                bytes_since_checkpoint: bytes,
-                ..Flusher::new(storage, FileSet::default(), sequence)
-            });
+            let flusher = Flusher::new(storage, FileSet::default(), FIRST_SEQUENCE);
+            self.flusher = Some(Flusher { queued_end: self.end, ..flusher });
         }
-        self.flusher.iter().for_each(|flusher| flusher.tree.set_dir(dir.clone()));
+        if let Some(flusher) = &self.flusher {
+            flusher.tree.set_dir(dir);
+        }
     }
 
     /// Returns `true` if the map uses files. That is the same on all members.
@@ -182,11 +151,6 @@ impl MvccMap {
     /// Returns the directory for new files, if the map has one.
     pub(crate) fn dir(&self) -> Option<StateFiles> {
         self.flusher.as_ref()?.tree.dir()
-    }
-
-    /// Returns `true` if the map takes a bounded amount of memory, however large it gets.
-    pub(crate) fn is_on_disk(&self) -> bool {
-        self.flusher.as_ref().is_some_and(|flusher| !flusher.is_converting)
     }
 
     /// Returns the bytes of history for which the disk has room. A quota above the disk must not let the history fill it.
@@ -222,7 +186,6 @@ impl MvccMap {
             tree: Arc::clone(&flusher.tree),
             history: active.history.copy_after(flusher.queued_through()),
             memtable_start: active.start,
-            base: flusher.base.take().map(|revision| (active.copy_after(revision), revision)),
             start: mem::replace(&mut flusher.queued_end, self.end),
             point: FlushPoint { end: self.end, gc_watermark: self.released_through, needed_bytes },
             bytes: mem::take(&mut flusher.new_bytes),
@@ -255,7 +218,6 @@ impl MvccMap {
         let is_due = self.flusher.as_ref().is_some_and(|it| {
             it.new_bytes >= it.memtable_bytes()
                 && it.waiting_bytes() >= WAITING_MAX * it.memtable_bytes()
-                && !it.is_converting
         });
         let Some(dir) = is_due.then(|| self.dir()).flatten() else { return Ok(false) };
         match self.flush_now(&dir) {
@@ -288,9 +250,7 @@ impl MvccMap {
     pub(super) fn adopt_files(&mut self) -> Vec<Arc<Memtable>> {
         let Some(flusher) = &mut self.flusher else { return Vec::new() };
         let done = flusher.queued.iter().take_while(|flush| flush.result.get().is_some()).count();
-        if flusher.queued.drain(..done).any(|flush| flush.base.is_some()) {
-            flusher.is_converting = false;
-        }
+        flusher.queued.drain(..done);
         let layers = &mut self.layers;
         if layers.is_in_memory() {
             return Vec::new();

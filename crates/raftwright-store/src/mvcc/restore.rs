@@ -1,4 +1,4 @@
-//! Encoding and decoding of the whole map as a part of a snapshot that lists no files, as in release 0.3.0.
+//! Encoding and decoding of the whole map as a part of a snapshot that lists no files.
 //!
 //! `revision u64 | oldest u64 | number of records u64 | records | number of changes u64 | changes`.
 //! Records are in the order of their keys, and changes in the order of their revisions. A change is

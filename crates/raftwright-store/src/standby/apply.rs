@@ -10,7 +10,7 @@ use crate::command::split_byte_string;
 use crate::lsm::Spool;
 use crate::mvcc::Rejection;
 use crate::retention::RevisionTimes;
-use crate::{Answer, LeaseTtl, MapImport, ReadMode, Record, Refusal, Store};
+use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
 
 /// Appends a record to the bytes that steps carry in pieces.
 pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
@@ -106,7 +106,7 @@ impl Store {
     /// Carries out a step that the state allows.
     fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) -> io::Result<()> {
         match step {
-            Step::Begin => {}
+            Step::Begin | Step::NoOp => {}
             Step::Seen { revision, date_ms } => standby.record_source_revision(revision, date_ms),
             Step::Stage { after, bytes } => {
                 if after == 0 {
@@ -131,7 +131,8 @@ impl Store {
                     self.map.copy_lease(id, ttl_ms);
                 }
             }
-            Step::Users(users) => standby.users = users,
+            Step::Users(version) => standby.users = Some(version),
+            Step::InvalidateUsers => standby.users = None,
             Step::Problem(why) => {
                 standby.problem = why;
                 standby.reimport = Reimport::No;
@@ -196,8 +197,7 @@ impl Store {
         revisions.try_for_each(|revision| self.map.copy_revision(revision))
     }
 
-    /// Replaces the map by a snapshot. Only 0.3.0 sends one for a standby with data without a permission. Its entries
-    /// keep their effect: the snapshot counts if it can be a later state of the map.
+    /// Replaces the map by a snapshot, in the first import or in one that an operator has asked for.
     fn import(
         &mut self,
         standby: &mut Standby,
@@ -205,11 +205,10 @@ impl Store {
         source: u64,
         compacted: u64,
     ) -> io::Result<()> {
-        let replaces = standby.reimport == Reimport::Running;
         // The permission is for one attempt, even if that fails.
         standby.reimport = Reimport::No;
 
-        let new = match Rejection::separate(self.read_import(staged, compacted, !replaces))? {
+        let new = match Rejection::separate(self.read_import(staged, compacted))? {
             Ok(new) => new,
             Err(why) => {
                 standby.problem = format!("in its snapshot, {why}");
@@ -220,52 +219,23 @@ impl Store {
 
         if standby.phase == Phase::Importing {
             standby.phase = Phase::Following;
-            standby.source = source;
-        } else if replaces {
+        } else {
             standby.forget_copy();
-            standby.source = source;
             self.revision_times = RevisionTimes::default();
-        } else if new.revision() < self.revision() {
-            // The snapshot is stale: another leader has copied newer revisions meanwhile.
-            return Ok(());
-        } else if !self.is_continued_by(&new)? {
-            standby.diverge("the source has an older state of some key; it was restored".into());
-            return Ok(());
-        } else if new.revision() == self.revision() {
-            // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
-            return Ok(());
         }
+        standby.source = source;
         self.map = new.map;
         standby.record_copied_revision(self.revision());
         Ok(())
     }
 
     /// Builds the map of a snapshot.
-    fn read_import(&self, staged: &Spool, compacted: u64, keeps_leases: bool) -> io::Result<Self> {
+    fn read_import(&self, staged: &Spool, compacted: u64) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
         if self.map.has_files() {
             import = import.with_sequence(self.map.dir(), &self.storage, self.index.0 + 1);
         }
-        if keeps_leases {
-            for (id, lease) in self.map.leases.iter() {
-                import.add_lease(id, lease.ttl_ms, 0)?;
-            }
-        }
         visit_records(staged, |record| import.add_copy(record))?;
         import.finish()
-    }
-
-    /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
-    fn is_continued_by(&self, newer: &Self) -> io::Result<bool> {
-        let own = self.newest_view();
-        for record in newer.map_view().records() {
-            let record = record?;
-            let own_record =
-                || own.get(record.key(), ReadMode::Streaming).map_err(io::Error::other);
-            if record.mod_revision() <= own.revision() && own_record()?.as_ref() != Some(&record) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 }

@@ -23,10 +23,6 @@ pub const REQUEST_MS: u64 = 30_000;
 const SILENCE_MS: u64 = 15_000;
 const LAG_MS: u64 = 20_000;
 
-/// Flags of the encoded state. Only a [`Step::Reimport`] leads to the second, which 0.3.0 cannot read.
-const HAS_DIVERGED: u8 = 1;
-const HAS_REIMPORT: u8 = 2;
-
 /// Progress of a standby towards its promotion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -96,9 +92,8 @@ pub struct Standby {
     pub(super) time_ms: u64,
     /// Number of the last step that has staged bytes.
     pub piece: u64,
-    /// Version of the source's users and roles that were copied. An error says why they could not be; it is empty
-    /// while they are being copied.
-    pub users: Result<u64, String>,
+    /// Version of the source's users and roles that were copied; `None` until a copy is complete.
+    pub users: Option<u64>,
     /// Reason why following is interrupted; empty if it is not.
     pub problem: String,
     /// The problem lasts until a new import: the source has lost changes that the standby has.
@@ -148,7 +143,7 @@ impl Standby {
             catch_up_target: Observation::default(),
             time_ms: 0,
             piece: 0,
-            users: Err(String::new()),
+            users: None,
             problem: String::new(),
             has_diverged: false,
             may_be_fenced: false,
@@ -192,13 +187,7 @@ impl Standby {
     /// Returns the problem that the leader has recorded.
     #[must_use]
     pub fn trouble(&self) -> Option<&str> {
-        if !self.problem.is_empty() {
-            return Some(&self.problem);
-        }
-        match &self.users {
-            Err(why) if !why.is_empty() => Some(why),
-            _ => None,
-        }
+        if self.problem.is_empty() { None } else { Some(&self.problem) }
     }
 
     /// Returns `true` if the source has made revisions after its final one, which a fence would have prevented.
@@ -232,14 +221,14 @@ impl Standby {
 
             Step::Stage { after, .. } => continues(after),
             Step::Publish { after, .. } => continues(after) && self.phase != Phase::Importing,
-            Step::Import { after, source, .. } => {
-                continues(after) && (self.phase == Phase::Importing || self.source == *source)
-            }
+            Step::Import { after, .. } => continues(after) && self.phase == Phase::Importing,
 
             Step::Leases { epoch, .. } => is_before_stop(epoch),
             // The fence does not protect the users. In etcd 3.5 and before, it even lets everybody change them.
-            Step::Users(_) => matches!(self.phase, Phase::Importing | Phase::Following),
-            Step::Fence { epoch } => is_before_stop(epoch) && self.users.is_ok(),
+            Step::Users(_) | Step::InvalidateUsers => {
+                matches!(self.phase, Phase::Importing | Phase::Following)
+            }
+            Step::Fence { epoch } => is_before_stop(epoch) && self.users.is_some(),
             Step::Lifted { epoch } => is(Phase::Following, epoch),
             Step::Stop { epoch, revision, .. } => is(Phase::Fencing, epoch) && has_all(*revision),
             Step::Hold { epoch, .. } => is(Phase::Stopping, epoch),
@@ -249,7 +238,7 @@ impl Standby {
             // The reason for a divergence must not be overwritten.
             Step::Problem(_) => !self.has_diverged,
             Step::Abort { epoch } => self.epoch == *epoch,
-            Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) => true,
+            Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) | Step::NoOp => true,
         }
     }
 
@@ -308,11 +297,7 @@ impl Standby {
         self.has_diverged = false;
         self.source_revision = 0;
         self.catch_up_target = Observation::default();
-        self.users = Err(String::new());
-    }
-
-    fn has_reimport(&self) -> bool {
-        self.reimport != Reimport::No || self.replaced_revisions != 0
+        self.users = None;
     }
 
     /// Records that the source had this revision at this date. A pending `catch_up_target` is not moved forward:
@@ -341,14 +326,11 @@ impl Standby {
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         to.put_u8(self.phase as u8);
-        let diverged = if self.has_diverged { HAS_DIVERGED } else { 0 };
-        let reimport = if self.has_reimport() { HAS_REIMPORT } else { 0 };
-        to.put_u8(diverged | reimport);
+        to.put_u8(self.has_diverged.into());
         to.put_u8(self.may_be_fenced.into());
-        to.put_u8(self.users.is_ok().into());
-        match &self.users {
-            Ok(version) => to.put_u64_le(*version),
-            Err(why) => put_piece(to, why.as_bytes()),
+        to.put_u8(self.users.is_some().into());
+        if let Some(version) = self.users {
+            to.put_u64_le(version);
         }
 
         let ids = [self.epoch, self.first_epoch, self.source, self.piece];
@@ -369,29 +351,25 @@ impl Standby {
             to.put_u8(old.is_held.into());
         });
 
-        if self.has_reimport() {
-            to.put_u64_le(self.replaced_revisions);
-            match self.reimport {
-                Reimport::No => to.put_u8(0),
-                Reimport::Requested { date_ms } => {
-                    to.put_u8(1);
-                    to.put_u64_le(date_ms);
-                }
-                Reimport::Running => to.put_u8(2),
+        to.put_u64_le(self.replaced_revisions);
+        match self.reimport {
+            Reimport::No => to.put_u8(0),
+            Reimport::Requested { date_ms } => {
+                to.put_u8(1);
+                to.put_u64_le(date_ms);
             }
+            Reimport::Running => to.put_u8(2),
         }
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         let old =
             |from: &mut Reader| Ok(OldAddress { address: from.text()?, is_held: from.flag()? });
-        let phase = from.one_of(&Phase::ALL)?;
-        let flags = from.one_of(&[0, HAS_DIVERGED, HAS_REIMPORT, HAS_DIVERGED | HAS_REIMPORT])?;
-        let mut state = Self {
-            phase,
-            has_diverged: flags & HAS_DIVERGED != 0,
+        Ok(Self {
+            phase: from.one_of(&Phase::ALL)?,
+            has_diverged: from.flag()?,
             may_be_fenced: from.flag()?,
-            users: if from.flag()? { Ok(from.u64()?) } else { Err(from.text()?) },
+            users: from.optional(Reader::u64)?,
             epoch: from.u64()?,
             first_epoch: from.u64()?,
             source: from.u64()?,
@@ -405,18 +383,13 @@ impl Standby {
             time_ms: from.u64()?,
             problem: from.text()?,
             addresses: from.list(usize::MAX, old)?,
-            reimport: Reimport::No,
-            replaced_revisions: 0,
-        };
-        if flags & HAS_REIMPORT != 0 {
-            state.replaced_revisions = from.u64()?;
-            state.reimport = match from.u8()? {
-                0 if state.has_reimport() => Reimport::No,
+            replaced_revisions: from.u64()?,
+            reimport: match from.u8()? {
+                0 => Reimport::No,
                 1 => Reimport::Requested { date_ms: from.u64()? },
                 2 => Reimport::Running,
                 _ => return Err(Refusal::Malformed),
-            };
-        }
-        Ok(state)
+            },
+        })
     }
 }

@@ -11,9 +11,6 @@ use crate::command::refusal::Refusal;
 /// First byte of a [`Step`].
 pub const STANDBY_FORMAT: u8 = 4;
 
-/// Second byte of [`Step::Reimport`].
-const REIMPORT: u8 = 17;
-
 /// Maximum number of leases in a step.
 pub const LEASES_MAX: usize = 10_000;
 
@@ -31,14 +28,17 @@ pub enum Step {
     Stage { after: u64, bytes: Bytes },
     /// Publishes the staged records and these as the next revisions.
     Publish { after: u64, bytes: Bytes },
-    /// Replaces the map by the staged records and these: a snapshot of the cluster `source`.
+    /// Replaces the map by the staged records and these: a snapshot of the cluster `source`. After the first import, it
+    /// needs a [`Step::Reimport`].
     Import { after: u64, source: u64, compacted: u64, bytes: Bytes },
     /// Removes the history up to a revision.
     Compact(u64),
     /// Sets the time of leases in milliseconds, by id. 0 removes a lease that has no keys.
     Leases { epoch: u64, ttls_ms: Vec<LeaseTtl> },
-    /// Sets [`Standby::users`](super::Standby::users).
-    Users(Result<u64, String>),
+    /// The users and roles were copied at this version: sets [`Standby::users`](super::Standby::users).
+    Users(u64),
+    /// Marks the users as not copied. The leader then copies them again, and no take-over begins until it has.
+    InvalidateUsers,
     /// Says why following is interrupted. It ends a [`Step::Reimport`].
     Problem(String),
     /// Ends following until a [`Step::Reimport`], because the source has lost changes that the standby has.
@@ -59,20 +59,11 @@ pub enum Step {
     Lifted { epoch: u64 },
     /// Lets the next upload replace the copy, whatever it contains. Ends the epoch.
     Reimport { epoch: u64 },
+    /// Leaves the copy as it is. It shows that the standby can commit.
+    NoOp,
 }
 
 impl Step {
-    /// Leaves the copy as it is, because no history ends at revision 0. It shows that the standby can commit.
-    pub const NO_OP: Self = Self::Compact(0);
-
-    /// Marks the users as not copied. The leader then copies them again, and no take-over begins until it has.
-    pub const INVALIDATE_USERS: Self = Self::Users(Err(String::new()));
-
-    /// Returns `true` if an encoded command is a [`Step::Reimport`].
-    pub(crate) fn is_reimport(command: &[u8]) -> bool {
-        command.starts_with(&[STANDBY_FORMAT, REIMPORT])
-    }
-
     pub(crate) fn encode(&self) -> Bytes {
         let joined;
         let (kind, numbers, data): (u8, &[u64], &[u8]) = match self {
@@ -88,8 +79,7 @@ impl Step {
                 let pairs = ttls_ms.iter().flat_map(|lease| [lease.id, lease.ttl_ms]);
                 (6, &Vec::from_iter([*epoch].into_iter().chain(pairs)), b"")
             }
-            Self::Users(Ok(version)) => (7, &[*version], b""),
-            Self::Users(Err(why)) => (7, &[], why.as_bytes()),
+            Self::Users(version) => (7, &[*version], b""),
             Self::Problem(why) => (8, &[], why.as_bytes()),
             Self::Diverged(why) => (9, &[], why.as_bytes()),
             Self::Fence { epoch } => (10, &[*epoch], b""),
@@ -102,7 +92,9 @@ impl Step {
             Self::PromoteAlone => (14, &[], b""),
             Self::Abort { epoch } => (15, &[*epoch], b""),
             Self::Lifted { epoch } => (16, &[*epoch], b""),
-            Self::Reimport { epoch } => (REIMPORT, &[*epoch], b""),
+            Self::Reimport { epoch } => (17, &[*epoch], b""),
+            Self::InvalidateUsers => (18, &[], b""),
+            Self::NoOp => (19, &[], b""),
         };
         let mut bytes = vec![STANDBY_FORMAT, kind];
         put_list(&mut bytes, numbers, |number, to| to.put_u64_le(*number));
@@ -129,8 +121,7 @@ impl Step {
                     pairs.as_chunks().0.iter().map(|&[id, ttl_ms]| LeaseTtl { id, ttl_ms });
                 Self::Leases { epoch: *epoch, ttls_ms: leases.collect() }
             }
-            (7, &[version], true) => Self::Users(Ok(version)),
-            (7, [], _) => Self::Users(Err(text()?)),
+            (7, &[version], true) => Self::Users(version),
             (8, [], _) => Self::Problem(text()?),
             (9, [], _) => Self::Diverged(text()?),
             (10, &[epoch], true) => Self::Fence { epoch },
@@ -144,7 +135,9 @@ impl Step {
             (14, [], true) => Self::PromoteAlone,
             (15, &[epoch], true) => Self::Abort { epoch },
             (16, &[epoch], true) => Self::Lifted { epoch },
-            (REIMPORT, &[epoch], true) => Self::Reimport { epoch },
+            (17, &[epoch], true) => Self::Reimport { epoch },
+            (18, [], true) => Self::InvalidateUsers,
+            (19, [], true) => Self::NoOp,
             _ => return Err(Refusal::Malformed),
         })
     }

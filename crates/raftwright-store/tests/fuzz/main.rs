@@ -55,7 +55,8 @@ fn steps() -> Vec<Bytes> {
     let bytes = Bytes::from([&length, record.as_bytes()].concat());
     let steps = [
         Step::Begin,
-        Step::Users(Err("why".into())),
+        Step::InvalidateUsers,
+        Step::NoOp,
         Step::Stage { after: 0, bytes: bytes.slice(..9) },
         Step::Import { after: 1, source: 7, compacted: 1, bytes: bytes.slice(9..) },
         Step::Seen { revision: 2, date_ms: 1000 },
@@ -65,7 +66,7 @@ fn steps() -> Vec<Bytes> {
             epoch: 1,
             ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 9000 }, LeaseTtl { id: 6, ttl_ms: 0 }],
         },
-        Step::Users(Ok(3)),
+        Step::Users(3),
         Step::Problem("why".into()),
         Step::Lifted { epoch: 1 },
         Step::Fence { epoch: 1 },

@@ -55,11 +55,12 @@ fn the_limit_on_memory_is_kept() {
     let limits = Limits { memory_bytes_max: Some(100), ..Limits::default() };
     let mut store = Store::new(limits);
     apply(&mut store, &[b'x'; 60], false);
+    let Err(NotAdmitted::Full(what)) = store.admits(&message(&[b'x'; 50]), 0) else {
+        panic!("room")
+    };
+    assert!(what.starts_with("the memory is full: it has 64 bytes of at most 100"), "{what}");
     let put = Command::from(Txn::put("beer", "cold")).encode();
-    for command in [message(&[b'x'; 50]), put] {
-        let Err(NotAdmitted::Full(what)) = store.admits(&command, 0) else { panic!("room") };
-        assert!(what.starts_with("the memory is full: it has 64 bytes of at most 100"), "{what}");
-    }
+    assert_eq!(store.admits(&put, 0), Ok(()), "keys have the quota of the disk");
     assert_eq!(store.admits(&message(b"beer"), 0), Ok(()));
     let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
     assert_eq!(store.admits(&delete, 1000), Ok(()));

@@ -1,11 +1,10 @@
-//! Transactions above the limits of release 0.3.0.
+//! Transactions above the default limits of etcd.
 
 use bytes::Bytes;
 use raftwright_server::{Admission, Entry, LogId, Output, StateMachine};
 use raftwright_store::{
     ANSWER_BYTES_MAX, Answer, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, Keys, LARGE_OPS_MAX,
-    LARGE_TXN_FORMAT, NESTED_OPS_MAX, Op, RECORD_BYTES, Range, Refusal, Store, TXN_FORMAT, Txn,
-    outline,
+    NESTED_OPS_MAX, Op, RECORD_BYTES, Range, Store, Txn, outline,
 };
 
 fn apply(store: &mut Store, command: Bytes) -> Bytes {
@@ -26,22 +25,14 @@ fn nested(count: usize) -> Vec<Op> {
 }
 
 #[test]
-fn only_a_large_transaction_needs_the_new_version_and_the_old_format_keeps_its_limits() {
+fn a_large_transaction_is_admitted_and_applied() {
     for (usual, large) in [
         (puts(0, COMMAND_OPS_MAX), puts(0, COMMAND_OPS_MAX + 1)),
         (nested(NESTED_OPS_MAX / 128), nested(NESTED_OPS_MAX / 128 + 1)),
     ] {
         let (usual, large, mut store) = (encode(usual), encode(large), Store::default());
-        assert_eq!((usual[0], Store::needed_version(&usual)), (TXN_FORMAT, 0));
-        assert_eq!((large[0], Store::needed_version(&large)), (LARGE_TXN_FORMAT, 1));
         assert!(store.admits(&large, 0).is_ok());
         assert_eq!(outline(&large), outline(&usual));
-
-        let mut refusal = |format, command: &Bytes| {
-            Answer::decode(&apply(&mut store, [&[format], &command[1..]].concat().into()))
-        };
-        assert_eq!(refusal(TXN_FORMAT, &large), Ok(Answer::Refused(Refusal::TooManyOps)));
-        assert_eq!(refusal(LARGE_TXN_FORMAT, &usual), Ok(Answer::Refused(Refusal::Malformed)));
         let answer = Answer::decode(&apply(&mut store, large));
         assert!(matches!(answer, Ok(Answer::Txn { revision: 2, succeeded: true, .. })));
     }

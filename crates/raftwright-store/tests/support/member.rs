@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::{DataDir, SnapshotPart, Snapshots};
-use raftwright_server::{Entry, FileStorage, Index, Maintenance, Output, Snapshot, StateMachine};
+use raftwright_server::{Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine};
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 use raftwright_testkit::log::{MemDisk, open};
 
@@ -65,7 +65,7 @@ impl Member {
     }
 
     pub fn use_files(&mut self) {
-        self.store.use_files(self.snapshots.state_files(), Index(0));
+        self.store.use_files(self.snapshots.state_files());
     }
 
     pub fn apply(&mut self, command: &Bytes) -> Bytes {

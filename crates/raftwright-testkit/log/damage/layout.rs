@@ -8,7 +8,7 @@ use raftwright_core::{HardState, LogId, NodeId, Term};
 use raftwright_log::{Kind, decode_entries};
 
 use crate::log::MemDisk;
-use crate::log::format::{DATA, PAGE, u32_at, u64_at};
+use crate::log::format::{DATA, PAGE, SECTOR, SECTOR_DATA, stored_at, u32_at, u64_at};
 
 pub const HEAD: usize = 128;
 const ENTRIES: u16 = 1;
@@ -22,7 +22,7 @@ pub type Entries = Vec<(Term, Kind, Vec<u8>)>;
 #[derive(Clone, Debug)]
 pub struct Block {
     pub at: usize,
-    /// The end of the body. Zeros follow up to `next`.
+    /// The end of the body. Zeros and trailers follow up to `next`.
     pub end: usize,
     pub next: usize,
     pub kinds: u16,
@@ -110,6 +110,12 @@ fn vote_at(bytes: &[u8], at: usize) -> HardState {
     HardState { term: Term(u64_at(bytes, at)), voted_for }
 }
 
+/// The bytes of a block, from its first sector on. The trailers do not decide whether a block is valid.
+fn without_trailers(sectors: &[u8]) -> Vec<u8> {
+    let data = sectors.chunks(SECTOR).map(|sector| &sector[..sector.len().min(SECTOR_DATA)]);
+    data.collect::<Vec<_>>().concat()
+}
+
 fn copy_at(segment: &[u8], at: usize) -> Copy {
     let page = &segment[at..at + PAGE];
     if page.iter().all(|byte| *byte == 0) {
@@ -131,7 +137,7 @@ impl Segment {
             && segment[at..].starts_with(b"RBLK")
             && segment[at + 24..at + 32] == segment[72..80]
         {
-            let end = at + HEAD + u32_at(segment, at + 68) as usize;
+            let end = at + stored_at(HEAD + u32_at(segment, at + 68) as usize - 1) + 1;
             let kinds = u16::from_le_bytes(segment[at + 4..at + 6].try_into().unwrap());
             blocks.push(Block {
                 at,
@@ -211,7 +217,7 @@ impl Layout {
                 if place == newest {
                     self.states.push((entries.clone(), peers.clone()));
                 }
-                let body = &bytes[block.at + HEAD..block.end];
+                let body = &without_trailers(&bytes[block.at..block.end])[HEAD..];
                 if block.kinds & TRUNCATE != 0 {
                     entries.truncate(usize::try_from(block.truncate - 1 - start).unwrap());
                 }
@@ -375,7 +381,8 @@ impl Layout {
     fn is_same(&self, image: &MemDisk, segment: &Segment, from: usize, to: usize) -> bool {
         let (now, whole) =
             (image.contents(&segment.name).unwrap(), self.image.contents(&segment.name).unwrap());
-        Arc::ptr_eq(&now, &whole) || now[from..to] == whole[from..to]
+        Arc::ptr_eq(&now, &whole)
+            || without_trailers(&now[from..to]) == without_trailers(&whole[from..to])
     }
 }
 

@@ -26,7 +26,7 @@ mod survivor;
 use std::path::PathBuf;
 
 use raftwright_core::{Index, LogId, Membership};
-use raftwright_log::layout::{MEMBER_DIR, has_old_layout, member_dir};
+use raftwright_log::layout::{MEMBER_DIR, member_dir};
 use raftwright_protocol::format::newest_format;
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Halt, Machine, Revisions};
@@ -99,7 +99,7 @@ impl Builder {
     /// Returns the full path of the data directory, also if the user has named the `member/` in it.
     fn canonical_dir(&self) -> PathBuf {
         let mut dir = self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
-        if dir.ends_with(MEMBER_DIR) && member_dir(&dir) == dir && !has_old_layout(&dir) {
+        if dir.ends_with(MEMBER_DIR) && member_dir(&dir) == dir {
             dir.pop();
         }
         dir

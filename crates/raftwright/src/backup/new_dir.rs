@@ -67,9 +67,6 @@ impl<'a> NewDataDir<'a> {
     }
 
     fn swap(&self) -> io::Result<()> {
-        if member_dir(self.dir) == self.dir {
-            layout::move_to_member_dir(self.dir)?;
-        }
         let new = self.dir.join(NEW_MEMBER_DIR);
         if new.exists() {
             // An interrupted recovery or import has left it. It is kept with the old files.

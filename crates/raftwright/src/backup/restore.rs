@@ -286,6 +286,7 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
 
 /// Returns an error if the directory has the files of a member.
 fn check_unused(dir: &Path) -> Result<(), Failure> {
+    raftwright_log::layout::refuse_older_format(dir)?;
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {

@@ -101,6 +101,7 @@ fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId,
 
 /// Opens the data directory of a present or former member, read-only.
 pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots), Failure> {
+    raftwright_log::layout::refuse_older_format(dir)?;
     let disk: Arc<dyn Disk> =
         Arc::new(RealDisk::open_data_dir_read_only(dir).map_err(|error| {
             let class = match error.kind() {

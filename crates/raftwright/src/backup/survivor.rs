@@ -125,9 +125,17 @@ impl OldDir {
 
 /// Locks a member's directory.
 fn lock_member_dir(dir: &Path, name: &'static str) -> Result<DataDir, Failure> {
-    layout::settle(dir, &LockHolder { pid: process::id(), address: String::new() })?;
+    layout::settle(dir)?;
     // Opening for writing changes the directory: first make sure that it is a member's.
     let (me, _) = open_member_dir(dir)?;
+    if layout::member_dir(dir) == dir {
+        let what = format!(
+            "{} has the files of a member, but a recovery needs them in a directory named `member`; nothing was \
+             changed. Move it to DIR/member, and recover DIR",
+            dir.display()
+        );
+        return Err(Failure::usage(what));
+    }
     let failed = |error| Failure::of_directory("open", dir, error);
     let disk = RealDisk::open(layout::member_dir(dir))
         .and_then(RealDisk::keeping_owner)

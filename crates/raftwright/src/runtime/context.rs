@@ -2,7 +2,6 @@
 //! events.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -56,8 +55,6 @@ pub(crate) struct NodeContext {
     /// Injected faults, and the node's clock.
     pub(crate) faults: FaultState,
     pub(crate) monitor: Option<Arc<dyn Monitor>>,
-    /// The data directory, while it has the layout of release 0.3.0.
-    pub(crate) flat_dir: Option<PathBuf>,
     /// The continuous backup, if the node has a target for one.
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<Arc<BackupState>>,
@@ -92,7 +89,6 @@ impl NodeContext {
             sender,
             faults: FaultState::new(),
             monitor: None,
-            flat_dir: None,
             #[cfg(feature = "backup")]
             backup: None,
             last_connection: 0,

@@ -13,8 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raftwright_core::Time;
-use raftwright_log::{DataDir, SpareMaker, layout};
-use raftwright_protocol::format::allows_first_release;
+use raftwright_log::{DataDir, SpareMaker};
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
@@ -245,12 +244,6 @@ impl<'a> Reactor<'a> {
             member.finish_job(self.context.now(), result, &mut NoHooks);
             if member.replica().applied_index() > applied {
                 self.context.observed.apply_durations.record(self.job_began.elapsed());
-            }
-            if !allows_first_release(member.replica().machine().format())
-                && let Some(dir) = self.context.flat_dir.take()
-            {
-                // If this fails, the member works as before, and asks again after its next start.
-                let _requested = layout::request_new_layout(&dir);
             }
         }
     }

@@ -7,15 +7,13 @@ use clap::Args;
 use raftwright_etcd::date_ms;
 use raftwright_migrate::etcd::StandbyCluster;
 use raftwright_migrate::{self as migrate, Error};
-use raftwright_protocol::format::commands_version;
-use raftwright_protocol::{Consistency, Sections};
+use raftwright_protocol::Consistency;
 use raftwright_store::standby::{Phase, Standby};
 use serde_json::json;
 
 use super::cutover::{TIMEOUT, problem};
 use super::read_standby;
-use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
-use crate::commands::status::survey::survey_servers;
+use crate::client::{ClientArgs, exit_on_interrupt};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -38,7 +36,7 @@ impl ReimportArgs {
         let mut config = self.client.load(context)?;
         let before = read_standby(&config, output, Consistency::Linearizable)?;
         let before = before.ok_or_else(|| problem(Error::NoStandby))?;
-        check_possible(&before, &config)?;
+        check_possible(&before)?;
         if !self.yes {
             let what = format!(
                 "this would replace the standby's keys up to revision {}, with their history, leases and users, by \
@@ -80,9 +78,7 @@ impl ReimportArgs {
     }
 }
 
-fn check_possible(state: &Standby, config: &ClientConfig) -> Result<(), Problem> {
-    let mut reports =
-        survey_servers(config, Sections::STATUS)?.into_iter().filter_map(|it| it.answer.ok());
+fn check_possible(state: &Standby) -> Result<(), Problem> {
     let (what, hint) = match state.phase {
         Phase::Promoted => (
             "this cluster is promoted",
@@ -95,10 +91,6 @@ fn check_possible(state: &Standby, config: &ClientConfig) -> Result<(), Problem>
         Phase::Following if state.diagnose(date_ms()).is_none() => {
             ("the standby follows its source, and needs no import", "see raft status")
         }
-        Phase::Following if !reports.any(|it| commands_version(it.status.format) > 0) => (
-            "members may still run an older version",
-            "upgrade all of them, then run: raft member finish-upgrade",
-        ),
         Phase::Following => return Ok(()),
     };
     Err(Problem::new(Exit::Refused, format!("{what}; nothing was changed")).hint(hint))

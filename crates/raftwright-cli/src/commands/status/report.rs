@@ -1,7 +1,6 @@
 //! Status report of a cluster, derived from its members' answers: the problems, the reason for a missing
 //! leader, and the next step for an operator. Sends no requests.
 
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::{
     KnownMember, LostEntries, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
@@ -675,7 +674,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
         return Some(refill_command(&row.address, contact?, route));
     }
-    if let Some(hint) = rows.iter().find_map(|row| hint_out_of_service(report, row, contact?)) {
+    if let Some(hint) = rows.iter().find_map(hint_diverged) {
         return Some(hint);
     }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
@@ -688,20 +687,14 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?, route)))
 }
 
-/// Returns the next step for a member with another history, or for a damaged one that no leader repairs.
-fn hint_out_of_service(report: &StatusReport, row: &ServerRow, contact: &str) -> Option<String> {
-    let status = row.status()?;
-    let address = &row.address;
-    if status.diverged_at.is_some() {
-        return Some(format!(
-            "stop {address}, and keep its directory. To read its data, run `raft backup recover` on a copy of it, \
-and start that copy where no client reaches it"
-        ));
-    }
-    let is_manual = status.damage.is_some() && report.format().is_some_and(allows_first_release);
-    let option = report.route.endpoints_option(contact);
-    is_manual.then(|| format!("until the upgrade is finished, a repair takes two commands: raft member remove '{address}' \
-{option}, then raft member add '{address}' {option}"))
+/// Returns the next step for a member with another history.
+fn hint_diverged(row: &ServerRow) -> Option<String> {
+    row.status()?.diverged_at?;
+    Some(format!(
+        "stop {}, and keep its directory. To read its data, run `raft backup recover` on a copy of it, \
+and start that copy where no client reaches it",
+        row.address
+    ))
 }
 
 /// Returns the next step if no majority of the voters answers. Voters that are only down have to be

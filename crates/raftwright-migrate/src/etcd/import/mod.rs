@@ -13,13 +13,13 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{process, thread};
 
 use raftwright::frontend::{FrontendBuilder, scratch_files};
 use raftwright::{Address, Builder, Failure};
 use raftwright_etcd::{Database, Imported, is_database};
-use raftwright_log::{LockHolder, is_data_dir, layout, member_dir};
+use raftwright_log::{is_data_dir, layout, member_dir};
 use raftwright_store::{Storage, StorageOptions};
 use tracing::{info, warn};
 
@@ -95,8 +95,7 @@ impl Import<'_> {
     /// # Errors
     /// See [`ImportError`].
     pub fn run(&self) -> Result<(), ImportError> {
-        let holder = LockHolder { pid: process::id(), address: self.address.to_string() };
-        layout::settle(self.dir, &holder).map_err(Failure::from)?;
+        layout::settle(self.dir).map_err(Failure::from)?;
         loop {
             let importer = match self.files().moved().map_err(self.failed())? {
                 Some(_) if self.files().kept_dir().exists() => return self.finish(),

@@ -2,7 +2,6 @@
 //! them their identity as members.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
@@ -175,7 +174,7 @@ impl Member {
     /// leader admits it. An initial member that starts late learns of the cluster at the initial addresses, so only a
     /// leader at another address admits it.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
-        if refused.is_normal_handshake_step() && !allows_first_release(self.dials.formats.min) {
+        if refused.is_normal_handshake_step() {
             // The peer must dial this member to ask about its earlier starts. It may be unable to dial, and has no
             // connection on which to say so. So this member opens one for it.
             self.dials.dial_back(now, peer, &mut self.actions);

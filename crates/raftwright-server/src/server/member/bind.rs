@@ -6,7 +6,6 @@ use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::diagnosis::RefusedItem;
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{
     Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
@@ -84,7 +83,6 @@ impl Member {
             }
             (Role::Peer, Some(peer)) => {
                 if let Some(end) = self.connections.other_end_mut(id) {
-                    end.format = welcome.protocol;
                     end.welcome = Some(Box::new(welcome));
                     end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
                 }
@@ -100,8 +98,7 @@ impl Member {
             }
             (Role::InitialMember, _) => {
                 // A new member is admitted on its own connection, so it need not wait until the leader can dial it.
-                let is_new_enough = welcome.protocol >= self.dials.formats.min
-                    && !allows_first_release(welcome.protocol);
+                let is_new_enough = welcome.protocol >= self.dials.formats.min;
                 let admit = self.admission_of_dialler(&hello.from).filter(|_| is_new_enough);
                 self.send_welcome(id, ConnectionKind::OneShot, welcome);
                 let report = || Frame::Bootstrap(self.bootstrap_report(&hello.from));

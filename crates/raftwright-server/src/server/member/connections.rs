@@ -67,8 +67,6 @@ pub(super) enum ConnectionKind {
 pub(super) struct OtherEnd {
     /// Start of the member.
     pub(super) boot: Option<Boot>,
-    /// Newest format version that both ends know, if a member has dialled.
-    pub(super) format: u32,
     /// Peer on whose request this member has opened the connection.
     pub(super) opened_for: Option<NodeId>,
     /// Id of the client, derived from its secret.

@@ -6,7 +6,6 @@
 
 use raftwright_core::{NodeId, Time};
 use raftwright_protocol::credential::Credential;
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{Hello, Role};
 use raftwright_protocol::wire::Frame;
 
@@ -14,10 +13,9 @@ use super::Member;
 use crate::server::binding::ConnectionId;
 
 impl Member {
-    /// Asks a peer to open a connection, if the peer has dialled this member and its release supports the request.
+    /// Asks a peer to open a connection, if the peer has dialled this member.
     pub(super) fn ask_to_dial_back(&mut self, peer: NodeId) {
-        let Some(id) = self.connections.inbound(peer) else { return };
-        if self.connections.other_end_mut(id).is_some_and(|end| !allows_first_release(end.format)) {
+        if let Some(id) = self.connections.inbound(peer) {
             self.push(id, &Frame::DialBack);
         }
     }

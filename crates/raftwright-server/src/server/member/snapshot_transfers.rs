@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Term, Time};
 use raftwright_log::SnapshotInfo;
-use raftwright_protocol::format::allows_first_release;
 use raftwright_protocol::hello::{Hello, Welcome, check_welcome};
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
 use raftwright_protocol::{SnapshotTransfer, fill};
@@ -23,8 +22,6 @@ use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
 /// Bytes that may be sent beyond the offset that the receiver asked for, and so in one round trip.
 const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES as u64;
-/// The window while a peer may run release 0.3.0, which closes the connection of a sender that is much further ahead.
-const FIRST_RELEASE_WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
 
 /// Election timeouts before a member that could not use a snapshot is sent another one.
 const PAUSE_TIMEOUTS: u64 = 5;
@@ -254,10 +251,6 @@ impl Member {
             return;
         }
         self.transfers.next_at = None;
-        let window = match allows_first_release(self.replica.machine().format()) {
-            true => FIRST_RELEASE_WINDOW_BYTES,
-            false => WINDOW_BYTES,
-        };
         let may_send = |outgoing: &OutgoingSnapshot| {
             let (Some(info), Some(requested_offset)) = (outgoing.info, outgoing.requested_offset)
             else {
@@ -265,7 +258,7 @@ impl Member {
             };
             !outgoing.reading
                 && outgoing.sent < info.bytes
-                && outgoing.sent < requested_offset.saturating_add(window)
+                && outgoing.sent < requested_offset.saturating_add(WINDOW_BYTES)
         };
         for (peer, outgoing) in &mut self.transfers.to {
             if may_send(outgoing) {

@@ -301,7 +301,7 @@ impl StateMachine for InFiles {
 }
 
 impl FileStorage for InFiles {
-    fn use_files(&mut self, _: StateFiles, _: Index) {}
+    fn use_files(&mut self, _: StateFiles) {}
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
         self.snapshot()

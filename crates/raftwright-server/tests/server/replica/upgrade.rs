@@ -10,7 +10,7 @@ use raftwright_server::replica::{Limits, Origin};
 
 use super::fixture::{Fixture, N2, N3, asked_by, call, link, write};
 
-/// Format version of a program with version 1 of the commands.
+/// Format version of the next program, which has version 1 of the commands.
 const NEW: u32 = newest_format(1);
 
 fn new_program() -> Fixture {
@@ -62,7 +62,7 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     let Reason::Invalid(why) = fixture.refusal(origin).reason else {
         panic!("the refusal `invalid`")
     };
-    assert!(why.contains(":9992 runs a program that understands only version 1"), "{why}");
+    assert!(why.contains(":9992 runs a program that understands only version 3"), "{why}");
     fixture.replica.set_peer_format(N2, NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     assert_eq!(fixture.refusal(origin).outcome, Outcome::NotApplied, "n3 does not support it yet");

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use raftwright_core::{LogId, NodeId, RequestId};
 use raftwright_log::{MemberIdentity, NodeState, SnapshotInfo};
-use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{MemberChange, MemberName, Request};
 use raftwright_server::notice::Notice;
@@ -12,7 +11,7 @@ use raftwright_server::replica::Origin;
 use raftwright_server::server::{LOCAL, Server, Settings};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
-use super::init::{self, ask};
+use super::init::{self};
 use super::net::{Net, T, member, settings};
 use super::{LIST, identity};
 
@@ -87,22 +86,6 @@ fn members_confirm_the_addresses_of_each_other_but_not_that_of_a_copy() {
     init::change(&mut net, ":1", MemberChange::Update { member, address: ":13".into() });
     net.run(2 * T);
     assert_eq!(net.leader(":13"), net.leader(":1"));
-}
-
-#[test]
-fn an_address_with_alternatives_waits_for_the_end_of_the_upgrade() {
-    let mut net = Net::default();
-    for (incarnation, address) in (1..).zip(LIST) {
-        net.start(
-            Settings { newest_format: FORMAT_OLDEST, ..settings(address, &LIST) },
-            incarnation,
-        );
-    }
-    net.run(8 * T);
-    let address = "127.0.0.1:4+127.0.0.1:5".into();
-    let change = MemberChange::Invite { address, is_learner: true };
-    let answer = ask(&mut net, ":1", Request::Change { request: RequestId(1), change });
-    assert!(format!("{answer:?}").contains("finish the upgrade"), "{answer:?}");
 }
 
 /// A cluster of three members with a leader.

@@ -2,7 +2,6 @@
 
 use raftwright_core::{Index, LogId, Membership, NodeId};
 use raftwright_log::MemberIdentity;
-use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use raftwright_protocol::member_data::MEMBER_NAME;
 use raftwright_protocol::{MemberChange, MemberName};
 use raftwright_server::Hosted;
@@ -15,11 +14,11 @@ use super::{LIST, identity};
 use crate::Echo;
 
 /// Runs three members, which publish `a`, `b` and `c` under this key.
-fn cluster(key: &str, newest_format: u32) -> Net {
+fn cluster(key: &str) -> Net {
     let mut net = Net::default();
     for ((id, address), value) in (1..).zip(LIST).zip(["a", "b", "c"]) {
         let member_data = [(key.into(), value.into())].into();
-        let settings = Settings { member_data, newest_format, ..settings(address, &LIST) };
+        let settings = Settings { member_data, ..settings(address, &LIST) };
         let me = MemberIdentity {
             incarnation: id.into(),
             id: NodeId(id),
@@ -42,7 +41,7 @@ fn recorded(machine: &Machine) -> String {
 
 #[test]
 fn names_are_recorded_once_and_end_with_their_member() {
-    let mut net = cluster(MEMBER_NAME, FORMAT_NEWEST);
+    let mut net = cluster(MEMBER_NAME);
     for address in LIST {
         assert_eq!(recorded(machine(&net, address)), "abc");
         assert_eq!(machine(&net, address).applied(), Index(2));
@@ -55,15 +54,13 @@ fn names_are_recorded_once_and_end_with_their_member() {
 }
 
 #[test]
-fn nothing_is_recorded_without_names_or_before_the_upgrade_is_finished() {
-    for (key, format) in [("http", FORMAT_NEWEST), (MEMBER_NAME, FORMAT_OLDEST)] {
-        assert_eq!(machine(&cluster(key, format), ":1").applied(), Index(1));
-    }
+fn nothing_is_recorded_without_names() {
+    assert_eq!(machine(&cluster("http"), ":1").applied(), Index(1));
 }
 
 #[test]
 fn a_new_cluster_does_not_inherit_the_names_of_the_old_one() {
-    let net = cluster(MEMBER_NAME, FORMAT_NEWEST);
+    let net = cluster(MEMBER_NAME);
     let old = machine(&net, ":1");
     let (at, members) = (LogId::new(2, 1), old.final_membership().1.clone());
     let first = old.freeze_for_new_cluster(at, members, Revisions::Keep).expect("a copy");

@@ -65,8 +65,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "torn writes",
         edits: &[Edit {
             file: "raftwright-log/src/recover/tail.rs",
-            find: "return sectors.contains(&Sector::Unwritten)",
-            replace: "return !MUTATED && sectors.contains(&Sector::Unwritten)",
+            find: "sectors.contains(&Sector::Unwritten)",
+            replace: "!MUTATED && sectors.contains(&Sector::Unwritten)",
         }],
     },
     Mutant {

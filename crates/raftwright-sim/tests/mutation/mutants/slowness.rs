@@ -76,8 +76,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/dial_back.rs",
-            find: "!allows_first_release(end.format)",
-            replace: "!allows_first_release(end.format) && !MUTATED",
+            find: "if let Some(id) = self.connections.inbound(peer) {",
+            replace: "if !MUTATED && let Some(id) = self.connections.inbound(peer) {",
         }],
     },
 ];

@@ -130,8 +130,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby protected",
         edits: &[Edit {
             file: CONTINUITY,
-            find: "if version < *copied",
-            replace: "if !MUTATED && version < *copied",
+            find: "if version < copied",
+            replace: "if !MUTATED && version < copied",
         }],
     },
     Mutant {
@@ -221,8 +221,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby complete",
         edits: &[Edit {
             file: FOLLOW,
-            find: "Some(version) if state.users != Ok(version)",
-            replace: "Some(version) if !MUTATED && state.users != Ok(version)",
+            find: "Some(version) if state.users != Some(version)",
+            replace: "Some(version) if !MUTATED && state.users != Some(version)",
         }],
     },
     Mutant {

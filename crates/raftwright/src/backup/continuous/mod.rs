@@ -135,6 +135,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let class = match error {
             Error::Target(_) | Error::Local(_) => FailureClass::Disk,
+            Error::TooOld(_) => FailureClass::TooOld,
             Error::Unsupported(_) => FailureClass::TooNew,
             Error::OtherKey { .. } => FailureClass::OtherSecret,
             Error::Missing(_) | Error::Damaged { .. } | Error::Gap { .. } => FailureClass::Damaged,

@@ -1,0 +1,150 @@
+//! Tests of a rolling upgrade to the next version, and of the data of versions whose format is no longer read.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use raftwright::{Address, Node, block_on};
+use raftwright_store::{COMMANDS_VERSION, Store};
+
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::{Cluster, Server, TestDir, append, free_ports, raft, refused, run};
+use raftwright_testkit::in_project;
+
+/// Runs a member with the next version, which exists only here: the store, with a higher version of its commands.
+fn start_next_version(server: &Server) -> Node<Store> {
+    let address: Address = server.address().parse().expect("an address");
+    let builder = raftwright::node(server.dir()).listen(address);
+    builder.commands_version(COMMANDS_VERSION + 1).start(Store::default).expect("a node")
+}
+
+#[test]
+fn a_member_can_go_back_until_the_upgrade_is_finished() {
+    let mut cluster = Cluster::start(3);
+    let (list, port) = (cluster.list.clone(), cluster.port(0));
+    let ask = |test_dir: &TestDir, line: &str| {
+        run(test_dir, raft(line.split(' ').chain(["--endpoints", &list])))
+    };
+    ask(&cluster.test_dir, "put beer cold").exits(0);
+
+    cluster.servers[0].terminate();
+    let next = start_next_version(&cluster.servers[0]);
+    append(&cluster.test_dir, "with two versions", port);
+    // A leader with the old version sees nothing to finish, and one with the next version refuses.
+    ask(&cluster.test_dir, "member finish-upgrade");
+    assert_eq!(block_on(next.commands_version()).expect("a version"), COMMANDS_VERSION);
+    block_on(next.shutdown()).expect("a clean stop");
+    cluster.start_all();
+    append(&cluster.test_dir, "after going back", port);
+
+    let mut nodes = Vec::new();
+    for server in &mut cluster.servers {
+        server.terminate();
+        nodes.push(start_next_version(server));
+        append(&cluster.test_dir, "during the upgrade", server.port);
+    }
+    let finish = || ask(&cluster.test_dir, "member finish-upgrade").code == Some(0);
+    wait_until("the leader is connected to all members", finish);
+    let is_upgraded = || block_on(nodes[0].commands_version()).ok() == Some(COMMANDS_VERSION + 1);
+    wait_until("the member has applied the upgrade", is_upgraded);
+    assert_eq!(ask(&cluster.test_dir, "get beer").exits(0).out, "cold\n");
+
+    block_on(nodes[0].shutdown()).expect("a clean stop");
+    refused(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
+}
+
+/// Puts a file that version 0.4.0 has written at this path.
+fn place_old_file(fixture: &str, path: &Path) {
+    fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+    let fixtures = in_project("crates/raftwright-bin/tests/old-format");
+    fs::copy(fixtures.join(fixture), path).expect("copied");
+    // A start would make a file with this mode private.
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("a mode");
+}
+
+/// Returns the path, the mode and the contents of everything below a folder.
+fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
+    let mode = fs::metadata(dir).expect("metadata").permissions().mode();
+    if !dir.is_dir() {
+        return vec![(dir.into(), mode, fs::read(dir).expect("a file"))];
+    }
+    let mut all = vec![(dir.into(), mode, Vec::new())];
+    for entry in fs::read_dir(dir).expect("a folder") {
+        all.extend(tree(&entry.expect("an entry").path()));
+    }
+    all.sort();
+    all
+}
+
+/// Runs commands in the folder `old`. Each must refuse the data there, say how to move it, and change nothing.
+fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
+    let dir = test_dir.join("old");
+    let before = tree(&dir);
+    for line in lines {
+        let mut command = raft(line.split(' '));
+        command.current_dir(&dir);
+        run(test_dir, command).exits(11).says(["0.4.0 or earlier", "etcdctl snapshot save"]);
+        assert!(tree(&dir) == before, "`{line}` has changed a file");
+    }
+}
+
+#[test]
+fn an_older_data_directory_is_refused_unchanged() {
+    // The layouts of 0.4.0 and of 0.3.0, and those during a change of the layout, a recovery and an import.
+    for place in ["member", "", "member.moving", "member.swapping", "member.new"] {
+        let test_dir = TestDir::new();
+        place_old_file("NODE", &test_dir.join("old/data").join(place).join("NODE"));
+        assert_refused(
+            &test_dir,
+            &[
+                "-c :1 -p 1 --data-dir data",
+                "server --listen :1 --data-dir data --secret-file secret --backup backup",
+                "etcd --data-dir data",
+                "etcd --data-dir data --wal-dir wal --force-new-cluster",
+                "log verify data",
+                "backup recover data --force-new-cluster --yes",
+                "backup save data saved",
+            ],
+        );
+    }
+}
+
+/// The name of a manifest is part of its checksum.
+const OLD_MANIFEST: &str = "42506f2b076133e9/checkpoints/0000000001";
+
+#[test]
+fn an_older_snapshot_or_backup_is_refused_unchanged() {
+    let test_dir = TestDir::new();
+    place_old_file("snapshot", &test_dir.join("old/snapshot"));
+    place_old_file("manifest", &test_dir.join("old/backup").join(OLD_MANIFEST));
+    assert_refused(
+        &test_dir,
+        &[
+            "backup inspect snapshot",
+            "backup restore snapshot --data-dir new --listen :1",
+            "backup restore backup --data-dir new --listen :1",
+            "backup ls backup",
+            "backup verify backup",
+        ],
+    );
+}
+
+#[test]
+fn a_new_backup_leaves_an_older_one_in_its_target_alone() {
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let target = test_dir.join("backup");
+    place_old_file("manifest", &target.join(OLD_MANIFEST));
+    let old = target.join(OLD_MANIFEST.split('/').next().expect("an id"));
+    let before = tree(&old);
+
+    let target = target.to_str().expect("text");
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
+    server.add_arguments(&["--backup", target]);
+    server.start(&test_dir);
+    append(&test_dir, "beer", port);
+    let verify = || run(&test_dir, raft(["backup", "verify", target])).out.contains("1 message");
+    wait_until("the new backup has the message", verify);
+    server.terminate();
+    assert!(run(&test_dir, raft(["backup", "ls", target])).exits(0).out.contains("older format"));
+    assert!(tree(&old) == before, "the older backup was changed");
+}
