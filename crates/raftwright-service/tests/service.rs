@@ -1,20 +1,25 @@
 //! Services inside this process, as a program that embeds them sees them.
 
 use std::error::Error as _;
-use std::io::{self, ErrorKind};
+use std::io::{self, Cursor, ErrorKind};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, thread};
 
-use raftwright::{Address, FailureClass, block_on};
-use raftwright_etcd::Method;
+use prost::Message;
+use raftwright::{Address, Consistency, FailureClass, block_on};
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::client::channel::{Channel, Metadata, dial};
-use raftwright_etcd::messages::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use raftwright_etcd::messages::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, WalEntry, WalMetadata, WalRecord,
+    wal_record::Type,
+};
+use raftwright_etcd::{Database, Method};
 use raftwright_service::http::AccessError;
 use raftwright_service::{Config, ConfigError, Error, Hooks, Listener, Service, SourceConfig};
+use raftwright_store::Store;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{TIMEOUT, free_ports};
 
@@ -263,4 +268,56 @@ fn a_start_that_waits_for_another_server_can_be_stopped() {
     assert!(matches!(result, Err(Error::Stopped)), "{result:?}");
     assert_ports_are_free(&config);
     alone.check_nothing_runs(dir.path());
+}
+
+/// Writes the data directory of a stopped etcd with one member, and returns the path of its database.
+fn write_etcd_directory(dir: &Path) -> PathBuf {
+    let snapshot = include_bytes!("../../raftwright-etcd/tests/files/etcd-3.7.db");
+    // A snapshot is the database, followed by its SHA-256 hash.
+    let database = &snapshot[..snapshot.len() - 32];
+    let summary =
+        Database::open(Cursor::new(database), &mut |_, _| {}).and_then(Database::summarize);
+    let summary = summary.expect("a database");
+
+    // The WAL names the member, and ends with the last entry that the database has applied.
+    let ids = WalMetadata { member_id: summary.members[0].id, cluster_id: 1 };
+    let last = WalEntry { term: 2, index: summary.consistent_index, ..WalEntry::default() };
+    let (mut wal, mut crc) = (Vec::new(), 0);
+    for (kind, data) in [(Type::Metadata, ids.encode_to_vec()), (Type::Entry, last.encode_to_vec())]
+    {
+        crc = crc32c::crc32c_append(crc, &data);
+        let record = WalRecord { r#type: kind.into(), crc, data: data.into() };
+        wal.extend((record.encoded_len() as u64).to_le_bytes());
+        wal.extend(record.encode_to_vec());
+    }
+
+    for (name, contents) in [("member/snap/db", database), ("member/wal/0.wal", &wal)] {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().expect("a folder")).expect("created");
+        fs::write(path, contents).expect("written");
+    }
+    dir.join("member/snap/db")
+}
+
+#[test]
+fn a_stopped_import_leaves_the_files_of_etcd_in_place_and_the_next_start_imports_them() {
+    let alone = Alone::begin();
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = config(dir.path());
+    let database = write_etcd_directory(dir.path());
+    let before = fs::read(&database).expect("the database");
+
+    let hooks = Hooks::default();
+    hooks.stop.stop();
+    let result = Service::start_with(config.clone(), hooks);
+    assert!(matches!(result, Err(Error::Stopped)), "{result:?}");
+    assert!(fs::read(&database).is_ok_and(|after| after == before), "etcd can start again");
+    assert_ports_are_free(&config);
+    alone.check_nothing_runs(dir.path());
+
+    let service = Service::start(config).expect("it imports");
+    let revision = block_on(
+        service.node().with_timeout(TIMEOUT).read(Consistency::Linearizable, Store::revision),
+    );
+    assert_eq!(revision.expect("a leader"), 9);
 }
