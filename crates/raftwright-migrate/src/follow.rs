@@ -146,7 +146,7 @@ impl<C: Cluster> Follower<'_, C> {
         Err(error)
     }
 
-    /// Waits until the backoff after a failure is over. A requested import or a take-over ends the
+    /// Waits until the backoff after a failure is over. A requested import or a cutover ends the
     /// wait at once.
     async fn await_start(&self, source: &impl Source) -> Result<(), Error> {
         loop {
@@ -265,7 +265,7 @@ impl<C: Cluster> Follower<'_, C> {
         }
     }
 
-    /// Copies the users when they change. While the source waits to be stopped, a change aborts the take-over instead.
+    /// Copies the users when they change. While the source waits to be stopped, a change aborts the cutover instead.
     async fn watch_users_and_fence(&self, source: &impl Source) -> Result<Infallible, Error> {
         let cluster = self.cluster;
         let mut checked_ms = cluster.date_ms();
@@ -315,7 +315,7 @@ impl<C: Cluster> Follower<'_, C> {
             let mut is_done = false;
             while !is_done {
                 cluster.sleep(POLL_MS).await;
-                // Do not compare during a take-over, which needs the bandwidth.
+                // Do not compare during a cutover, which needs the bandwidth.
                 if self.comparison.backoff.tick()
                     && read_following(cluster).await?.phase == Phase::Following
                 {
@@ -411,7 +411,7 @@ async fn record_liveness_with_retries(
     }
 }
 
-/// Checks that nobody has disarmed the fence of a take-over, or has changed what it does not protect.
+/// Checks that nobody has disarmed the fence of a cutover, or has changed what it does not protect.
 pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
     if state.source_has_passed_fence() || !source.fences().await?.contains(&state.epoch) {
         return Err(Error::FenceLifted);
@@ -422,7 +422,7 @@ pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Resul
     }
 }
 
-/// Aborts a take-over that fails [`check_intact`].
+/// Aborts a cutover that fails [`check_intact`].
 async fn abort_unless_intact(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -477,7 +477,7 @@ async fn copy_users(
     snapshot: &impl Snapshot,
     version: Option<u64>,
 ) -> Result<(), Error> {
-    // Mark the users as invalid, so that no take-over begins while they are copied.
+    // Mark the users as invalid, so that no cutover begins while they are copied.
     apply_step(cluster, Step::InvalidateUsers).await?;
     snapshot.copy_users().await?;
     apply_step(cluster, Step::Users(version.unwrap_or(0))).await.map(drop)
@@ -491,11 +491,11 @@ async fn copy_leases_and_compactions(
     loop {
         let state = read_following(cluster).await?;
         let mut leases = 0;
-        // During a take-over, its command copies the leases: only it knows when the source is
+        // During a cutover, its command copies the leases: only it knows when the source is
         // fenced, and so when the list is final.
         if state.phase == Phase::Following {
             leases = match copy_leases(cluster, source, state.epoch, 0).await {
-                // A take-over has just begun, and must not wait for a new connection.
+                // A cutover has just begun, and must not wait for a new connection.
                 Err(Error::StaleStep) => 0,
                 result => result?,
             };

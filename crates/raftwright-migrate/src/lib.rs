@@ -113,7 +113,7 @@ pub trait Snapshot: Records {
     async fn copy_users(&self) -> Result<(), Error>;
 }
 
-/// Reason why following was interrupted, or why a take-over has not finished.
+/// Reason why following was interrupted, or why a cutover has not finished.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum Error {
@@ -130,7 +130,7 @@ pub enum Error {
     #[error("this cluster is promoted")]
     Promoted,
     #[error(
-        "the take-over was ended or overtaken: by another command, or because the source has changed its fence or users, or compacted too early"
+        "the cutover was ended or overtaken: by another command, or because the source has changed its fence or users, or compacted too early"
     )]
     StaleStep,
     #[error("the source has the cluster id {found:x}, but this standby is a copy of {wanted:x}")]
@@ -151,7 +151,7 @@ pub enum Error {
     ForeignFence(u64),
     #[error("the fence of the source was lifted, so it may have accepted writes")]
     FenceLifted,
-    #[error("the users or roles of the source have changed during the take-over")]
+    #[error("the users or roles of the source have changed during the cutover")]
     UsersChanged,
     #[error("the source's address {0} accepts no connections: {1}")]
     Unreachable(String, String),

@@ -1,4 +1,4 @@
-//! The take-over: fence the source, copy the rest, have it stopped, and promote the standby.
+//! The cutover: fence the source, copy the rest, have it stopped, and promote the standby.
 //!
 //! The standby commits each phase before anything is done to the source. So a command that is killed leaves a state from
 //! which the next one goes on, or aborts.
@@ -20,7 +20,7 @@ pub const MAX_PAUSE_MS: u64 = 5000;
 /// The lag at the fence may be the maximum pause divided by this. The rest is for a rising load, and for the leases.
 const LAG_SHARE: u64 = 5;
 
-/// Time for which a standby may have a problem, not poll its source, or get no closer to it, before a take-over gives up.
+/// Time for which a standby may have a problem, not poll its source, or get no closer to it, before a cutover gives up.
 const STALL_TIMEOUT_MS: u64 = 15_000;
 
 /// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
@@ -35,7 +35,7 @@ const SILENCE_MS: u64 = 8 * POLL_MS;
 /// Number of known leases whose time is read again while writes pause.
 const RECHECKED_LEASES: usize = 1000;
 
-/// The machine on which a take-over runs, and its user.
+/// The machine on which a cutover runs, and its user.
 pub trait Operator {
     /// Shows progress.
     fn report(&self, progress: Progress);
@@ -80,7 +80,7 @@ pub enum Probe {
     Unknown(String),
 }
 
-/// Progress of a take-over.
+/// Progress of a cutover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The standby has not finished its first import.
@@ -95,13 +95,13 @@ pub enum Progress {
     Copied(u64),
     /// The fence is lifted after a failure, or that of an interrupted attempt.
     Lifted,
-    /// A failure has aborted the take-over, and the source accepts writes again.
+    /// A failure has aborted the cutover, and the source accepts writes again.
     Aborted,
     /// The abort after a failure has failed, too.
     NotAborted,
 }
 
-/// What the checks before a take-over have found.
+/// What the checks before a cutover have found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// Revision at which all keys are equal.
@@ -114,7 +114,7 @@ pub struct Plan {
     pub addresses: Vec<String>,
 }
 
-/// Checks everything that a take-over needs, and compares all keys. Changes nothing at the source.
+/// Checks everything that a cutover needs, and compares all keys. Changes nothing at the source.
 ///
 /// # Errors
 /// The first obstacle.
@@ -143,7 +143,7 @@ pub async fn check(
     Ok(Plan { revision, keys, leases, addresses })
 }
 
-/// Takes over from the source, or goes on with a take-over. Returns the state after the promotion.
+/// Takes over from the source, or goes on with a cutover. Returns the state after the promotion.
 ///
 /// # Errors
 /// The obstacle. If it has come up before the source was to be stopped, an abort was attempted.
@@ -195,7 +195,7 @@ pub async fn take_over<S: Source>(
     result
 }
 
-/// Ends a take-over, if there is one, and then lifts all fences of this standby. Returns their number.
+/// Ends a cutover, if there is one, and then lifts all fences of this standby. Returns their number.
 ///
 /// # Errors
 /// The standby is promoted, another command came first, or one of the clusters does not answer. The abort can be repeated.
@@ -285,7 +285,7 @@ pub async fn promote_without_source(
     apply_step(cluster, Step::PromoteAlone).await
 }
 
-/// Does all that is possible before writes pause, and begins the take-over. Returns its epoch.
+/// Does all that is possible before writes pause, and begins the cutover. Returns its epoch.
 async fn prepare(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -351,8 +351,8 @@ async fn copy_fenced(
     Ok((revision, addresses))
 }
 
-/// Aborts a take-over that has failed. In [`Phase::Stopping`], it does so only if the fence was
-/// lifted or the users have changed. Returns `true` if the take-over is aborted.
+/// Aborts a cutover that has failed. In [`Phase::Stopping`], it does so only if the fence was
+/// lifted or the users have changed. Returns `true` if the cutover is aborted.
 async fn abort_after_failure<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -374,7 +374,7 @@ async fn abort_after_failure<S: Source>(
     }
 }
 
-/// Lifts the fences of the epochs that have ended. A take-over that begins meanwhile keeps its own.
+/// Lifts the fences of the epochs that have ended. A cutover that begins meanwhile keeps its own.
 async fn lift_fences(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -461,7 +461,7 @@ async fn open_addresses(operator: &impl Operator, state: &Standby) -> Vec<(Strin
     others().zip(probes).filter_map(open).collect()
 }
 
-/// Returns the reason why the standby refuses to go on with a take-over.
+/// Returns the reason why the standby refuses to go on with a cutover.
 async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Error> {
     let state = read_following(cluster).await?;
     let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;

@@ -35,7 +35,7 @@ impl Pair {
         pair
     }
 
-    /// Returns a standby whose take-over has begun.
+    /// Returns a standby whose cutover has begun.
     fn fencing() -> Self {
         let pair = Self::new(SOURCE);
         pair.import();

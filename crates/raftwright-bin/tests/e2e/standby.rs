@@ -77,11 +77,10 @@ impl Pair {
         self.at_standby(&self.take_over_line(options))
     }
 
-    /// Starts a take-over, and returns when it waits for the end of the source.
+    /// Starts a cutover, and returns when it waits for the end of the source.
     fn begin_take_over(&self) -> Process {
         let command = Self::command(&self.standby, &self.take_over_line("-o plain"));
-        let process =
-            Process::spawn(command, "take-over", &self.cluster.test_dir.record("take-over"));
+        let process = Process::spawn(command, "cutover", &self.cluster.test_dir.record("cutover"));
         process.wait_err("now disable and kill all members of the source");
         process
     }
@@ -432,7 +431,7 @@ fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
     });
     let wanted = (client.keys(0), client.state(5));
     pair.cluster.servers[0].kill();
-    let ended = Ended::new("take-over".into(), &command.wait_end()).exits(0);
+    let ended = Ended::new("cutover".into(), &command.wait_end()).exits(0);
     assert!(ended.out.starts_with(&format!("promoted at revision {last},")), "{ended:?}");
     wait_until("the standby has the address", || accepts(client.port));
     assert_eq!((client.keys(0), client.state(5)), wanted);
@@ -466,10 +465,10 @@ fn an_interrupted_take_over_is_aborted_or_goes_on_and_waits_for_each_old_address
     assert!(pair.take_over("--abort").exits(0).out.contains("the source accepts writes again"));
     standby.wait_equal(&client, client.change(1));
 
-    // The fence does not protect the users, so a change of them aborts the take-over.
+    // The fence does not protect the users, so a change of them aborts the cutover.
     let command = pair.begin_take_over();
     client.done("auth/role/add", &json!({ "name": "late" }));
-    Ended::new("take-over".into(), &command.wait_end()).exits(1).says(["aborted"]);
+    Ended::new("cutover".into(), &command.wait_end()).exits(1).says(["aborted"]);
     client.put("again");
 
     // An abort after the end of the source gives the address back.
@@ -642,7 +641,7 @@ fn a_standby_says_that_it_is_ready_only_after_its_promotion() {
 
     let mut command = Pair::command(&[peer], &pair.take_over_line("-o plain"));
     command.env("RAFT_SECRET_FILE", &secret);
-    let take_over = Process::spawn(command, "take-over", &test_dir.record("take-over"));
+    let take_over = Process::spawn(command, "cutover", &test_dir.record("cutover"));
     take_over.wait_err("now disable and kill all members of the source");
     assert!(!standby.seen().err.concat().contains(READY));
     pair.cluster.servers[0].kill();

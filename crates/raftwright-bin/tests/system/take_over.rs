@@ -1,4 +1,4 @@
-//! A take-over from a real etcd, and the way back.
+//! A cutover from a real etcd, and the way back.
 
 use std::fs;
 use std::process::Command;
@@ -83,7 +83,7 @@ fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_
     let before = state(&test_dir, plain);
     own(&["standby", "cutover", "--stop", &format!("kill -KILL {}", old.pid())]).exits(0);
     old.wait_end();
-    assert!(state(&test_dir, plain) == before, "the take-over has changed the state");
+    assert!(state(&test_dir, plain) == before, "the cutover has changed the state");
     put_gets(67);
 
     let before = state(&test_dir, plain);

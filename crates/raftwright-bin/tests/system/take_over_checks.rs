@@ -1,4 +1,4 @@
-//! What a take-over from a real etcd checks before its irreversible steps, and the bounds of its pause.
+//! What a cutover from a real etcd checks before its irreversible steps, and the bounds of its pause.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -163,7 +163,7 @@ impl Fixture {
 }
 
 fn ended(command: &Process) -> Ended {
-    Ended::new("take-over".into(), &command.wait_end())
+    Ended::new("cutover".into(), &command.wait_end())
 }
 
 fn free_url(scheme: &str) -> String {

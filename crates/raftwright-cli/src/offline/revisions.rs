@@ -27,7 +27,7 @@ impl RevisionArgs {
     pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {
         let is_standby = store.is_standby();
         if is_standby && self.keep_revisions {
-            // A standby keeps its revisions anyway. This ends its take-over, whose fence may have been lifted since.
+            // A standby keeps its revisions anyway. This ends its cutover, whose fence may have been lifted since.
             store.bump_revision(0);
         }
         let Some(revision) = self.to_revision else { return Ok(()) };

@@ -21,7 +21,7 @@ pub(crate) struct SimArgs {
     /// Run new seeds for this many minutes
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     pub(crate) minutes: Option<Duration>,
-    /// Simulate a standby, its source and take-overs instead of a cluster
+    /// Simulate a standby, its source and cutovers instead of a cluster
     #[arg(long, conflicts_with_all = ["schedule", "members", "storage", "network", "short", "probes_all"])]
     pub(crate) standby: bool,
     /// Let the cluster write a continuous backup to a faulty target, and restore each point of it

@@ -57,7 +57,7 @@ impl Connection {
         self.call(Method::Range, &request).await
     }
 
-    /// Returns what the operator should know before a take-over. `own_urls` are the client URLs of the standby.
+    /// Returns what the operator should know before a cutover. `own_urls` are the client URLs of the standby.
     pub(super) async fn warnings(&self, own_urls: &[ClientUrl]) -> Result<Vec<String>, Error> {
         let StatusResponse { version, messages, .. } = self.call(Method::Status, &()).await?;
         let mut warnings = Vec::new();

@@ -90,7 +90,7 @@ impl Connector {
         self.open().await
     }
 
-    /// Returns what the operator should know before a take-over. `own_urls` are the client URLs of the standby.
+    /// Returns what the operator should know before a cutover. `own_urls` are the client URLs of the standby.
     ///
     /// # Errors
     /// No member answers.

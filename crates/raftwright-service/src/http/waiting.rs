@@ -1,4 +1,4 @@
-//! An address at which the source of a standby still serves. The server binds it only while a take-over stops the source,
+//! An address at which the source of a standby still serves. The server binds it only while a cutover stops the source,
 //! so that the source can restart at any other time. It accepts connections from the promotion on; until then the system
 //! queues them.
 
@@ -60,7 +60,7 @@ async fn hold(
     closed: &HttpListeners,
     held: &mut Option<HttpListeners>,
 ) -> Result<Option<u64>, Error> {
-    // After a restart, this member's own state may be that of a take-over which was aborted.
+    // After a restart, this member's own state may be that of a cutover which was aborted.
     let Standby { phase: Phase::Stopping, epoch, addresses, .. } = read_state(cluster).await?
     else {
         return Ok(None);

@@ -149,7 +149,7 @@ async fn reimport_if_needed(process: Process<'_>) -> Result<(), Error> {
     };
     process.until(|world| is_settled(world) || must_reimport(world)).await;
     if must_reimport(&process.world()) {
-        // It ends a take-over, but leaves the fences of an unknown source alone.
+        // It ends a cutover, but leaves the fences of an unknown source alone.
         _ = command(process, "abort", None).await;
         process.until(|world| world.is_up == [true; 3]).await;
         command(process, "reimport", None).await?;

@@ -35,7 +35,7 @@ impl Invocation {
 }
 
 impl Process<'_> {
-    /// Runs a take-over, and watches its pause.
+    /// Runs a cutover, and watches its pause.
     pub(super) async fn watch_pause<T>(
         self,
         work: impl Future<Output = Result<T, Error>>,

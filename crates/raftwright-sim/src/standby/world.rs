@@ -22,7 +22,7 @@ const STEPS: &str = "begin,seen,stage,publish,import,compact,leases,users,proble
 
 type Effect = Box<dyn FnOnce(&mut World)>;
 
-/// What most faults of a run are for. With all of them at once, the standby seldom follows in peace, and few take-overs get
+/// What most faults of a run are for. With all of them at once, the standby seldom follows in peace, and few cutovers get
 /// as far as their fence.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Aim {
@@ -62,7 +62,7 @@ pub(super) struct World {
     /// Which members of the source run, and which of their addresses the standby has bound.
     pub is_up: [bool; 3],
     pub is_held: [bool; 3],
-    /// Steps that are delayed until the next take-over stops the source.
+    /// Steps that are delayed until the next cutover stops the source.
     late_holds: Vec<Step>,
     pub is_lost: bool,
     /// Until this time, the source serves its clients, but refuses the login of the standby.
@@ -384,7 +384,7 @@ impl World {
         false
     }
 
-    /// Returns the life of the source that a take-over has fenced.
+    /// Returns the life of the source that a cutover has fenced.
     fn fenced(&self, epoch: u64) -> &Life {
         let is_fenced = |life: &&Life| life.store.fences().any(|id| id == epoch);
         self.earlier.iter().find(is_fenced).unwrap_or(&self.source)

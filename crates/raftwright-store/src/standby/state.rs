@@ -31,7 +31,7 @@ pub enum Phase {
     Importing,
     /// It has the source's data up to some revision.
     Following,
-    /// A take-over has begun. The source may be fenced.
+    /// A cutover has begun. The source may be fenced.
     Fencing,
     /// The source is fenced, and the standby has all of it. The source may have stopped.
     Stopping,
@@ -68,7 +68,7 @@ pub struct OldAddress {
 pub struct Standby {
     /// Progress towards the promotion.
     pub phase: Phase,
-    /// Rises when a take-over begins or is aborted. During one, it is the id of its fence.
+    /// Rises when a cutover begins or is aborted. During one, it is the id of its fence.
     pub epoch: u64,
     /// The first epoch.
     pub first_epoch: u64,
@@ -195,7 +195,7 @@ impl Standby {
         self.phase == Phase::Stopping && self.source_revision > self.final_revision
     }
 
-    /// Returns `true` if a step fits this state. These are the rules that keep a take-over safe.
+    /// Returns `true` if a step fits this state. These are the rules that keep a cutover safe.
     pub(super) fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
         let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
         let is_before_stop = |epoch| is(Phase::Following, epoch) || is(Phase::Fencing, epoch);
@@ -242,7 +242,7 @@ impl Standby {
         }
     }
 
-    /// Begins a take-over in the epoch that follows this one.
+    /// Begins a cutover in the epoch that follows this one.
     pub(super) const fn begin_fencing(&mut self, epoch: u64) {
         self.phase = Phase::Fencing;
         self.epoch = epoch.wrapping_add(1);
@@ -271,7 +271,7 @@ impl Standby {
         self.problem = why;
     }
 
-    /// Ends a take-over or a new import, if there is one.
+    /// Ends a cutover or a new import, if there is one.
     pub(crate) fn abort(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
         self.addresses.clear();

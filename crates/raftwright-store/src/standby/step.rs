@@ -37,13 +37,13 @@ pub enum Step {
     Leases { epoch: u64, ttls_ms: Vec<LeaseTtl> },
     /// The users and roles were copied at this version: sets [`Standby::users`](super::Standby::users).
     Users(u64),
-    /// Marks the users as not copied. The leader then copies them again, and no take-over begins until it has.
+    /// Marks the users as not copied. The leader then copies them again, and no cutover begins until it has.
     InvalidateUsers,
     /// Says why following is interrupted. It ends a [`Step::Reimport`].
     Problem(String),
     /// Ends following until a [`Step::Reimport`], because the source has lost changes that the standby has.
     Diverged(String),
-    /// Begins a take-over, or another attempt, and with it the next epoch, which is the id of its fence.
+    /// Begins a cutover, or another attempt, and with it the next epoch, which is the id of its fence.
     Fence { epoch: u64 },
     /// The source is fenced at this revision, and the standby has all of it. The source may now be stopped.
     Stop { epoch: u64, revision: u64, addresses: Vec<String> },
@@ -53,7 +53,7 @@ pub enum Step {
     Promote { epoch: u64 },
     /// The same without the source. The revision is bumped, as after a restore.
     PromoteAlone,
-    /// Ends a take-over, and with it the epoch. Only then may its fence be lifted.
+    /// Ends a cutover, and with it the epoch. Only then may its fence be lifted.
     Abort { epoch: u64 },
     /// The fences of all earlier epochs are lifted.
     Lifted { epoch: u64 },

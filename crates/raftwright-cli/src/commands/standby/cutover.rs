@@ -59,7 +59,7 @@ pub(crate) struct CutoverArgs {
     /// Check everything, compare all keys, and print the plan
     #[arg(long)]
     dry_run: bool,
-    /// End a take-over before its promotion, and let the source accept writes again
+    /// End a cutover before its promotion, and let the source accept writes again
     #[arg(long, conflicts_with_all = ["dry_run", "source_lost"])]
     abort: bool,
     /// Promote without the source, which is lost for good: its last writes may be missing
@@ -113,7 +113,7 @@ impl CutoverArgs {
         let source = self.source.load()?;
         if source.is_none() && !self.source_lost {
             let hint = "give the source's client URLs in --source or RAFT_SOURCE; if it is lost for good, --source-lost";
-            return Err(Problem::usage("the take-over needs the URLs of the source").hint(hint));
+            return Err(Problem::usage("the cutover needs the URLs of the source").hint(hint));
         }
         let state = await_standby(&config, output)?;
         if state.phase == Phase::Promoted && !self.abort {
@@ -168,7 +168,7 @@ impl Terminal<'_> {
     async fn show_plan(&self, cluster: &StandbyCluster, state: &Standby) -> Result<(), Problem> {
         if matches!(state.phase, Phase::Fencing | Phase::Stopping) {
             let what = format!(
-                "a take-over is in its phase {}: the source may be fenced",
+                "a cutover is in its phase {}: the source may be fenced",
                 state.phase.name()
             );
             return Err(Problem::new(Exit::Refused, what)
@@ -181,7 +181,7 @@ impl Terminal<'_> {
             .command()
             .map_or("wait until you stop the source".into(), |it| format!("run: {it}"));
         let text = format!(
-            "The standby equals the source at revision {}: {}. Nothing was changed. A take-over would:\n\
+            "The standby equals the source at revision {}: {}. Nothing was changed. A cutover would:\n\
              1. copy the users again, and fence the source with the alarm CORRUPT; from then on, writes fail\n\
              2. copy the last revisions and {}, or abort after {}\n\
              3. {stop}\n\
@@ -357,7 +357,7 @@ pub(super) fn problem(error: Error) -> Problem {
     let (exit, hint) = match &error {
         Error::Source(_) => (
             Exit::NotSent,
-            "check --source and its login; raft status shows if a take-over is still in progress",
+            "check --source and its login; raft status shows if a cutover is still in progress",
         ),
         Error::Cluster(_) => (Exit::Unknown, GO_ON),
         Error::NoStandby => {

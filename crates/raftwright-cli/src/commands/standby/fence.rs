@@ -17,7 +17,7 @@ const FENCE: u64 = 1;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct FenceArgs {
-    /// Accept writes again. The fence of a take-over is lifted by its --abort
+    /// Accept writes again. The fence of a cutover is lifted by its --abort
     #[arg(long)]
     lift: bool,
     #[command(flatten)]

@@ -86,7 +86,7 @@ fn check_possible(state: &Standby) -> Result<(), Problem> {
         ),
         Phase::Importing => ("the standby has not finished its first import", "see raft status"),
         Phase::Fencing | Phase::Stopping => {
-            ("a take-over is in progress", "to end it: raft standby cutover --abort")
+            ("a cutover is in progress", "to end it: raft standby cutover --abort")
         }
         Phase::Following if state.diagnose(date_ms()).is_none() => {
             ("the standby follows its source, and needs no import", "see raft status")

@@ -44,7 +44,7 @@ impl StoreState {
     /// Returns what an operator should look into.
     pub(in crate::commands) fn problem(&self) -> Option<String> {
         let Some(standby) = &self.standby else {
-            let text = "the cluster is fenced, and refuses writes; unless a take-over is in progress, \
+            let text = "the cluster is fenced, and refuses writes; unless a cutover is in progress, \
                         raft standby fence --lift ends that";
             return self.is_fenced.then(|| text.into());
         };

@@ -1,4 +1,4 @@
-//! Mutants of a standby and of its take-over. `raftwright-store/tests/store/standby.rs` covers the rules whose
+//! Mutants of a standby and of its cutover. `raftwright-store/tests/store/standby.rs` covers the rules whose
 //! absence the simulator seldom notices.
 
 use super::{Edit, Mutant};
@@ -227,7 +227,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-hold",
-        what: "an address counts as ours because it was in an aborted take-over",
+        what: "an address counts as ours because it was in an aborted cutover",
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
@@ -238,7 +238,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-promotion",
-        what: "a promotion follows the abort of its take-over",
+        what: "a promotion follows the abort of its cutover",
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
@@ -299,7 +299,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "disarmed-fence-unnoticed",
-        what: "a take-over does not check that its fence is still there",
+        what: "a cutover does not check that its fence is still there",
         escaped: "invented for this project",
         caught_by: "standby complete",
         edits: &[Edit {
@@ -310,7 +310,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "foreign-fence-ignored",
-        what: "a take-over goes on although another standby has fenced the source",
+        what: "a cutover goes on although another standby has fenced the source",
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
@@ -346,7 +346,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pause-without-maximum",
-        what: "a take-over waits for the standby beyond the maximum pause",
+        what: "a cutover waits for the standby beyond the maximum pause",
         escaped: "this project, in 0.3.0",
         caught_by: "standby pause",
         edits: &[Edit {
@@ -414,7 +414,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "resumed-without-checks",
-        what: "an interrupted take-over fences again without the checks",
+        what: "an interrupted cutover fences again without the checks",
         escaped: "this project, in 0.3.0",
         caught_by: "standby fence",
         edits: &[Edit {

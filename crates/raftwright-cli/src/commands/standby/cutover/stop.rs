@@ -1,4 +1,4 @@
-//! The shell command that stops the source. It runs beside the take-over, which does not wait for its end.
+//! The shell command that stops the source. It runs beside the cutover, which does not wait for its end.
 
 use std::cell::{Cell, RefCell};
 use std::io;
