@@ -30,7 +30,7 @@ pub(crate) struct HelpArgs {
 
 impl HelpArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let mut root = (context.definition)();
+        let root = (context.definition)();
         let output = &context.output;
         if let Some(dir) = &self.man {
             return manual::write_man_pages(root, dir.as_deref(), output);
@@ -41,17 +41,19 @@ impl HelpArgs {
         if self.words.is_empty() {
             return output.write_text(&with_overview(root).render_help().ansi().to_string());
         }
-        if self.words == ["etcd"] {
-            return output.write_text(&super::etcd::help());
-        }
-        // This gives each command its full name and the global options.
-        root.build();
         let position = Position::of(&root, &self.words);
         if let Some(word) = position.rest.first() {
             let what = format!("{} has no command '{word}'", position.name());
             return Err(Problem::usage(what).hint(position.hint_command(&root)));
         }
-        output.write_text(&position.command.clone().render_long_help().ansi().to_string())
+        // This command parses its flags itself, as etcd does.
+        if position.name() == "raft etcd" {
+            return output.write_text(&super::etcd::help());
+        }
+        // The parser reports a request for help as an error. Asking it gives exactly the text of `--help`.
+        let line = format!("{} --help", position.name());
+        let help = root.try_get_matches_from(line.split(' ')).expect_err("--help ends the parsing");
+        output.write_text(&help.render().ansi().to_string())
     }
 }
 
