@@ -212,7 +212,7 @@ fn errors_of_save_and_restore_name_the_cause() {
     let (test_dir, dir) = (&cluster.test_dir, text(cluster.servers[0].dir()));
     let file = test_dir.join("kept.snap");
     for verb in [&["ls", dir][..], &["save", dir, text(&file)]] {
-        let ended = run(test_dir, raft(["snapshot"].iter().chain(verb))).exits(3).shows_nothing();
+        let ended = run(test_dir, raft(["backup"].iter().chain(verb))).exits(3).shows_nothing();
         ended.says(["there is no snapshot yet", "raft backup snapshot"]);
     }
     let file = saved(&cluster);

@@ -36,7 +36,7 @@ fn restart_survivor(cluster: &mut Cluster) {
 }
 
 fn snapshot_command(cluster: &Cluster, line: &str) -> Ended {
-    let mut command = raft(["snapshot"].into_iter().chain(line.split_whitespace()));
+    let mut command = raft(["backup"].into_iter().chain(line.split_whitespace()));
     command.current_dir(cluster.test_dir.path());
     run(&cluster.test_dir, command)
 }
