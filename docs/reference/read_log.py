@@ -22,7 +22,8 @@ SECTOR, SECTOR_DATA = 512, 504
 INDEX_MAX = (1 << 62) - 1
 ENTRIES, HARD_STATE, TRUNCATE, PEERS, ATTEST, SEAL, KINDS = 1, 2, 4, 8, 16, 32, 63
 ENTRY_KINDS = {0: "no-op", 1: "membership", 2: "command", 3: "session",
-               4: "format", 6: "time", 7: "command", 8: "admin"}
+               4: "format", 6: "time", 7: "command", 8: "admin",
+               13: "command", 14: "refused"}
 
 
 def read_node(path):

@@ -64,6 +64,7 @@ fn requests(criterion: &mut Criterion) {
         session: 1_000_000,
         sequence: 1_000,
         lowest_unacknowledged: 1_000,
+        key: None,
         command: Bytes::from_static(&PAYLOAD),
     };
     let frame = Frame::Request { id: 1_000, request };

@@ -514,7 +514,7 @@ pub struct Register {
     #[prost(bool, tag = "1")]
     pub one_shot: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Write {
     #[prost(uint64, tag = "1")]
     pub session: u64,
@@ -524,6 +524,15 @@ pub struct Write {
     pub lowest_unacknowledged: u64,
     #[prost(fixed32, tag = "4")]
     pub command_crc: u32,
+    #[prost(message, optional, tag = "5")]
+    pub key: ::core::option::Option<IdempotencyKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdempotencyKey {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hash: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub retention_ms: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transfer {
@@ -654,7 +663,7 @@ pub struct Refusal {
     pub outcome: u32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 50, 51, 52")]
+    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 50, 51, 52")]
     pub reason: ::core::option::Option<refusal::Reason>,
 }
 /// Nested message and enum types in `Refusal`.
@@ -719,6 +728,10 @@ pub mod refusal {
         Denied(::prost::alloc::string::String),
         #[prost(string, tag = "45")]
         OtherStateMachine(::prost::alloc::string::String),
+        #[prost(uint64, tag = "46")]
+        IdempotencyKeyReused(u64),
+        #[prost(uint64, tag = "47")]
+        IdempotencyKeysFull(u64),
         #[prost(message, tag = "50")]
         HasCluster(super::Empty),
         #[prost(message, tag = "51")]

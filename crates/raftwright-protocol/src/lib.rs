@@ -12,6 +12,7 @@ mod error_source;
 mod fill;
 pub mod format;
 mod handshake;
+mod idempotency;
 pub mod member_data;
 pub mod payload;
 pub mod report;
@@ -25,6 +26,7 @@ pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, T
 pub use address::{Address, AddressError, AddressList};
 pub use error_source::ErrorSource;
 pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
+pub use idempotency::{IdempotencyKey, IdempotencyKeyError};
 pub use report::problem::{MemberProblem, ProblemKind};
 pub use report::{Sections, ServerReport, diagnosis, stats, status, verification};
 pub use request::{

@@ -4,6 +4,9 @@
 //! client's bytes`. A time entry contains only the two times. Commands of users other than root, and
 //! changes of the users and roles, have the user (u128) after the times.
 //!
+//! A command with an idempotency key always has the user, followed by a [`CommandKey`]. If the leader has not admitted
+//! the command, the entry has the reason as JSON in place of the client's bytes.
+//!
 //! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
 //! ends a session (followed by the session, u64), 3 withdraws a request (followed by session and
 //! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). The nonce for the backup is one u64. All numbers are little-endian.
@@ -19,13 +22,45 @@ use crate::member_data::{DataByMember, decode_member_data};
 use crate::users::{AdminCommand, UserId};
 use crate::verification::Verification;
 use crate::wire::{decode_admin_command, decode_membership};
-use crate::{ClientId, RequestName};
+use crate::{ClientId, IdempotencyKey, Reason, RequestName};
 
 /// Number of bytes before the client's bytes in the payload of a command.
 pub const COMMAND_HEADER_BYTES: usize = 40;
 
 /// Number of bytes before the client's bytes in the payload of a command with a user.
 pub const USER_COMMAND_HEADER_BYTES: usize = 56;
+
+/// Number of bytes before the client's bytes in the payload of a command with an idempotency key.
+pub const KEYED_COMMAND_HEADER_BYTES: usize = USER_COMMAND_HEADER_BYTES + CommandKey::BYTES;
+
+/// Idempotency key in a log entry: `hash of the key [16] | retention in ms u32 | hash of the command [16]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandKey {
+    /// The caller's key.
+    pub key: IdempotencyKey,
+    /// Hash of the client's bytes. It tells a repeat from another command with the same key.
+    pub command_hash: [u8; 16],
+}
+
+impl CommandKey {
+    const BYTES: usize = 36;
+
+    /// Encodes the key for the header of a log entry.
+    #[must_use]
+    pub fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..16].copy_from_slice(&self.key.hash());
+        bytes[16..20].copy_from_slice(&self.key.retention_ms().to_le_bytes());
+        bytes[20..].copy_from_slice(&self.command_hash);
+        bytes
+    }
+
+    fn take(rest: &mut &[u8]) -> Option<Self> {
+        let hash = rest.try_get_u128().ok()?.to_be_bytes();
+        let key = IdempotencyKey::from_parts(hash, rest.try_get_u32_le().ok()?)?;
+        Some(Self { key, command_hash: rest.try_get_u128().ok()?.to_be_bytes() })
+    }
+}
 
 /// Time of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,8 +90,28 @@ pub enum Payload {
         time: EntryTime,
         /// User who sent the command.
         user: UserId,
+        /// Idempotency key, if the caller gave one.
+        key: Option<CommandKey>,
         /// The client's bytes.
         bytes: Bytes,
+    },
+    /// Write with an idempotency key whose command the leader has not admitted. It is never applied. It gets the
+    /// stored response if it repeats an earlier write, and is refused otherwise.
+    RefusedCommand {
+        /// The client's session.
+        session: u64,
+        /// Sequence of the request in the session.
+        sequence: u64,
+        /// Lowest sequence whose answer the client still needs.
+        lowest_unacknowledged: u64,
+        /// Time of the entry.
+        time: EntryTime,
+        /// User who sent the command.
+        user: UserId,
+        /// Idempotency key of the command.
+        key: CommandKey,
+        /// Reason why the leader has not admitted the command.
+        reason: Reason,
     },
     /// Change of the users and roles, or a note about another administrative change.
     Admin {
@@ -117,9 +172,11 @@ impl Payload {
                 Ok(membership) => Ok(Self::Membership(Box::new(membership))),
                 Err(error) => Err(error.to_string()),
             },
-            Kind::COMMAND | Kind::USER_COMMAND => {
+            Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND => {
                 decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
             }
+            Kind::REFUSED_COMMAND => decode_command(kind, payload)
+                .ok_or_else(|| "a refused command of unknown form".into()),
             Kind::ADMIN => decode_command(kind, payload)
                 .ok_or_else(|| "a change of the users and roles of unknown form".into()),
             Kind::TIME => match take_numbers(&mut &payload[..]).filter(|_| payload.len() == 16) {
@@ -148,7 +205,11 @@ impl Payload {
 pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
     let [cluster_ms, date_ms] = match kind {
         Kind::TIME => take_numbers(&mut payload)?,
-        Kind::COMMAND | Kind::USER_COMMAND | Kind::ADMIN => {
+        Kind::COMMAND
+        | Kind::USER_COMMAND
+        | Kind::KEYED_COMMAND
+        | Kind::REFUSED_COMMAND
+        | Kind::ADMIN => {
             let [_, _, _, cluster_ms, date_ms] = take_numbers(&mut payload)?;
             [cluster_ms, date_ms]
         }
@@ -166,19 +227,30 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
         Kind::COMMAND => UserId::ROOT,
         _ => UserId(rest.try_get_u128_le().ok()?),
     };
+    let key = match kind {
+        Kind::KEYED_COMMAND | Kind::REFUSED_COMMAND => Some(CommandKey::take(&mut rest)?),
+        _ => None,
+    };
     let bytes = payload.slice(payload.len() - rest.len()..);
-    if kind != Kind::ADMIN {
-        return Some(Payload::Command {
-            session,
-            sequence,
-            lowest_unacknowledged,
-            time,
-            user,
-            bytes,
-        });
-    }
-    let command = decode_admin_command(&bytes)?;
-    Some(Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command })
+    Some(match kind {
+        Kind::ADMIN => {
+            let command = decode_admin_command(&bytes)?;
+            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command }
+        }
+        Kind::REFUSED_COMMAND => {
+            let (key, reason) = (key?, serde_json::from_slice(&bytes).ok()?);
+            Payload::RefusedCommand {
+                session,
+                sequence,
+                lowest_unacknowledged,
+                time,
+                user,
+                key,
+                reason,
+            }
+        }
+        _ => Payload::Command { session, sequence, lowest_unacknowledged, time, user, key, bytes },
+    })
 }
 
 fn decode_session(mut rest: &[u8]) -> Option<Payload> {

@@ -115,6 +115,7 @@ impl Cluster {
             session: client.session,
             sequence: client.sequence,
             lowest_unacknowledged: client.sequence,
+            key: None,
             command: command.clone(),
         });
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use raftwright_core::Time;
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, IdempotencyKey};
 use raftwright_server::server::NoConnection;
 
 use crate::client::VirtualClient;
@@ -43,6 +44,8 @@ pub(crate) struct Cluster {
     pub(crate) leases: u64,
     /// Revision of the last compaction that a client has requested.
     pub(crate) compacted: u64,
+    /// Writes that clients may repeat: whether the user with limited rights sent it, its key, and its command.
+    pub(crate) keyed_writes: Vec<(bool, IdempotencyKey, Bytes)>,
     /// Last value that a client tried to write to each key.
     pub(crate) values: [u64; 3],
     pub(crate) resting: bool,
@@ -91,6 +94,7 @@ impl Cluster {
             messages: 0,
             leases: 0,
             compacted: 0,
+            keyed_writes: Vec::new(),
             values: [0; 3],
             resting: false,
             watch: LeadershipWatch::default(),
@@ -292,7 +296,7 @@ impl Cluster {
     }
 
     /// Delivers bytes that arrive at one end of a simulated connection.
-    fn deliver_bytes(&mut self, wire: WireId, end: WireEnd, bytes: bytes::Bytes) {
+    fn deliver_bytes(&mut self, wire: WireId, end: WireEnd, bytes: Bytes) {
         let network = &self.world.network;
         let is_closed = !network.is_open(wire, end);
         match network.participant_at(wire, end) {

@@ -73,6 +73,10 @@ probes! {
     UserReadsSome "user reads some keys" "such a user got an answer, and may not read all keys",
     UserWritesSome "user writes some keys" "such a user changed the map, and may not write all keys",
     UserDenied "user has no permission" "a request of such a user was refused",
+    // Idempotency keys.
+    KeyRepeated "key repeated" "a repeat of a write with an idempotency key got the first response",
+    KeyReused "key reused" "a write was refused because another command had used its key",
+    KeysFull "keys full" "a write was refused because there was no room for its key",
     // Replication.
     Heartbeat "heartbeat sent" "an AppendEntries message without entries",
     EntriesSent "entries sent" "an AppendEntries message with entries",

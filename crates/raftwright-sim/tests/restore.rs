@@ -275,7 +275,13 @@ impl Cluster {
                 let command =
                     Command::from(Txn::put(format!("{}", self.sequence % 3), "value")).encode();
                 let sequence = self.sequence;
-                Request::Write { session, sequence, lowest_unacknowledged: sequence, command }
+                Request::Write {
+                    session,
+                    sequence,
+                    lowest_unacknowledged: sequence,
+                    key: None,
+                    command,
+                }
             }
             (12, _) => Request::Snapshot,
             _ => return None,

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
-use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
+use raftwright_protocol::{
+    Address, Answer, Consistency, IdempotencyKey, Outcome, Request, UserId, WaitCondition,
+};
 use raftwright_server::replica::URGENT;
 use raftwright_server::users::Users;
 use raftwright_server::{DiskStateMachine, StateMachine, StateView};
@@ -114,6 +116,27 @@ impl<M: StateMachine> Node<M> {
     /// the source of the error is the [`CodecError`](crate::CodecError).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
         self.submit_command(&command, take_response)
+    }
+
+    /// Like [`Self::write`], but applies the command only if this handle's user has not used `key` within the key's
+    /// retention. A repeat gets the first response, at any member and after any restart. Use it when your own caller
+    /// may send a request twice, for example with the HTTP header `Idempotency-Key`.
+    ///
+    /// The command must encode to the same bytes in each call. The cluster stores 64 MiB of keys and responses for all
+    /// users together, and counts 256 bytes for each key.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] is about this call only: an earlier call with the key may have been applied. After an
+    /// unknown outcome, repeat the call. There are two additional reasons:
+    /// - [`IdempotencyKeyReused`](crate::client::Reason::IdempotencyKeyReused): the key was used for another command.
+    /// - [`IdempotencyKeysFull`](crate::client::Reason::IdempotencyKeysFull): the key is new, and there is no room for
+    ///   it until older keys expire.
+    pub fn write_idempotent(
+        &self,
+        key: IdempotencyKey,
+        command: M::Command,
+    ) -> Pending<M::Response> {
+        self.submit_keyed_command(key, &command, take_response)
     }
 
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before

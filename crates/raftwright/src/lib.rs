@@ -101,8 +101,9 @@ pub use handle::Node;
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
 pub use raftwright_protocol::{
-    Address, AddressError, AddressList, Consistency, KnownMember, LogId, MemberData,
-    MembershipState, NodeId, NodeStatus, Outcome, ServerRole, Term, UserId,
+    Address, AddressError, AddressList, Consistency, IdempotencyKey, IdempotencyKeyError,
+    KnownMember, LogId, MemberData, MembershipState, NodeId, NodeStatus, Outcome, ServerRole, Term,
+    UserId,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;

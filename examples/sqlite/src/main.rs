@@ -15,16 +15,22 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path as Name, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use clap::{Parser, Subcommand};
 use raftwright::backup::Source;
-use raftwright::{Address, Consistency, JoinToken, Membership, MembershipState, Node, Outcome};
+use raftwright::client::Reason;
+use raftwright::{
+    Address, Consistency, IdempotencyKey, JoinToken, Membership, MembershipState, Node, Outcome,
+};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use database::{Command, Database, Response, respond};
 use statements::{Statement, run};
+
+/// Time for which a client may repeat a request that has an `Idempotency-Key`.
+const RETENTION: Duration = Duration::from_secs(600);
 
 type Service = State<Node<Database>>;
 type Reply = Result<String, (StatusCode, String)>;
@@ -44,13 +50,25 @@ fn routes(node: &Node<Database>, dir: &Path) -> Router {
 }
 
 /// Runs a statement. The body is the list of its parameters, and the answer that of its rows, both as JSON.
-async fn execute(node: Service, Name(statement): Name<String>, body: String) -> Reply {
-    let no_list = |error| (StatusCode::BAD_REQUEST, format!("send a JSON list: {error}\n"));
+async fn execute(
+    node: Service,
+    Name(statement): Name<String>,
+    headers: HeaderMap,
+    body: String,
+) -> Reply {
+    let no_list = |error| bad_request(format!("send a JSON list: {error}"));
     let parameters: Vec<Value> = serde_json::from_str(&body).map_err(no_list)?;
     let rows = match statements::find(&statement) {
         None => return Err((StatusCode::NOT_FOUND, "no such statement\n".into())),
         Some(Statement::Write(_)) => {
-            let written = node.write(Command { statement, parameters }).await;
+            let command = Command { statement, parameters };
+            let written = match headers.get("idempotency-key") {
+                Some(name) => {
+                    let key = IdempotencyKey::new(name, RETENTION).map_err(bad_request)?;
+                    node.write_idempotent(key, command).await
+                }
+                None => node.write(command).await,
+            };
             return reply(written.map_err(not_written)?);
         }
         Some(Statement::Read(sql)) => {
@@ -73,11 +91,18 @@ fn reply(response: Response) -> Reply {
 }
 
 fn not_written(error: raftwright::ClientError) -> (StatusCode, String) {
+    if matches!(error.reason, Some(Reason::IdempotencyKeyReused { .. })) {
+        return (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n"));
+    }
     match error.outcome {
         Outcome::NotSent | Outcome::NotApplied => unavailable(error),
         Outcome::Unknown => (StatusCode::GATEWAY_TIMEOUT, format!("may be applied: {error}\n")),
         Outcome::Applied => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
+}
+
+fn bad_request(why: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, format!("{why}\n"))
 }
 
 fn unavailable(why: impl std::fmt::Display) -> (StatusCode, String) {

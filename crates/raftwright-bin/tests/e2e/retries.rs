@@ -179,6 +179,7 @@ impl Doubter {
                 session: self.session,
                 sequence,
                 lowest_unacknowledged: first,
+                key: None,
                 command: command(self.name, sequence),
             };
             let writes: Vec<_> = (first..end).map(write).collect();

@@ -112,6 +112,8 @@ pub(super) fn hint_after_refusal(
         Reason::TooLarge { .. } => "split it",
         Reason::AnswerForgotten { .. } => "read the state to see what it did",
         Reason::Withdrawn { .. } => "send it again as a new request",
+        Reason::IdempotencyKeyReused { .. } => "send it again with a new key",
+        Reason::IdempotencyKeysFull { .. } => "send it again later, with the same key",
         Reason::OtherClient { .. } => {
             "use the whole request id from the error message, with the secret: \
              SESSION/REQUEST/SECRET"

@@ -39,6 +39,8 @@ fn reasons() -> Vec<Reason> {
         Reason::SessionExpired { session: 7 },
         Reason::AnswerForgotten { session: 7, sequence: 1 },
         Reason::Withdrawn { at: Index(7) },
+        Reason::IdempotencyKeyReused { at: Index(7) },
+        Reason::IdempotencyKeysFull { limit: 67_108_864 },
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
         Reason::OtherStateMachine { name: "counter".into() },
@@ -79,6 +81,8 @@ const fn has_example(reason: &Reason) {
         | Reason::SessionExpired { .. }
         | Reason::AnswerForgotten { .. }
         | Reason::Withdrawn { .. }
+        | Reason::IdempotencyKeyReused { .. }
+        | Reason::IdempotencyKeysFull { .. }
         | Reason::OtherClient { .. }
         | Reason::Diverged { .. }
         | Reason::OtherStateMachine { .. }

@@ -132,6 +132,7 @@ mod tests {
                 session: 1,
                 sequence: 1,
                 lowest_unacknowledged: 1,
+                key: None,
                 command: command.encode(),
             })
         };

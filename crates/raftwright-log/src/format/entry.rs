@@ -50,6 +50,10 @@ impl Kind {
     pub const MEMBER_DATA: Self = Self(11);
     /// Random number from which the id of the cluster's backup follows.
     pub const BACKUP_NONCE: Self = Self(12);
+    /// Command with an idempotency key.
+    pub const KEYED_COMMAND: Self = Self(13);
+    /// Idempotency key of a command that the leader has not admitted, with the reason.
+    pub const REFUSED_COMMAND: Self = Self(14);
 }
 
 /// One entry of the log, with its payload.

@@ -216,7 +216,9 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         let (size, limit) = match &op {
-            Op::Write(bytes) | Op::Send(Request::Read { query: bytes, .. }) => {
+            Op::Write(bytes)
+            | Op::KeyedWrite(_, bytes)
+            | Op::Send(Request::Read { query: bytes, .. }) => {
                 (bytes.len(), self.settings.command_bytes_max)
             }
             Op::Administer(command) => {

@@ -5,6 +5,7 @@ use raftwright_core::{RequestId, Time};
 
 use super::contacts::{EndpointResults, is_denial};
 use super::{ClientError, Session};
+use crate::idempotency::IdempotencyKey;
 use crate::request::{Answer, MemberChange, Outcome, Reason, Repeat, Request};
 use crate::users::AdminCommand;
 
@@ -14,6 +15,8 @@ use crate::users::AdminCommand;
 pub enum Op {
     /// Apply a command to the state machine.
     Write(Bytes),
+    /// Apply a command, unless an earlier write with this key has applied it.
+    KeyedWrite(IdempotencyKey, Bytes),
     /// Change the users and roles.
     Administer(AdminCommand),
     /// Close the session. Submit this only when all writes are done.
@@ -26,8 +29,9 @@ pub enum Op {
 
 impl Op {
     /// Returns `true` if the operation has a number in the session, so that it takes effect once.
-    pub(super) const fn is_write(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::Administer(_))
+    #[must_use]
+    pub const fn is_write(&self) -> bool {
+        matches!(self, Self::Write(_) | Self::KeyedWrite(..) | Self::Administer(_))
     }
 
     /// Returns the milliseconds for which a server may hold back the answer to this operation.
@@ -70,6 +74,8 @@ pub(super) struct PendingOperation {
 impl PendingOperation {
     pub(super) fn new(now: Time, timeout: u64, op: Op, change: RequestId) -> Self {
         let deadline = now + timeout + op.server_wait_ms();
+        // The caller learns the result of a write with a key by repeating it.
+        let wants_token = !matches!(op, Op::KeyedWrite(..));
         Self {
             op,
             timeout,
@@ -79,7 +85,7 @@ impl PendingOperation {
             request: None,
             sent: false,
             unknown: false,
-            wants_token: true,
+            wants_token,
             attempts: 0,
             last_reason: None,
             share_end: None,
@@ -89,7 +95,7 @@ impl PendingOperation {
 
     pub(super) fn command_bytes(&self) -> usize {
         match &self.op {
-            Op::Write(command) => command.len(),
+            Op::Write(command) | Op::KeyedWrite(_, command) => command.len(),
             _ => 0,
         }
     }
@@ -124,7 +130,12 @@ impl PendingOperation {
             Op::Write(command) => {
                 let (session, sequence) = self.slot?;
                 let command = command.clone();
-                Request::Write { session, sequence, lowest_unacknowledged, command }
+                Request::Write { session, sequence, lowest_unacknowledged, key: None, command }
+            }
+            Op::KeyedWrite(key, command) => {
+                let (session, sequence) = self.slot?;
+                let (key, command) = (Some(*key), command.clone());
+                Request::Write { session, sequence, lowest_unacknowledged, key, command }
             }
             Op::Administer(command) => {
                 let (session, sequence) = self.slot?;
@@ -170,7 +181,9 @@ impl PendingOperation {
 
     pub(super) fn is_answered_by(&self, answer: &Answer) -> bool {
         match &self.op {
-            Op::Write(_) | Op::Administer(_) => matches!(answer, Answer::Written { .. }),
+            Op::Write(_) | Op::KeyedWrite(..) | Op::Administer(_) => {
+                matches!(answer, Answer::Written { .. })
+            }
             Op::EndSession => matches!(answer, Answer::SessionEnded),
             Op::Change(_) => matches!(answer, Answer::Changed(_)),
             Op::Send(request) => request.is_answered_by(answer),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::diagnosis::Asked;
+use crate::idempotency::IdempotencyKey;
 use crate::report::{Sections, ServerReport};
 use crate::session::{RequestToken, WriteResult};
 use crate::status::MembersView;
@@ -34,6 +35,8 @@ pub enum Request {
         sequence: u64,
         /// Lowest sequence whose answer the client still needs.
         lowest_unacknowledged: u64,
+        /// Key by which a repeat in another session is recognised, if the caller gave one.
+        key: Option<IdempotencyKey>,
         /// Command, opaque to all but the state machine.
         command: Bytes,
     },
@@ -442,6 +445,24 @@ pub enum Reason {
     Withdrawn {
         /// Index of the entry that withdrew it.
         at: Index,
+    },
+    /// An earlier write has used the idempotency key with a different command.
+    #[error(
+        "the idempotency key was already used for a different command, at index {at}; use a new \
+         key for each write"
+    )]
+    IdempotencyKeyReused {
+        /// Index of the earlier write.
+        at: Index,
+    },
+    /// The cluster has no room for another idempotency key. Writes without a key, and repeats, still succeed.
+    #[error(
+        "the idempotency keys and their responses have reached the limit of {limit} bytes; retry \
+         when older keys have expired, and use a shorter retention or smaller responses"
+    )]
+    IdempotencyKeysFull {
+        /// Limit of the table in bytes.
+        limit: u64,
     },
     /// The session belongs to another client.
     #[error("session {session} belongs to another client")]

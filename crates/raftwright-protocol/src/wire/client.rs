@@ -14,6 +14,7 @@ use super::pb::reply::Answer as AnswerVariant;
 use super::pb::request::Ask;
 use super::pb::{self, Empty};
 use super::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
+use crate::idempotency::IdempotencyKey;
 use crate::report::Sections;
 use crate::request::{
     Answer, Consistency, MemberChange, ReadAnswer, Reply, Request, WaitCondition,
@@ -30,9 +31,10 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
     let mut trailer = Bytes::new();
     let ask = match request {
         Request::Register { one_shot } => Ask::Register(pb::Register { one_shot: *one_shot }),
-        &Request::Write { session, sequence, lowest_unacknowledged, ref command } => {
+        &Request::Write { session, sequence, lowest_unacknowledged, key, ref command } => {
             let command_crc = attach(command.clone(), &mut trailer);
-            Ask::Write(pb::Write { session, sequence, lowest_unacknowledged, command_crc })
+            let key = key.map(pb::IdempotencyKey::from);
+            Ask::Write(pb::Write { session, sequence, lowest_unacknowledged, command_crc, key })
         }
         Request::EndSession { session } => Ask::EndSession(*session),
         Request::Read { query, consistency, wait } => {
@@ -66,7 +68,13 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
         Request::FinishUpgrade => Ask::FinishUpgrade(Empty {}),
         &Request::Administer { session, sequence, lowest_unacknowledged, ref command } => {
             let command_crc = attach(encode_admin_command(command), &mut trailer);
-            Ask::Administer(pb::Write { session, sequence, lowest_unacknowledged, command_crc })
+            Ask::Administer(pb::Write {
+                session,
+                sequence,
+                lowest_unacknowledged,
+                command_crc,
+                key: None,
+            })
         }
         Request::Users { audit_records } => Ask::Users(*audit_records),
     };
@@ -98,6 +106,7 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
             session: write.session,
             sequence: write.sequence,
             lowest_unacknowledged: write.lowest_unacknowledged,
+            key: write.key.map(|key| key.validate(fields)).transpose()?,
             command: fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?,
         },
         Ask::EndSession(session) => Request::EndSession { session },
@@ -259,6 +268,24 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         Kind::ForwardReply => Frame::ForwardReply { id, reply },
         _ => Frame::Reply { id, reply },
     })
+}
+
+impl From<IdempotencyKey> for pb::IdempotencyKey {
+    fn from(key: IdempotencyKey) -> Self {
+        Self {
+            hash: encode_u128(u128::from_be_bytes(key.hash())),
+            retention_ms: key.retention_ms(),
+        }
+    }
+}
+
+impl pb::IdempotencyKey {
+    fn validate(self, fields: Fields) -> Decoded<IdempotencyKey> {
+        let hash = fields.decode_u128(&self.hash)?.to_be_bytes();
+        IdempotencyKey::from_parts(hash, self.retention_ms).ok_or_else(|| {
+            unknown("an idempotency key with a retention in ms of", self.retention_ms)
+        })
+    }
 }
 
 impl pb::Read {

@@ -52,6 +52,8 @@ impl From<&Reason> for ReasonBody {
                 })
             }
             Reason::Withdrawn { at } => Self::Withdrawn(at.0),
+            Reason::IdempotencyKeyReused { at } => Self::IdempotencyKeyReused(at.0),
+            Reason::IdempotencyKeysFull { limit } => Self::IdempotencyKeysFull(*limit),
             Reason::OtherClient { session } => Self::OtherClient(*session),
             Reason::Diverged { at } => Self::Diverged(at.0),
             Reason::OtherStateMachine { name } => Self::OtherStateMachine(name.clone()),
@@ -98,6 +100,10 @@ impl ReasonBody {
                 Reason::AnswerForgotten { session, sequence }
             }
             Self::Withdrawn(at) => Reason::Withdrawn { at: fields.index(at)? },
+            Self::IdempotencyKeyReused(at) => {
+                Reason::IdempotencyKeyReused { at: fields.index(at)? }
+            }
+            Self::IdempotencyKeysFull(limit) => Reason::IdempotencyKeysFull { limit },
             Self::OtherClient(session) => Reason::OtherClient { session },
             Self::Diverged(at) => Reason::Diverged { at: fields.index(at)? },
             Self::OtherStateMachine(name) => Reason::OtherStateMachine { name },

@@ -205,7 +205,8 @@ fn configurations_near_the_maximum_size() {
 }
 
 fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
-    let Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes } = command
+    let Payload::Command { session, sequence, lowest_unacknowledged, time, user, key, bytes } =
+        command
     else {
         return Vec::new();
     };
@@ -213,6 +214,9 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
     let head = [session, sequence, lowest_unacknowledged].into_iter().chain(times);
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
     encoded.extend(has_user.then(|| user.0.to_le_bytes()).into_iter().flatten());
+    if let Some(key) = key {
+        encoded.extend(key.encode());
+    }
     encoded.extend(bytes);
     encoded
 }
@@ -234,10 +238,11 @@ fn entry_payload() {
                 Payload::Noop => "no-op",
                 Payload::Membership(_) => "membership",
                 command @ Payload::Command { .. } => {
-                    let has_user = *kind == EntryKind::USER_COMMAND.0;
+                    let has_user = *kind != EntryKind::COMMAND.0;
                     assert_eq!(encode_command(command, has_user), payload);
                     if has_user { "command of a user" } else { "command" }
                 }
+                Payload::RefusedCommand { .. } => "refused command",
                 Payload::Admin { .. } => "change of users",
                 Payload::Time(_) => "time",
                 Payload::Register { one_shot, owner } if owner.is_known() => {

@@ -1,12 +1,14 @@
 //! The payloads of log entries.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raftwright_log::Kind;
 use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
-use raftwright_protocol::{ClientId, RequestName, UserId};
+use raftwright_protocol::{ClientId, IdempotencyKey, Reason, RequestName, UserId};
 
 fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
     Payload::decode(kind, &Bytes::copy_from_slice(payload))
@@ -17,7 +19,7 @@ fn every_kind() {
     let bytes = Bytes::from_static(b"beer");
     let command_of = |user, time| {
         let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
-        Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }
+        Payload::Command { session, sequence, lowest_unacknowledged, time, user, key: None, bytes }
     };
     let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
     let time = EntryTime { cluster_ms: 70, date_ms: 80 };
@@ -49,10 +51,31 @@ fn every_kind() {
 }
 
 #[test]
+fn commands_with_an_idempotency_key() {
+    let key = IdempotencyKey::new("order-17", Duration::from_secs(60)).expect("a valid key");
+    let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
+    let header =
+        [&numbers[..], &[0; 16], &key.hash(), &60_000_u32.to_le_bytes(), &[7; 16]].concat();
+    let expected = CommandKey { key, command_hash: [7; 16] };
+    assert_eq!(header[56..], expected.encode());
+
+    let decoded = decode(Kind::KEYED_COMMAND, &[&header[..], b"beer"].concat());
+    let Ok(Payload::Command { key, bytes, .. }) = decoded else { panic!("{decoded:?}") };
+    assert_eq!((key, bytes), (Some(expected), "beer".into()));
+
+    let refused = [&header[..], br#"{"full":{"what":"no room"}}"#].concat();
+    let decoded = decode(Kind::REFUSED_COMMAND, &refused);
+    let Ok(Payload::RefusedCommand { key, reason, .. }) = decoded else { panic!("{decoded:?}") };
+    assert_eq!((key, reason), (expected, Reason::Full { what: "no room".into() }));
+}
+
+#[test]
 fn unknown_payloads_are_named_in_the_error() {
     let cases = [
         (Kind::COMMAND, &[0; 39][..], "a command without its header"),
         (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
+        (Kind::KEYED_COMMAND, &[0; 92], "a command without its header"),
+        (Kind::REFUSED_COMMAND, &[1; 92], "a refused command of unknown form"),
         (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
         (Kind::TIME, &[0; 17], "a time entry of unknown form"),
         (Kind::SESSION, &[], "a session entry of unknown form"),

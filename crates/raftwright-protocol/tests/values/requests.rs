@@ -4,7 +4,7 @@ use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, Req
 
 /// Returns one of each reason, with its code. The codes are part of the JSON interface of
 /// programs, and must never change.
-fn reasons() -> [(Reason, &'static str); 31] {
+fn reasons() -> [(Reason, &'static str); 33] {
     let text = || String::from(":9990");
     [
         (Reason::NoLeader, "no_leader"),
@@ -18,6 +18,8 @@ fn reasons() -> [(Reason, &'static str); 31] {
         (Reason::SessionExpired { session: 7 }, "session_expired"),
         (Reason::AnswerForgotten { session: 7, sequence: 1 }, "answer_forgotten"),
         (Reason::Withdrawn { at: Index(7) }, "withdrawn"),
+        (Reason::IdempotencyKeyReused { at: Index(7) }, "idempotency_key_reused"),
+        (Reason::IdempotencyKeysFull { limit: 7 }, "idempotency_keys_full"),
         (Reason::OtherClient { session: 7 }, "other_client"),
         (Reason::Diverged { at: Index(7) }, "diverged"),
         (Reason::OtherStateMachine { name: text() }, "other_state_machine"),

@@ -26,10 +26,10 @@ use raftwright_protocol::wire::{
     SnapshotAnswer, WireError,
 };
 use raftwright_protocol::{
-    AddressClaim, Answer, Changed, ClientId, Consistency, InitObstacle, KnownMember, MemberChange,
-    MemberName, MemberProblem, MemberRow, MembersView, MembershipState, NodeStatus, ProblemKind,
-    ReadAnswer, Reason, Refusal, Reply, Request, RequestName, RequestToken, Sections, ServerReport,
-    ServerRole, WaitCondition, WriteResult, fill,
+    AddressClaim, Answer, Changed, ClientId, Consistency, IdempotencyKey, InitObstacle,
+    KnownMember, MemberChange, MemberName, MemberProblem, MemberRow, MembersView, MembershipState,
+    NodeStatus, ProblemKind, ReadAnswer, Reason, Refusal, Reply, Request, RequestName,
+    RequestToken, Sections, ServerReport, ServerRole, WaitCondition, WriteResult, fill,
 };
 
 /// The size of the smallest entry.
@@ -319,7 +319,8 @@ fn users_with_passwords() -> UsersView {
 
 fn requests() -> Vec<(&'static str, Frame)> {
     let command = Bytes::from_static(b"I like beer.");
-    let write = Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, command };
+    let write =
+        Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, key: None, command };
     let (request, address) = (RequestId(5), String::from(":9993"));
     let (query, wait) =
         (Bytes::from_static(b"how many?"), Some(WaitCondition { after: 41, within: 30_000 }));
@@ -616,9 +617,35 @@ fn fates() -> Vec<(&'static str, Frame)> {
     frames
 }
 
+/// Frames about a write with an idempotency key.
+fn keyed_writes() -> Vec<(&'static str, Frame)> {
+    let key = IdempotencyKey::new("order-17", std::time::Duration::from_secs(60)).ok();
+    let command = Bytes::from_static(b"I like beer.");
+    let request =
+        Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, key, command };
+    let refusal = |reason| {
+        let reply = Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None };
+        ("reply", Frame::Reply { id: 1, reply })
+    };
+    vec![
+        ("request", Frame::Request { id: 1, request }),
+        refusal(Reason::IdempotencyKeyReused { at: Index(9) }),
+        refusal(Reason::IdempotencyKeysFull { limit: 1000 }),
+    ]
+}
+
 pub(crate) fn all_frames() -> Vec<(&'static str, Frame)> {
-    [handshakes(), messages(), requests(), replies(), snapshots(), reasons_asked_for(), fates()]
-        .concat()
+    [
+        handshakes(),
+        messages(),
+        requests(),
+        replies(),
+        snapshots(),
+        reasons_asked_for(),
+        fates(),
+        keyed_writes(),
+    ]
+    .concat()
 }
 
 pub(crate) fn membership() -> Membership {

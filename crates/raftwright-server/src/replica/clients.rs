@@ -120,11 +120,12 @@ impl Replica {
                 }
                 self.queue_session_change(origin, SessionChange::End, &[session]);
             }
-            Request::Write { session, sequence, lowest_unacknowledged, command } => {
+            Request::Write { session, sequence, lowest_unacknowledged, key, command } => {
                 let position = SessionPosition { session, sequence, lowest_unacknowledged };
-                match self.answer_without_entry(origin, position) {
-                    Some(answer) => self.ready.reply(origin, answer),
-                    None => self.queue_command(origin, position, command),
+                match (self.answer_without_entry(origin, position), key) {
+                    (Some(answer), _) => self.ready.reply(origin, answer),
+                    (None, Some(key)) => self.queue_keyed_command(origin, position, key, command),
+                    (None, None) => self.queue_command(origin, position, command),
                 }
             }
             Request::Administer { session, sequence, lowest_unacknowledged, command } => {
@@ -288,7 +289,7 @@ impl Replica {
 
     /// Encodes the header of a command, with the cluster time and the date. The time is no later than the arrival of
     /// the oldest postponed request. Otherwise the command could expire a lease whose renewal is postponed.
-    fn command_header(&self, position: SessionPosition) -> EntryHeader {
+    pub(super) fn command_header(&self, position: SessionPosition) -> EntryHeader {
         let SessionPosition { session, sequence, lowest_unacknowledged } = position;
         let time = self.postponed.first_arrival().unwrap_or(self.clock.cluster_time());
         EntryHeader::new(
@@ -335,13 +336,13 @@ impl Replica {
 
     /// Admits a client's request to the log, or returns the reason to refuse it. If this member lacks
     /// disk space that a quorum has, also schedules a transfer of leadership.
-    fn admit_request(&mut self, queued: &QueuedRequest) -> Result<(), Reason> {
+    pub(super) fn admit_request(&mut self, queued: &QueuedRequest) -> Result<(), Reason> {
         let size = queued.command.len() as u64;
         let limit = self.limits.command_bytes_max;
         if size > limit {
             return Err(Reason::TooLarge { limit, size });
         }
-        if matches!(queued.kind, Kind::COMMAND | Kind::USER_COMMAND) {
+        if queued.has_command() {
             match self.machine.admit(&queued.command, self.proposals.bytes()) {
                 Ok(()) => {}
                 // An urgent request is admitted anyway: a lease could expire before it is sent again.
@@ -407,7 +408,7 @@ impl Replica {
         let needed = self.log_bytes_to_admit(queued.encoded_bytes() as u64) + reserved;
         // Far from a full disk, the command is not decoded.
         let must_leave = !self.space.has_room(needed, &self.raft)
-            && matches!(queued.kind, Kind::COMMAND | Kind::USER_COMMAND)
+            && queued.has_command()
             && self.machine.apply.adds_data(&queued.command);
         if must_leave { reserved } else { 0 }
     }

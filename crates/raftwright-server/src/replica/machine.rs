@@ -9,10 +9,10 @@ use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapsh
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
-use raftwright_protocol::payload::{EntryTime, Payload, time_of};
+use raftwright_protocol::payload::{CommandKey, EntryTime, Payload, time_of};
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
-use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
+use raftwright_protocol::{Answer, Reason, Refusal, RequestName, UserId};
 
 use super::backup::AWAITED_NONCE;
 use super::checkpoint::Database;
@@ -38,7 +38,7 @@ pub enum Revisions {
 /// State machine together with the client sessions, and the index up to which both are applied.
 pub struct Machine {
     pub(super) apply: Box<dyn DynStateMachine>,
-    sessions: Sessions,
+    pub(super) sessions: Sessions,
     applied: Index,
     /// No later entry can have changed the state machine or the users.
     pub(super) changed_at: Index,
@@ -505,9 +505,17 @@ impl Machine {
         let payload = Payload::decode(entry.kind, &entry.payload);
         let answer = match payload.map_err(|what| Halt::for_unknown_entry(at, &what))? {
             Payload::Noop => None,
-            Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes } => {
+            Payload::Command {
+                session,
+                sequence,
+                lowest_unacknowledged,
+                time,
+                user,
+                key,
+                bytes,
+            } => {
                 let EntryTime { cluster_ms, date_ms } = time;
-                self.time = self.time.max(cluster_ms);
+                self.advance_time(cluster_ms);
                 let time_ms = self.time;
                 let request = RequestName { session, sequence };
                 let apply = |machine: &mut Self| {
@@ -524,11 +532,32 @@ impl Machine {
                         NotApplied::Failed(error) => Halt::for_error(at, error),
                     })
                 };
+                let key = key.map(|key| (user, key));
                 match session {
                     // Session 0 marks the leader's own command. No client waits for it or repeats it.
                     0 => apply(self).map(|_| None)?,
-                    _ => Some(self.apply_once(at, request, lowest_unacknowledged, apply)?),
+                    _ => Some(self.apply_once(at, request, lowest_unacknowledged, key, apply)?),
                 }
+            }
+            Payload::RefusedCommand {
+                session,
+                sequence,
+                lowest_unacknowledged,
+                time,
+                user,
+                key,
+                reason,
+            } => {
+                self.advance_time(time.cluster_ms);
+                let request = RequestName { session, sequence };
+                let refuse = |_: &mut Self| Ok(Err(reason));
+                Some(self.apply_once(
+                    at,
+                    request,
+                    lowest_unacknowledged,
+                    Some((user, key)),
+                    refuse,
+                )?)
             }
             Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command } => {
                 let request = RequestName { session, sequence };
@@ -594,13 +623,19 @@ impl Machine {
         Ok(Answer::UpgradeFinished { format: self.format })
     }
 
+    /// Advances the cluster time to that of an entry, and removes the idempotency keys that have expired by then.
+    pub(super) fn advance_time(&mut self, cluster_ms: u64) {
+        self.time = self.time.max(cluster_ms);
+        self.sessions.keys.expire(self.time);
+    }
+
     /// Applies an entry that has only a time.
     fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
         // The date is in the entry, so all members of a restored cluster bump by the same amount.
         if std::mem::take(&mut self.awaits_bump) {
             self.apply.bump_revision(time.date_ms);
         }
-        self.time = self.time.max(time.cluster_ms);
+        self.advance_time(time.cluster_ms);
         let entry = state_machine::Entry {
             id: at,
             time_ms: self.time,
@@ -612,20 +647,26 @@ impl Machine {
     }
 
     /// Calls `apply` if a client's request is new, and stores its response. Otherwise returns the
-    /// stored answer or a refusal. `apply` returns the reason if the user may not do it.
+    /// stored answer or a refusal. `apply` returns the reason if the user may not do it. A request
+    /// with an idempotency key is new only if its user has not used that key.
     pub(super) fn apply_once(
         &mut self,
         at: LogId,
         request: RequestName,
         lowest_unacknowledged: u64,
+        key: Option<(UserId, CommandKey)>,
         apply: impl FnOnce(&mut Self) -> Result<Result<Bytes, Reason>, Halt>,
     ) -> Result<Answer, Halt> {
         let RequestName { session, sequence } = request;
         let admission =
             self.sessions.begin_write(at.index, session, sequence, lowest_unacknowledged);
+        let apply = |machine: &mut Self| match key {
+            Some((user, key)) => machine.apply_once_for_key(at, user, key, apply),
+            None => Ok(apply(machine)?.map(|response| (at, response))),
+        };
         Ok(match admission {
             Admission::Fresh => match apply(self)? {
-                Ok(response) => {
+                Ok((at, response)) => {
                     self.sessions.record_answer(session, sequence, at, stored_response(&response));
                     Answer::Written { at, response }
                 }

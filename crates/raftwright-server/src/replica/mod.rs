@@ -42,6 +42,7 @@ mod digest;
 mod disk_space;
 mod forwards;
 mod frozen_state;
+mod idempotency;
 mod jobs;
 mod limits;
 mod log;

@@ -107,7 +107,7 @@ impl Machine {
         user: UserId,
         command: AdminCommand,
     ) -> Result<Option<Answer>, Halt> {
-        self.time = self.time.max(time.cluster_ms);
+        self.advance_time(time.cluster_ms);
         let change = |machine: &mut Self| {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
@@ -116,7 +116,7 @@ impl Machine {
             let _noted = change(self);
             return Ok(None);
         }
-        let answer = self.apply_once(at, request, lowest_unacknowledged, |machine| {
+        let answer = self.apply_once(at, request, lowest_unacknowledged, None, |machine| {
             if let Err(reason) = machine.check_administrator(user) {
                 return Ok(Err(reason));
             }

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{Kind, encoded_len};
-use raftwright_protocol::payload::USER_COMMAND_HEADER_BYTES;
+use raftwright_protocol::payload::{CommandKey, KEYED_COMMAND_HEADER_BYTES};
 use raftwright_protocol::{Answer, Outcome, Reason, UserId};
 
 use super::log::ReplicaLog;
@@ -69,7 +69,7 @@ struct PendingProposal {
 /// Bytes that precede a client's own bytes in a log entry, stored inline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryHeader {
-    bytes: [u8; USER_COMMAND_HEADER_BYTES],
+    bytes: [u8; KEYED_COMMAND_HEADER_BYTES],
     length: usize,
 }
 
@@ -165,6 +165,11 @@ impl QueuedRequest {
         encoded_len(self.header.len() + self.command.len())
     }
 
+    /// Returns `true` if the request has a command for the state machine.
+    pub(super) const fn has_command(&self) -> bool {
+        matches!(self.kind, Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND)
+    }
+
     /// Returns `true` if the request ends a client session.
     pub(super) fn ends_session(&self) -> bool {
         self.kind == Kind::SESSION && self.header.first() == Some(&(SessionChange::End as u8))
@@ -173,9 +178,9 @@ impl QueuedRequest {
 
 impl EntryHeader {
     /// Encodes the header of a log entry: an optional first byte and numbers, at most
-    /// [`USER_COMMAND_HEADER_BYTES`] together.
+    /// [`KEYED_COMMAND_HEADER_BYTES`] together.
     pub(super) fn new(first: Option<u8>, numbers: &[u64]) -> Self {
-        let mut header = Self { bytes: [0; USER_COMMAND_HEADER_BYTES], length: 0 };
+        let mut header = Self { bytes: [0; KEYED_COMMAND_HEADER_BYTES], length: 0 };
         if let Some(first) = first {
             header.put(&[first]);
         }
@@ -188,6 +193,12 @@ impl EntryHeader {
     /// Appends the user to the header of a command.
     pub(super) fn with_user(mut self, UserId(user): UserId) -> Self {
         self.put(&user.to_le_bytes());
+        self
+    }
+
+    /// Appends the idempotency key to the header of a command, after the user.
+    pub(super) fn with_key(mut self, key: CommandKey) -> Self {
+        self.put(&key.encode());
         self
     }
 

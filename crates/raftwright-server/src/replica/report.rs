@@ -11,7 +11,9 @@ use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
 };
-use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES};
+use raftwright_protocol::payload::{
+    COMMAND_HEADER_BYTES, KEYED_COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES,
+};
 use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::wire::decode_membership;
@@ -217,6 +219,7 @@ fn tail_entry(entry: &Entry) -> TailEntry {
         Kind::MEMBERSHIP => (TailKind::Membership, membership_text(entry).into()),
         Kind::COMMAND => (TailKind::Command, command_text(entry, COMMAND_HEADER_BYTES)),
         Kind::USER_COMMAND => (TailKind::Command, command_text(entry, USER_COMMAND_HEADER_BYTES)),
+        Kind::KEYED_COMMAND => (TailKind::Command, command_text(entry, KEYED_COMMAND_HEADER_BYTES)),
         Kind::ADMIN => (TailKind::Admin, admin_text(entry).into()),
         Kind::TIME => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
@@ -240,6 +243,9 @@ fn session_text(entry: &Entry) -> String {
         Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
         Ok(Payload::EndSession { session }) => format!("{session} ends"),
         Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
+        Ok(Payload::RefusedCommand { session, sequence, .. }) => {
+            format!("{session}/{sequence} is not admitted")
+        }
         _ => String::new(),
     }
 }

@@ -122,7 +122,7 @@ impl<T> LocalClients<T> {
         }
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
-            Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
+            _ if op.is_write() => self.borrow_lane(client),
             _ => READ_LANE,
         };
         let origin = Origin { client, user, sharers, ..self.origin() };

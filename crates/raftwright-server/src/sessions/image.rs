@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 
+use super::keys::KeyBody;
 use super::{
     ANSWER_OVERHEAD_BYTES, ClientId, ClientSession, Limits, SessionClass, Sessions,
     counted_answer_bytes,
@@ -17,6 +18,8 @@ pub(crate) struct SessionsBody {
     clients: Vec<SessionBody>,
     #[prost(message, repeated, tag = "2")]
     one_shots: Vec<SessionBody>,
+    #[prost(message, repeated, tag = "3")]
+    keys: Vec<KeyBody>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -60,8 +63,12 @@ struct WithdrawnBody {
 
 impl Sessions {
     /// Returns an empty table of client sessions with the same limits.
-    pub(crate) const fn empty_with_same_limits(&self) -> Self {
-        Self::with_limits(self.clients.limits, self.one_shots.limits)
+    pub(crate) fn empty_with_same_limits(&self) -> Self {
+        Self {
+            clients: SessionClass::new(self.clients.limits),
+            one_shots: SessionClass::new(self.one_shots.limits),
+            keys: self.keys.empty(),
+        }
     }
 
     /// Converts the table of client sessions to the form in which snapshots store it.
@@ -69,6 +76,7 @@ impl Sessions {
         SessionsBody {
             clients: self.clients.encode_sessions(),
             one_shots: self.one_shots.encode_sessions(),
+            keys: self.keys.encode(),
         }
     }
 
@@ -80,7 +88,7 @@ impl Sessions {
         if clients.sessions.keys().any(|id| one_shots.sessions.contains_key(id)) {
             return Err("one session of two kinds");
         }
-        Ok(Self { clients, one_shots })
+        Ok(Self { clients, one_shots, keys: self.keys.decode(image.keys)? })
     }
 }
 

@@ -21,6 +21,8 @@
 //! A request with an unknown outcome can be withdrawn: see
 //! [`WriteResult`](raftwright_protocol::WriteResult).
 //!
+//! A write that is repeated in another session is recognised by its idempotency key: see `keys.rs`.
+//!
 //! Every replica must derive the same table from the same entries, so nothing here depends on time,
 //! chance or configuration. The limits are part of the replicated behaviour and change only with
 //! the version of the log's format.
@@ -33,9 +35,11 @@ use raftwright_core::{Index, LogId};
 use raftwright_protocol::{ClientId, WINDOW_MAX};
 
 use answers::StoredAnswers;
+use keys::{IdempotencyKeys, KEY_BYTES_MAX};
 
 mod answers;
 mod image;
+mod keys;
 mod write_result;
 
 pub(crate) use image::SessionsBody;
@@ -58,6 +62,7 @@ pub struct Limits {
 pub struct Sessions {
     clients: SessionClass,
     one_shots: SessionClass,
+    pub(crate) keys: IdempotencyKeys,
 }
 
 /// Decision about a committed write: to apply it, to repeat the answer to an earlier copy of it, or
@@ -133,8 +138,19 @@ impl Sessions {
     /// Creates an empty session table with other limits than the default ones. They must be the
     /// same on every replica.
     #[must_use]
-    pub const fn with_limits(clients: Limits, one_shots: Limits) -> Self {
-        Self { clients: SessionClass::new(clients), one_shots: SessionClass::new(one_shots) }
+    pub fn with_limits(clients: Limits, one_shots: Limits) -> Self {
+        Self {
+            clients: SessionClass::new(clients),
+            one_shots: SessionClass::new(one_shots),
+            keys: IdempotencyKeys::new(KEY_BYTES_MAX),
+        }
+    }
+
+    /// Replaces the idempotency keys by an empty table that refuses new keys once it has this many bytes. The limit
+    /// must be the same on every replica.
+    #[must_use]
+    pub fn with_key_bytes_max(self, bytes_max: u64) -> Self {
+        Self { keys: IdempotencyKeys::new(bytes_max), ..self }
     }
 
     /// Returns the number of sessions, including one-shot sessions.

@@ -15,6 +15,7 @@ mod durability;
 mod elections;
 mod final_checks;
 mod history;
+mod idempotency;
 mod leadership;
 mod leases;
 mod log_matching;
@@ -54,6 +55,7 @@ use crate::trace::TraceEvent;
 pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
+pub(crate) use idempotency::KeyedCall;
 pub(crate) use state_files::unlisted_files;
 pub(crate) use watches::{WatchEvent, WatchHistory};
 
@@ -89,6 +91,7 @@ pub(crate) struct Checkers {
     snapshots: snapshots::SnapshotChecker,
     state_files: state_files::StateFileChecker,
     history: history::AnswerChecker,
+    idempotency: idempotency::IdempotencyChecker,
     is_full: bool,
     message_history: message_history::MessageHistory,
     /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
@@ -493,6 +496,7 @@ impl Checkers {
             let checked = self.applied.check_applied_command(host, &seen);
             self.record_named_result(checked);
             if self.applied.commands.len() > known {
+                self.check_key_is_unused(&seen);
                 self.check_leases(&seen);
             }
         }

@@ -19,7 +19,7 @@ use raftwright_protocol::{
 };
 use raftwright_store::{COUNT, Keys, PRINT, Watch};
 
-use crate::checkers::{StartedRead, StartedWrite, WatchProgress};
+use crate::checkers::{KeyedCall, StartedRead, StartedWrite, WatchProgress};
 use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{DialResult, Participant, WireEnd, WireId};
@@ -62,6 +62,8 @@ struct SubmittedOperation {
     write: Option<StartedWrite>,
     /// Record of the operation in the checkers, if it is a read.
     read: Option<StartedRead>,
+    /// Record of the operation in the checkers, if it is a write with an idempotency key.
+    keyed: Option<KeyedCall>,
 }
 
 /// Keys that the user watches.
@@ -141,13 +143,24 @@ impl VirtualClient {
             }
             _ => None,
         };
+        let keyed = match &op {
+            Op::KeyedWrite(key, command) => {
+                let (now, is_limited, text) =
+                    (world.now(), world.is_limited(client), message_text(command));
+                if is_limited {
+                    world.checkers.limited_command_sent(text.clone());
+                }
+                Some(world.checkers.keyed_call_started(client, now, *key, is_limited, text))
+            }
+            _ => None,
+        };
         let read = match &op {
             Op::Send(Request::Read { query, consistency, .. }) => {
                 world.checkers.read_started(self.index, world.now(), query, *consistency)
             }
             _ => None,
         };
-        self.asked.insert(id, SubmittedOperation { op: op.clone(), write, read });
+        self.asked.insert(id, SubmittedOperation { op: op.clone(), write, read, keyed });
         match self.local {
             Some(caller) => world.local_calls.push((caller, id, op)),
             None => self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs)),
@@ -354,7 +367,7 @@ impl VirtualClient {
         id: OpId,
         result: Result<Success, ClientError>,
     ) {
-        let Some(SubmittedOperation { op, write, read }) = self.asked.remove(&id) else {
+        let Some(SubmittedOperation { op, write, read, keyed }) = self.asked.remove(&id) else {
             return world.checkers.fail("conversation", format!("{id:?} ends twice"));
         };
         let answer = result.as_ref().map(|success| &success.answer);
@@ -364,6 +377,9 @@ impl VirtualClient {
         }
         if world.is_limited(self.index) {
             world.checkers.check_limited_answer(read.as_ref(), write.as_ref(), answer);
+        }
+        if let Some(call) = keyed {
+            world.checkers.check_keyed_call(call, world.now(), answer);
         }
         if let Some(read) = read {
             world.checkers.check_read(&read, world.now(), answer);

@@ -1,6 +1,7 @@
 //! The operations of the clients, drawn while the run goes on.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright_core::Random;
@@ -8,7 +9,7 @@ use raftwright_protocol::Consistency::{self, Linearizable, Local};
 use raftwright_protocol::client_core::Op;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::users::{AdminCommand, CERTIFICATE_PREFIX, Permission, Scope, UserId};
-use raftwright_protocol::{MemberChange, MemberName, Request, WaitCondition};
+use raftwright_protocol::{IdempotencyKey, MemberChange, MemberName, Request, WaitCondition};
 use raftwright_server::replica::ClientLimits;
 use raftwright_store::{
     self as store, COUNT, Command, Compare, Is, Keys, Only, PRINT, Query, Range, Test, Txn, message,
@@ -111,8 +112,39 @@ impl Cluster {
         Op::Write(Command::from(txn).encode())
     }
 
+    /// Returns a write with an idempotency key, now and then: a new write, a repeat of any client's recent write, or
+    /// another command with the key of such a write.
+    fn random_keyed_write(&mut self, index: usize) -> Option<Op> {
+        let world = &mut self.world;
+        if !world.settings.has_keys || index >= world.settings.clients || world.random.below(3) > 0
+        {
+            return None;
+        }
+        let (is_limited, what) = (world.is_limited(index), world.random.below(10));
+        let recent = self.keyed_writes.iter().rev().nth(world.random.below(6) as usize).cloned();
+        let name = self.messages.to_string();
+        let new_key = |retention| IdempotencyKey::new(name, retention).expect("a valid key");
+        let key = match (what, recent) {
+            (0..4, Some((was_limited, key, command))) if was_limited == is_limited => {
+                return Some(Op::KeyedWrite(key, command));
+            }
+            // The same user reuses the key by mistake, or another user happens to choose it.
+            (0..5, Some((_, key, _))) => key,
+            // This key expires during the run, so nobody repeats it.
+            (5..7, _) => {
+                let retention = Duration::from_millis(1 + world.random.below(world.settings.t));
+                return Some(Op::KeyedWrite(new_key(retention), self.next_message()));
+            }
+            _ => new_key(IdempotencyKey::RETENTION_MAX),
+        };
+        let is_message = world.random.below(2) == 0;
+        let command = if is_message { self.next_message() } else { self.random_transaction() };
+        self.keyed_writes.push((is_limited, key, command.clone()));
+        Some(Op::KeyedWrite(key, command))
+    }
+
     /// Returns a transaction that compares and changes several keys. No two transactions are equal.
-    fn random_transaction(&mut self) -> Op {
+    fn random_transaction(&mut self) -> Bytes {
         self.messages += 1;
         let (number, revision) = (self.messages, self.world.checkers.map_revision());
         let random = &mut self.world.random;
@@ -123,7 +155,7 @@ impl Cluster {
             (0..count).map(|place| random_op(random, number, place < least)).collect()
         };
         let txn = Txn { compares, success: ops(1), failure: ops(0) };
-        Op::Write(Command::from(txn).encode())
+        Command::from(txn).encode()
     }
 
     /// Returns a read of several keys, at the newest revision or an older one.
@@ -195,6 +227,10 @@ impl Cluster {
                 self.random_compaction(index).or_else(|| self.random_lease_command(index))
         {
             Op::Write(command.encode())
+        } else if pending <= 4
+            && let Some(op) = self.random_keyed_write(index)
+        {
+            op
         } else if admin {
             if pending > 0 {
                 return;
@@ -210,11 +246,11 @@ impl Cluster {
                 4 if pending == 0 => Op::EndSession,
                 5 if self.world.settings.snapshots.is_some() => Op::Send(Request::Snapshot),
                 6..15 => self.key_operation(),
-                15..21 => self.random_transaction(),
+                15..21 => Op::Write(self.random_transaction()),
                 21..24 => self.random_range_read(),
                 24..27 => return self.watch_keys(index),
                 // Files need many changes of the map.
-                27..36 if self.world.settings.has_files => self.random_transaction(),
+                27..36 if self.world.settings.has_files => Op::Write(self.random_transaction()),
                 _ => Op::Write(self.next_message()),
             }
         };

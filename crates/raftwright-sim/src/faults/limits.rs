@@ -75,6 +75,6 @@ impl RunSettings {
             return Sessions::default();
         }
         let few = sessions::Limits { sessions_max: 3, answer_bytes_max: 600 };
-        Sessions::with_limits(few, few)
+        Sessions::with_limits(few, few).with_key_bytes_max(2000)
     }
 }

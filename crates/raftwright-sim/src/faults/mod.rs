@@ -31,6 +31,9 @@ pub(crate) const SEGMENT_BYTES_MIN: u64 = 32 * 1024;
 /// plan chooses the damage.
 const EXCEEDED_ONE_IN: u64 = 16;
 
+/// One run in this many has writes with idempotency keys.
+const KEYS_ONE_IN: u64 = 5;
+
 /// One run in this many has leases.
 const LEASES_ONE_IN: u64 = 4;
 
@@ -326,6 +329,8 @@ pub(crate) struct RunSettings {
     pub mixed_versions: bool,
     /// `true` if one client belongs to a user with limited rights, which administrators change.
     pub has_users: bool,
+    /// `true` if clients give writes idempotency keys, and repeat the writes of other clients.
+    pub has_keys: bool,
     /// `true` if clients use leases.
     pub has_leases: bool,
     /// `true` if clients compact the history of the map.
@@ -396,6 +401,7 @@ impl RunSettings {
         settings.byzantine = settings.byzantine.filter(|_| allowed);
         let has_users = random_stream(plan.seed, "users", 0).below(USERS_ONE_IN) == 0;
         settings.has_users = has_users && settings.clients > 1;
+        settings.has_keys = random_stream(plan.seed, "keys", 0).below(KEYS_ONE_IN) == 0;
         // Leases and compactions need version 1 of the commands. Until the upgrade, they are refused.
         settings.has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.slow_down_machine_for_leases(plan.seed);

@@ -78,7 +78,9 @@ impl Observer {
         self.hash.number(outcome);
         self.record_event(|| {
             let wanted = match op {
-                Op::Write(command) => format!("for {}", start_of_command(command)),
+                Op::Write(command) | Op::KeyedWrite(_, command) => {
+                    format!("for {}", start_of_command(command))
+                }
                 Op::Send(request) => format!("for {}", describe_request(request)),
                 other => format!("for {other:?}"),
             };

@@ -82,6 +82,7 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         byzantine: None,
         mixed_versions: false,
         has_users: false,
+        has_keys: false,
         has_leases: false,
         has_wrong_states: false,
         ..RunSettings::draw(plan)
@@ -359,7 +360,13 @@ impl Stage {
         let (sequence, command) = (self.requests + 1, raftwright_store::message(text.as_bytes()));
         self.request(
             server,
-            Request::Write { session: SESSION, sequence, lowest_unacknowledged: 1, command },
+            Request::Write {
+                session: SESSION,
+                sequence,
+                lowest_unacknowledged: 1,
+                key: None,
+                command,
+            },
         );
     }
 

@@ -275,7 +275,7 @@ impl Admin {
         let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = self.relayed_for.is_some()
-            || matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
+            || matches!(op, Op::Write(_) | Op::KeyedWrite(..) | Op::Send(Request::Read { .. }));
         let Self { client, user, wants_token, relayed_for, .. } = *self;
         let timeout = timeout_ms(self.timeout);
         let (done, result) = oneshot::channel();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, Success};
-use raftwright_protocol::{Answer, Outcome, Reason};
+use raftwright_protocol::{Answer, IdempotencyKey, Outcome, Reason};
 use raftwright_server::{Codec, CodecError, decode_response};
 
 use super::admin::Admin;
@@ -17,6 +17,19 @@ impl Admin {
     ) -> Pending<T> {
         match command.encode() {
             Ok(bytes) => self.submit(Op::Write(bytes), take),
+            Err(error) => Pending::failed(invalid_request(error)),
+        }
+    }
+
+    /// Like [`Self::submit_command`], with an idempotency key.
+    pub(crate) fn submit_keyed_command<T>(
+        &self,
+        key: IdempotencyKey,
+        command: &impl Codec,
+        take: fn(Success) -> Result<T, ClientError>,
+    ) -> Pending<T> {
+        match command.encode() {
+            Ok(bytes) => self.submit(Op::KeyedWrite(key, bytes), take),
             Err(error) => Pending::failed(invalid_request(error)),
         }
     }

@@ -8,7 +8,9 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientError, ClientNotice, Op, Success};
-use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
+use raftwright_protocol::{
+    Address, Answer, Consistency, IdempotencyKey, ReadAnswer, Request, WaitCondition,
+};
 use tokio::sync::mpsc;
 
 use crate::batch::Submission;
@@ -142,6 +144,19 @@ impl Client {
     /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
     pub fn write(&self, command: impl Into<Bytes>) -> Pending<Written> {
         self.submit(Op::Write(command.into()), written_from)
+    }
+
+    /// Sends a command with an idempotency key, like [`Node::write_idempotent`](crate::Node::write_idempotent). A
+    /// repeat gets the log position and the response of the first write.
+    ///
+    /// # Errors
+    /// The same as for [`Node::write_idempotent`](crate::Node::write_idempotent).
+    pub fn write_idempotent(
+        &self,
+        key: IdempotencyKey,
+        command: impl Into<Bytes>,
+    ) -> Pending<Written> {
+        self.submit(Op::KeyedWrite(key, command.into()), written_from)
     }
 
     /// Sends a query to the state machine. Any member may answer. [`Consistency`] defines how fresh

@@ -3,7 +3,7 @@
 use std::io;
 use std::marker::PhantomData;
 
-use raftwright_protocol::{Address, Consistency, Request};
+use raftwright_protocol::{Address, Consistency, IdempotencyKey, Request};
 use raftwright_server::{Codec, Queries, StateMachine};
 
 use crate::clients::encoding::{invalid_request, take_answer, take_response};
@@ -39,6 +39,18 @@ impl<M: StateMachine> TypedClient<M> {
     /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
         self.submit_command(&command, take_response)
+    }
+
+    /// Sends a command with an idempotency key, like [`Node::write_idempotent`](crate::Node::write_idempotent).
+    ///
+    /// # Errors
+    /// The same as for [`Node::write_idempotent`](crate::Node::write_idempotent).
+    pub fn write_idempotent(
+        &self,
+        key: IdempotencyKey,
+        command: M::Command,
+    ) -> Pending<M::Response> {
+        self.submit_keyed_command(key, &command, take_response)
     }
 
     /// Sends a query to any member. Its encoding may have 64 KiB.

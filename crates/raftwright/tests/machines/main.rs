@@ -7,6 +7,7 @@ mod check;
 mod cluster;
 mod commands;
 mod encoding;
+mod idempotency;
 mod json;
 mod leases;
 mod metrics;

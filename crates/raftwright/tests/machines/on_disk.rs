@@ -15,7 +15,7 @@ use raftwright::{
 use crate::TIMEOUT;
 
 /// A count of commands. Its file has the committed count and the checkpoint.
-struct Tally {
+pub(crate) struct Tally {
     file: PathBuf,
     count: u64,
     committed_count: u64,
@@ -66,7 +66,7 @@ impl DiskStateMachine for Tally {
 }
 
 /// Starts members that keep no log below their commits. Also returns their folders for snapshots.
-fn cluster(members: usize) -> (Cluster<Tally>, Vec<PathBuf>) {
+pub(crate) fn cluster(members: usize) -> (Cluster<Tally>, Vec<PathBuf>) {
     let folders = Arc::new(Mutex::new(Vec::new()));
     let found = Arc::clone(&folders);
     let cluster = Cluster::start_with(members, move |builder, dir| {
@@ -86,7 +86,7 @@ fn add(node: &Node<Tally>) -> u64 {
 }
 
 /// Returns the count, and the calls of `apply` and of `restore`.
-fn look(node: &Node<Tally>) -> (u64, (u64, u64)) {
+pub(crate) fn look(node: &Node<Tally>) -> (u64, (u64, u64)) {
     block_on(node.read(Consistency::Linearizable, |it| (it.count, it.calls))).expect("read")
 }
 
@@ -100,7 +100,7 @@ fn write_until(node: &Node<Tally>, is_true: impl Fn() -> bool) {
 }
 
 /// Writes until all running members have removed the first segment of their logs.
-fn compact(cluster: &Cluster<Tally>) {
+pub(crate) fn compact(cluster: &Cluster<Tally>) {
     for _ in 0..6 {
         cluster.node(0).write(vec![0; 256 * 1024].into()).wait().expect("written");
     }

@@ -8,7 +8,7 @@ use raftwright_log::{
     InspectedBlock, InspectedEntry, InspectedSegment, Inspection, Kind, OpenError,
 };
 use raftwright_protocol::format::FormatChange;
-use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::{LogId, UserId};
 use raftwright_server::StateMachine;
 use raftwright_store::{Command, Store};
@@ -282,6 +282,9 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Command { session, sequence, bytes, .. }) => {
             ("command", format!("{session}/{sequence}"), describe_command(&bytes, is_store))
         }
+        Ok(Payload::RefusedCommand { session, sequence, reason, .. }) => {
+            ("refused", format!("{session}/{sequence}"), reason.to_string())
+        }
         Ok(Payload::Admin { session, sequence, command, .. }) => {
             ("admin", format!("{session}/{sequence}"), command.to_string())
         }
@@ -337,6 +340,12 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
+/// Adds the hash and the retention of an entry's idempotency key to its JSON object.
+fn put_key(CommandKey { key, .. }: CommandKey, put: &mut impl FnMut(&str, Value)) {
+    put("idempotency_key", format!("{:032x}", u128::from_be_bytes(key.hash())).into());
+    put("retention_ms", key.retention_ms().into());
+}
+
 fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     let (kind, _, _) = describe_entry(entry, is_store);
     let mut object = json!({});
@@ -348,8 +357,19 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
     put("void", entry.void.into());
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
-        Ok(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }) => {
+        Ok(Payload::Command {
+            session,
+            sequence,
+            lowest_unacknowledged,
+            time,
+            user,
+            key,
+            bytes,
+        }) => {
             put_time(time, &mut put);
+            if let Some(key) = key {
+                put_key(key, &mut put);
+            }
             put("session", session.into());
             put("sequence", sequence.into());
             put("lowest_unacknowledged", lowest_unacknowledged.into());
@@ -366,6 +386,13 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
                 Some(other) => put("change", other.to_string().into()),
                 None => output::insert_base64("command", &bytes, &mut object),
             }
+        }
+        Ok(Payload::RefusedCommand { session, sequence, time, key, reason, .. }) => {
+            put_time(time, &mut put);
+            put_key(key, &mut put);
+            put("session", session.into());
+            put("sequence", sequence.into());
+            put("reason", reason.to_string().into());
         }
         Ok(Payload::Admin { session, sequence, time, user, command, .. }) => {
             put_time(time, &mut put);

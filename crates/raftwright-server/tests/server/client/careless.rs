@@ -30,7 +30,7 @@ impl Cluster {
                 let session = self.sessions.register(Index(self.index), *one_shot);
                 Answer::Registered { session }
             }
-            Request::Write { session, sequence, lowest_unacknowledged, command } => {
+            Request::Write { session, sequence, lowest_unacknowledged, key: None, command } => {
                 let (session, sequence) = (*session, *sequence);
                 match self.sessions.begin_write(at.index, session, sequence, *lowest_unacknowledged)
                 {

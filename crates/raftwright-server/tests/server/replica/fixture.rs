@@ -63,6 +63,7 @@ impl Admission for Counter {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         match &command[..] {
             b"too much" => Err(NotAdmitted::Full("the counter is full".into())),
+            b"last" if ahead > 0 => Err(NotAdmitted::Full("the counter is full".into())),
             b"much" if ahead > 0 => Err(NotAdmitted::Undecided("it may be full soon".into())),
             b"nonsense" => Err(NotAdmitted::Invalid("it is no command".into())),
             _ => Ok(()),
@@ -109,6 +110,10 @@ pub(crate) fn initial_members() -> Membership {
     Membership::bootstrap([N1, N2, N3].map(|id| (id, member(id.0))).into())
 }
 
+pub(crate) fn counter_machine(shown: Index) -> Machine {
+    Machine::new(Box::new(Hosted::new(Counter::default)), shown, initial_members())
+}
+
 /// The replica of n1, with the results of its last step and of the job after it.
 pub(crate) struct Fixture {
     pub(crate) replica: Replica,
@@ -132,9 +137,7 @@ impl Fixture {
 
     /// A replica in a program with this version of the commands.
     pub(crate) fn of_program(commands_version: u32, limits: Limits, shown: Index) -> Self {
-        let counter = Box::new(Hosted::new(Counter::default));
-        let machine = Machine::new(counter, shown, initial_members())
-            .with_newest_format(newest_format(commands_version));
+        let machine = counter_machine(shown).with_newest_format(newest_format(commands_version));
         Self::of(machine, limits)
     }
 
@@ -378,7 +381,7 @@ fn heard(from: NodeId, message: Message, chunk: Chunk) -> Call {
 
 pub(crate) fn write(session: u64, sequence: u64, command: &'static [u8]) -> Request {
     let command = Bytes::from_static(command);
-    Request::Write { session, sequence, lowest_unacknowledged: 1, command }
+    Request::Write { session, sequence, lowest_unacknowledged: 1, key: None, command }
 }
 
 pub(crate) fn read(consistency: Consistency) -> Request {

@@ -5,6 +5,7 @@ mod applying;
 mod cluster_time;
 mod database;
 mod fixture;
+mod idempotency;
 mod jobs;
 mod leaders;
 mod members;

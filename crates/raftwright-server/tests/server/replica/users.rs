@@ -201,7 +201,8 @@ fn a_follower_names_the_user_to_the_leader() {
     fixture.persisted();
     assert_eq!(fixture.replica.applied_index(), Index(1));
     let (user, command) = (UserId::of_certificate(ALICE), Bytes::from_static(b"x"));
-    let request = Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command };
+    let request =
+        Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, key: None, command };
     let origin = Origin { connection: 9, request: 1, user, ..Origin::default() };
     fixture.step(vec![asked_by(origin, request)]);
     let named = fixture.find(|ready| ready.forwards.first().map(|forward| forward.user));

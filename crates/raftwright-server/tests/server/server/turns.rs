@@ -226,7 +226,7 @@ fn large_requests_get_the_same_units_as_small_ones() {
     leader.ask(
         6,
         100,
-        &Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command },
+        &Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, key: None, command },
     );
     leader.ask(7, 5000, &write());
     leader.persist();

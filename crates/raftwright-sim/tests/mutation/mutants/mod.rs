@@ -10,6 +10,7 @@ mod consensus;
 mod damage;
 mod database;
 mod disk;
+mod idempotency;
 mod membership;
 mod server;
 mod slowness;
@@ -59,6 +60,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         store::ALL,
         state_files::ALL,
         users::ALL,
+        idempotency::ALL,
         verification::ALL,
         standby::ALL,
         backup::ALL,

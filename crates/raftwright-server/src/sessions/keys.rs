@@ -1,0 +1,255 @@
+//! Replicated table of idempotency keys, with the response to the write that first used each key.
+//!
+//! A session recognises a request that one client sends again. A key also recognises a write that another client
+//! sends, in another session. For example, an HTTP client loses the response of member A, and repeats its request at
+//! member B. Both members call the library with the same key, and both entries reach the log. The first entry is
+//! applied and stores its response here. The second entry finds that response, and is not applied.
+//!
+//! **Invariant:** a key stays in the table until the cluster time has passed its retention. Nothing is evicted. While
+//! the table is at its limit, writes with new keys are refused instead. The size of a response is only known after the
+//! write is applied, so the last response may take the table beyond the limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_protocol::payload::CommandKey;
+use raftwright_protocol::{Reason, UserId};
+
+/// Size of the table from which new keys are refused. It decides which writes are applied, so it must be equal on all
+/// members.
+pub(super) const KEY_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// Bytes counted for each key in addition to its response: about the memory of its two tree entries.
+const KEY_OVERHEAD_BYTES: u64 = 256;
+
+/// A key belongs to one user, so that nobody can read the response of another user by guessing a key.
+type ScopedKey = (UserId, [u8; 16]);
+
+/// The idempotency keys that the cluster remembers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct IdempotencyKeys {
+    bytes_max: u64,
+    /// Shared with snapshots of the table until the next change.
+    table: Arc<Table>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Table {
+    writes: BTreeMap<ScopedKey, FirstWrite>,
+    by_expiry: BTreeSet<(u64, ScopedKey)>,
+    bytes: u64,
+}
+
+/// The write that first used a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct FirstWrite {
+    at: LogId,
+    command_hash: [u8; 16],
+    /// Last cluster time at which the key is remembered, in milliseconds.
+    expires_ms: u64,
+    response: Bytes,
+}
+
+/// A key, as snapshots store it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct KeyBody {
+    #[prost(bytes = "vec", tag = "1")]
+    user: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    key_hash: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    command_hash: Vec<u8>,
+    #[prost(uint64, tag = "4")]
+    expires_ms: u64,
+    #[prost(uint64, tag = "5")]
+    index: u64,
+    #[prost(uint64, tag = "6")]
+    term: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    response: Bytes,
+}
+
+impl IdempotencyKeys {
+    pub(super) fn new(bytes_max: u64) -> Self {
+        Self { bytes_max, table: Arc::default() }
+    }
+
+    /// Returns an empty table with the same limit.
+    pub(super) fn empty(&self) -> Self {
+        Self::new(self.bytes_max)
+    }
+
+    /// Returns the log position and the response of the write that has used this key, if there is one.
+    ///
+    /// # Errors
+    /// That write had another command.
+    pub(crate) fn first_response(
+        &self,
+        user: UserId,
+        key: CommandKey,
+    ) -> Result<Option<(LogId, Bytes)>, Reason> {
+        let Some(first) = self.table.writes.get(&(user, key.key.hash())) else { return Ok(None) };
+        if first.command_hash != key.command_hash {
+            return Err(Reason::IdempotencyKeyReused { at: first.at.index });
+        }
+        Ok(Some((first.at, first.response.clone())))
+    }
+
+    /// Checks that the table has room for another key.
+    pub(crate) fn check_room(&self) -> Result<(), Reason> {
+        if self.table.bytes >= self.bytes_max {
+            return Err(Reason::IdempotencyKeysFull { limit: self.bytes_max });
+        }
+        Ok(())
+    }
+
+    /// Stores the response to a write with a new key, which was applied at `at` and at the cluster time `time_ms`.
+    pub(crate) fn insert(
+        &mut self,
+        user: UserId,
+        key: CommandKey,
+        at: LogId,
+        time_ms: u64,
+        response: &[u8],
+    ) {
+        let write = FirstWrite {
+            at,
+            command_hash: key.command_hash,
+            expires_ms: time_ms.saturating_add(key.key.retention_ms().into()),
+            // The response may be a slice of a large buffer, which must not stay in memory for the whole retention.
+            response: Bytes::copy_from_slice(response),
+        };
+        let is_new = Arc::make_mut(&mut self.table).insert((user, key.key.hash()), write);
+        assert!(is_new, "a second write was applied with one idempotency key");
+    }
+
+    /// Removes the keys whose retention has ended before this cluster time.
+    pub(crate) fn expire(&mut self, time_ms: u64) {
+        while let Some(&(expires_ms, key)) = self.table.by_expiry.first()
+            && expires_ms < time_ms
+        {
+            let table = Arc::make_mut(&mut self.table);
+            table.by_expiry.pop_first();
+            let write = table.writes.remove(&key).expect("both trees have the same keys");
+            table.bytes -= write.counted_bytes();
+        }
+    }
+
+    /// Converts the table to the form in which snapshots store it. Equal tables have equal bytes.
+    pub(super) fn encode(&self) -> Vec<KeyBody> {
+        let body = |((user, key_hash), write): (&ScopedKey, &FirstWrite)| KeyBody {
+            user: user.0.to_be_bytes().into(),
+            key_hash: key_hash.into(),
+            command_hash: write.command_hash.into(),
+            expires_ms: write.expires_ms,
+            index: write.at.index.0,
+            term: write.at.term.0,
+            response: write.response.clone(),
+        };
+        self.table.writes.iter().map(body).collect()
+    }
+
+    /// Decodes a table from a snapshot. It gets the limit of `self`.
+    pub(super) fn decode(&self, bodies: Vec<KeyBody>) -> Result<Self, &'static str> {
+        let fixed = |bytes: Vec<u8>| {
+            <[u8; 16]>::try_from(bytes)
+                .map_err(|_| "an idempotency key has a user or a hash that is not 16 bytes long")
+        };
+        let mut table = Table::default();
+        for body in bodies {
+            let key = (UserId(u128::from_be_bytes(fixed(body.user)?)), fixed(body.key_hash)?);
+            let write = FirstWrite {
+                at: LogId::new(body.index, body.term),
+                command_hash: fixed(body.command_hash)?,
+                expires_ms: body.expires_ms,
+                response: body.response,
+            };
+            if !table.insert(key, write) {
+                return Err("an idempotency key is listed twice");
+            }
+        }
+        Ok(Self { bytes_max: self.bytes_max, table: Arc::new(table) })
+    }
+}
+
+impl Table {
+    /// Adds a key. Returns `false`, and changes nothing, if the table has the key already.
+    fn insert(&mut self, key: ScopedKey, write: FirstWrite) -> bool {
+        if self.writes.contains_key(&key) {
+            return false;
+        }
+        self.bytes += write.counted_bytes();
+        self.by_expiry.insert((write.expires_ms, key));
+        self.writes.insert(key, write);
+        true
+    }
+}
+
+impl FirstWrite {
+    const fn counted_bytes(&self) -> u64 {
+        self.response.len() as u64 + KEY_OVERHEAD_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use raftwright_protocol::IdempotencyKey;
+
+    use super::*;
+
+    const AT: LogId = LogId::new(5, 2);
+
+    fn key(name: &str, retention_ms: u64) -> CommandKey {
+        let key = IdempotencyKey::new(name, Duration::from_millis(retention_ms)).expect("valid");
+        CommandKey { key, command_hash: [7; 16] }
+    }
+
+    fn has(keys: &IdempotencyKeys, name: &str) -> bool {
+        keys.first_response(UserId::ROOT, key(name, 1)).expect("the same command").is_some()
+    }
+
+    #[test]
+    fn each_key_is_kept_for_exactly_its_retention() {
+        let mut keys = IdempotencyKeys::new(KEY_BYTES_MAX);
+        keys.insert(UserId::ROOT, key("long", 500), AT, 1000, b"first");
+        keys.insert(UserId::ROOT, key("short", 100), AT, 1100, b"second");
+        for (time_ms, expected) in [(1200, [true, true]), (1201, [true, false]), (1501, [false; 2])]
+        {
+            keys.expire(time_ms);
+            assert_eq!([has(&keys, "long"), has(&keys, "short")], expected, "at {time_ms} ms");
+        }
+        assert_eq!(keys, keys.empty());
+    }
+
+    #[test]
+    fn a_response_beyond_the_limit_is_kept_and_blocks_new_keys_until_it_expires() {
+        let mut keys = IdempotencyKeys::new(1000);
+        keys.insert(UserId::ROOT, key("large", 100), AT, 0, &[1; 5000]);
+        assert_eq!(keys.check_room(), Err(Reason::IdempotencyKeysFull { limit: 1000 }));
+        let restored = keys.decode(keys.encode()).expect("a valid table");
+        assert!(has(&restored, "large"));
+        assert_eq!(restored, keys);
+        keys.expire(101);
+        assert_eq!(keys.check_room(), Ok(()));
+    }
+
+    #[test]
+    fn corrupt_tables_are_refused() {
+        let mut keys = IdempotencyKeys::new(KEY_BYTES_MAX);
+        keys.insert(UserId::ANONYMOUS, key("a", 100), AT, 0, b"");
+        assert!(keys.decode([keys.encode(), keys.encode()].concat()).is_err());
+        let mut short = keys.encode();
+        short[0].key_hash.pop();
+        assert!(keys.decode(short).is_err());
+    }
+
+    /// Members with different limits would apply different writes.
+    #[test]
+    fn limits_that_are_equal_on_all_members() {
+        assert_eq!((KEY_BYTES_MAX, KEY_OVERHEAD_BYTES), (64 << 20, 256));
+    }
+}

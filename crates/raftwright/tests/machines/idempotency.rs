@@ -1,0 +1,81 @@
+//! Idempotency keys with real nodes: repeats at other members and from other processes, and after failures.
+
+use std::time::Duration;
+
+use raftwright::client::{ClientOptions, Reason, TypedClient};
+use raftwright::testing::Cluster;
+use raftwright::{Bytes, IdempotencyKey, IdempotencyKeyError};
+
+use crate::TIMEOUT;
+use crate::leases::{Command, Leases};
+use crate::on_disk::{self, Tally};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn key(name: &str) -> IdempotencyKey {
+    IdempotencyKey::new(name, HOUR).expect("a valid key")
+}
+
+fn add(cluster: &Cluster<Tally>, member: usize, name: &str) -> u64 {
+    cluster.node(member).write_idempotent(key(name), Bytes::new()).wait().expect("written")
+}
+
+#[test]
+fn a_write_is_applied_once_at_any_member_and_after_any_failure() {
+    let (mut cluster, _) = on_disk::cluster(3);
+    let calls = cluster.nodes().map(|node| node.write_idempotent(key("first"), Bytes::new()));
+    for call in Vec::from_iter(calls) {
+        assert_eq!(call.wait().expect("written"), 1);
+    }
+
+    // Member 2 misses a key, and can only get it from a snapshot. The others keep it only in their databases.
+    cluster.crash(2);
+    assert_eq!(add(&cluster, 0, "second"), 2);
+    on_disk::compact(&cluster);
+    (0..3).for_each(|member| cluster.restart(member));
+    let (count, (_, restores)) = on_disk::look(cluster.node(2));
+    assert!(restores > 0, "the member has not installed a snapshot");
+    for member in 0..3 {
+        let to = cluster.address(member);
+        cluster.node(member).transfer(Some(to)).wait().expect("it leads");
+        assert_eq!((add(&cluster, member, "first"), add(&cluster, member, "second")), (1, 2));
+    }
+
+    let leader = cluster.leader();
+    cluster.crash(leader);
+    assert_eq!(add(&cluster, (leader + 1) % 3, "first"), 1);
+    cluster.restart(leader);
+
+    let mut options = ClientOptions::default();
+    options.timeout = TIMEOUT;
+    let client =
+        TypedClient::<Tally>::new([cluster.address(0).clone()], options).expect("a client");
+    assert_eq!(client.write_idempotent(key("second"), Bytes::new()).wait().expect("written"), 2);
+    let error = client.write_idempotent(key("second"), "other".into()).wait().expect_err("reused");
+    assert!(matches!(error.reason, Some(Reason::IdempotencyKeyReused { .. })), "{error}");
+    assert_eq!(on_disk::look(cluster.node(0)).0, count);
+}
+
+#[test]
+fn a_key_can_be_used_again_after_its_retention() {
+    let cluster = Cluster::start(Leases::correct);
+    let take = |lease| {
+        let command = Command::Take { key: lease, for_ms: 100 * HOUR.as_millis() as u64 };
+        cluster.node(0).write_idempotent(key("k"), command).wait()
+    };
+    assert_eq!(take(1).expect("written"), 1);
+    cluster.advance_time(HOUR / 2);
+    let error = take(2).expect_err("the key is in use");
+    assert!(matches!(error.reason, Some(Reason::IdempotencyKeyReused { .. })), "{error}");
+    cluster.advance_time(HOUR);
+    assert_eq!(take(2).expect("written"), 2);
+}
+
+#[test]
+fn a_key_needs_a_name_and_a_limited_retention() {
+    assert_eq!(IdempotencyKey::new("", HOUR), Err(IdempotencyKeyError::Empty));
+    for wrong in [Duration::from_micros(999), 25 * HOUR, Duration::MAX] {
+        assert_eq!(IdempotencyKey::new("k", wrong), Err(IdempotencyKeyError::Retention(wrong)));
+    }
+    assert!(IdempotencyKey::new(vec![0; 1 << 20], IdempotencyKey::RETENTION_MAX).is_ok());
+}
