@@ -50,9 +50,8 @@ pub struct Config {
     pub cluster_state: Option<ClusterState>,
     /// Joins the cluster that created this token, instead of `initial_members`. Needs `secret` or `secret_file` (`--join`).
     pub join: Option<JoinToken>,
-    /// Confirms that the member of the data directory has moved to `address` (`--moved`).
-    pub moved: bool,
-    /// The data directory has a member that is known by another address.
+    /// Treats the server like a member at a new address: it joins the others only after one of them has dialled it. The
+    /// only voter of a cluster serves at once, at any address, as in etcd.
     pub is_address_unconfirmed: bool,
     /// Makes this member the only one of a new cluster, unless the last start had this setting too. Writes that only
     /// other members have are lost (etcd's `--force-new-cluster`).
@@ -189,7 +188,6 @@ impl Config {
             initial_members: Vec::new(),
             cluster_state: None,
             join: None,
-            moved: false,
             is_address_unconfirmed: false,
             force_new_cluster: false,
             stops_when_removed: false,

@@ -208,7 +208,6 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
 /// Returns all settings of the node.
 fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
-        .moved(config.moved)
         .unconfirmed_address(config.is_address_unconfirmed)
         .budget(Budget::of_process(config.client_memory))
         .election_timeout(config.election_timeout)

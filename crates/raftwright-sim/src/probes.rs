@@ -369,5 +369,6 @@ probes! {
     StaysDead "stays dead" "a server did not restart after the faults",
     LastPowerCut "last power cut" "all machines lost power at the end of the run",
     AllMoved "all members moved" "all members had new addresses after the last power cut",
+    OneMoved "one member moved" "a member waited at a new address until a client confirmed it",
     LinesShown "lines shown" "a server printed lines of the state machine",
 }

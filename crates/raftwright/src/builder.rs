@@ -56,7 +56,6 @@ pub struct Builder {
     pub(crate) security: Security,
     verify_interval: Duration,
     join: Option<Join>,
-    moved: bool,
     is_address_unconfirmed: bool,
     member_data: MemberData,
     lines: Lines,
@@ -89,7 +88,6 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         verify_interval: Duration::ZERO,
         security: Security::default(),
         join: None,
-        moved: false,
         is_address_unconfirmed: false,
         member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
@@ -233,19 +231,10 @@ impl Builder {
         self
     }
 
-    /// Declares that the member of this directory has moved to this node's address. Once there is a
-    /// leader, it enters the new address into the configuration. If other members have moved as
-    /// well, pass their new addresses to [`Self::cluster`].
-    #[must_use]
-    pub const fn moved(mut self, moved: bool) -> Self {
-        self.moved = moved;
-        self
-    }
-
-    /// Lets the member of this directory start even if it is known by another address than this node's, for example
-    /// because it was down during [`Admin::change_address`](crate::Admin::change_address). It joins the others only
-    /// after one of them has dialled it, so a copy of the directory cannot disturb its original. The only member of a
-    /// cluster serves at once. The configuration does not change, and [`Self::moved`] has precedence.
+    /// Treats this node like a member at a new address, even if its directory has this address: it joins the others
+    /// only after one of them has dialled it. The only voter of a cluster serves at once, at any address. This is for
+    /// etcd's command line, which need not say at which address the other members dial the server.
+    #[doc(hidden)]
     #[must_use]
     pub const fn unconfirmed_address(mut self, is_unconfirmed: bool) -> Self {
         self.is_address_unconfirmed = is_unconfirmed;
@@ -408,8 +397,7 @@ impl Builder {
             cluster: self.cluster.clone(),
             cluster_state,
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
-            moved: self.moved,
-            is_address_unconfirmed: self.is_address_unconfirmed && !self.moved,
+            is_address_unconfirmed: self.is_address_unconfirmed,
             member_data: self.member_data.clone(),
             state_machine,
             newest_format: newest_format(self.commands_version),

@@ -233,7 +233,8 @@ pub enum FailureClass {
     /// The database of a [`DiskStateMachine`] does not belong to the data directory: it is of another cluster, or
     /// does not fit the log.
     OtherDatabase,
-    /// The directory belongs to a member that has another address than the node.
+    /// The directory belongs to the only voter of a cluster, which has another address than the node. See
+    /// [`Builder::bind`].
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.
     InitialMembers,

@@ -253,7 +253,7 @@ fn a_member_moves_and_is_replaced() {
     let new = &elsewhere.address;
     block_on(third.shutdown()).expect("a clean end");
     first.change_address(&c.address, new).wait().expect("changed");
-    let third = start(c.builder().listen(new.clone()).moved(true));
+    let third = start(c.builder().listen(new.clone()));
     third.write(Bytes::new()).wait().expect("it is found at its new address");
 
     block_on(third.shutdown()).expect("a clean end");

@@ -158,8 +158,10 @@ fn a_member_can_move_to_another_address() {
     let new = format!(":{port}");
     // The other members do not know the new address yet.
     cluster.servers[moved].terminate();
-    let refused = run(&cluster.test_dir, there().command()).exits(10).shows_nothing();
-    refused.says([&*old, &*new, "start it with --moved"]);
+    let mut early = there();
+    let waits = early.start(&cluster.test_dir).wait_err("waiting for another member");
+    assert!([&*old, &*new, "raft member update"].iter().all(|it| waits.contains(it)), "{waits}");
+    early.terminate();
 
     cluster.start_all();
     append(&cluster.test_dir, "connected", cluster.port(moved));
@@ -195,14 +197,33 @@ fn the_address_of_a_stopped_member_can_change() {
     let [port] = free_ports();
     let new = format!(":{port}");
     member(&cluster, &["update", &old, &new]).exits(0);
-    let mut server = Server::with_dir(&cluster.list, port, &dir);
-    run(&cluster.test_dir, server.command()).exits(10).says(["--moved"]);
-    server.add_arguments(&["--moved"]);
-    cluster.servers[moved] = server;
+    cluster.servers[moved] = Server::with_dir(&cluster.list, port, &dir);
     cluster.start_all();
     append(&cluster.test_dir, "count", port);
     cluster.servers[moved].wait_shown("Count 1");
     messages_at_the_end(&cluster);
+}
+
+/// Nobody could confirm its new address, and a copy of its directory would be a second cluster with the same id.
+#[test]
+fn the_only_voter_moves_in_the_steps_of_the_hint() {
+    let mut cluster = Cluster::start(1);
+    append(&cluster.test_dir, "precious", cluster.port(0));
+    cluster.servers[0].terminate();
+    let (old, dir) = (cluster.servers[0].address(), cluster.servers[0].dir().to_owned());
+    let [port] = free_ports();
+    let new = format!(":{port}");
+    let mut moved = Server::with_dir(&new, port, &dir);
+    let refused = run(&cluster.test_dir, moved.command()).exits(10).shows_nothing();
+    refused.says([&*old, &*new, "--listen OLD --bind NEW"]);
+
+    cluster.servers[0].add_arguments(&["--bind", &new]);
+    cluster.servers[0].start(&cluster.test_dir).wait_err("leads in term");
+    run(&cluster.test_dir, raft(["member", "update", &old, &new, "--endpoints", &new])).exits(0);
+    cluster.servers[0].terminate();
+    moved.start(&cluster.test_dir);
+    append(&cluster.test_dir, "count", port);
+    moved.wait_shown("Count 2");
 }
 
 #[test]

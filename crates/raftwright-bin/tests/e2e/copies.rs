@@ -50,6 +50,14 @@ fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
     Server::with_dir(&cluster.list, port, &dir)
 }
 
+/// Returns a server for a copy that claims the address of its original, as on a cloned machine.
+fn posing_as(cluster: &Cluster, original: usize, copy: &Server) -> Server {
+    let mut server = Server::with_dir(&cluster.list, cluster.port(original), copy.dir());
+    server.port = copy.port;
+    server.add_arguments(&["--bind", &copy.address()]);
+    server
+}
+
 /// Waits until a server has reported that it refuses both processes.
 fn refuses_both(process: &Process, named: &str) {
     let lines = process.wait("that both are refused", |seen: &Seen| {
@@ -71,17 +79,11 @@ fn two_processes_with_one_identity_are_both_refused() {
     let id = cluster.id_of(cluster.port(original)).expect("a member");
     let mut duplicate = copied(&mut cluster, original, false);
 
-    // A start with the old arguments is refused, and prints the option for a member that moved.
-    let command = raft(["server", "--cluster", &cluster.list, "--listen", &duplicate.address()]);
-    let mut command = command;
-    command.arg("--data-dir").arg(duplicate.dir());
-    run(&cluster.test_dir, command).exits(10).shows_nothing().says([
-        &*format!("belongs to the member at {address}"),
-        &format!("this server is to listen at {}", duplicate.address()),
-        "if the member moved to the new address, start it with --moved",
-    ]);
-    // With `--moved` the copy runs, and so does the original.
-    duplicate.add_arguments(&["--moved"]);
+    // At another address, the copy waits, and the original goes on.
+    duplicate.start(&cluster.test_dir).wait_err("waiting for another member to dial this one");
+    append(&cluster.test_dir, "undisturbed", cluster.port(original));
+    duplicate.kill();
+    let mut duplicate = posing_as(&cluster, original, &duplicate);
     duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     let others: Vec<usize> = (0..3).filter(|&at| at != original).collect();
     for &other in &others {
@@ -122,8 +124,8 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     let original = cluster.follower();
     let address = cluster.servers[original].address();
     let id = cluster.id_of(cluster.port(original)).expect("a member");
-    let mut duplicate = copied(&mut cluster, original, true);
-    duplicate.add_arguments(&["--moved"]);
+    let duplicate = copied(&mut cluster, original, true);
+    let mut duplicate = posing_as(&cluster, original, &duplicate);
     duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     for other in (0..3).filter(|&at| at != original) {
         refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));

@@ -190,10 +190,11 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
         copy.display()
     );
     run(test_dir, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
-    let mut reader = Server::with_dir(&format!(":{port}"), port, &copy);
-    reader.add_arguments(&["--moved"]);
+    let (old, bind) = (three.cluster.port(GOOD), format!(":{port}"));
+    let mut reader = Server::with_dir(&format!(":{old}"), old, &copy);
+    reader.add_arguments(&["--bind", &bind]);
     reader.start(test_dir).wait_err("leads in term");
-    run(test_dir, raft(["get", "precious", "--endpoints", &reader.address()])).exits(0);
+    run(test_dir, raft(["get", "precious", "--endpoints", &bind])).exits(0);
 
     three.block(GOOD, "first").flip();
     run(test_dir, three.cluster.servers[GOOD].command()).exits(7).says(["has contradicted"]);

@@ -154,7 +154,6 @@ fn all_members_can_move_at_the_same_time() {
     let dirs: Vec<_> = cluster.servers.iter().map(|server| server.dir().to_owned()).collect();
     let at = |(port, dir): (&u16, &std::path::PathBuf)| Server::with_dir(&list, *port, dir);
     cluster.servers = ports.iter().zip(&dirs).map(at).collect();
-    cluster.servers.iter_mut().for_each(|server| server.add_arguments(&["--moved"]));
     cluster.start_all();
     append(&cluster.test_dir, "after", ports[0]);
     let leader = cluster.servers[cluster.leader()].process();
@@ -165,7 +164,7 @@ fn all_members_can_move_at_the_same_time() {
         let err = server.terminate().err.join("\n");
         assert!(!err.contains("start it there"), "{err}");
     }
-    // From now on, the members find each other without additional arguments.
+    // From now on, the logs have the new addresses.
     cluster.servers = ports.iter().zip(&dirs).map(at).collect();
     cluster.start_all();
     append(&cluster.test_dir, "again", ports[1]);

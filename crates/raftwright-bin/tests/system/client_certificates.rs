@@ -50,7 +50,16 @@ fn login(name: &str) -> String {
 
 impl<'a> Server<'a> {
     fn start(test_dir: &'a TestDir, options: &str) -> Self {
-        let [own, http] = free_ports();
+        Self::start_at(test_dir, free_ports(), options)
+    }
+
+    /// Ends the server, and starts it again at the same ports.
+    fn restart(self, options: &str) -> Self {
+        self.process.kill();
+        Self::start_at(self.test_dir, [self.own, self.http], options)
+    }
+
+    fn start_at(test_dir: &'a TestDir, [own, http]: [u16; 2], options: &str) -> Self {
         let files = "--data-dir data --cert server.pem --key server.key --client-ca ca.pem";
         let args = format!("server --listen :{own} --http :{http} {files} {options}");
         let mut server = raft(args.split_whitespace());
@@ -153,8 +162,7 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
         server.process.wait_err(remedy);
     };
     is_refused(&server, "start the server with --common-name-users");
-    drop(server);
-    let server = Server::start(&test_dir, "--common-name-users --moved");
+    let server = server.restart("--common-name-users");
     is_refused(&server, "raft auth user set 'apiserver' --role root");
     server.raft("auth user set apiserver --role root");
     assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
@@ -219,8 +227,7 @@ fn a_common_name_is_a_user_only_if_that_is_asked_for() {
     server.call("root", "auth/enable", "{}");
     assert!(server.call("root", "auth/user/list", "{}").contains(r#""users":["root"]"#));
     assert!(server.call("bob", "auth/user/list", "{}").contains("permission denied"));
-    drop(server);
-    let server = Server::start(&test_dir, "--moved");
+    let server = server.restart("");
     assert!(server.call("root", "auth/user/list", "{}").contains("permission denied"));
 }
 

@@ -51,11 +51,17 @@ struct Started<'a> {
 }
 
 impl<'a> Started<'a> {
-    fn new(test_dir: &'a TestDir, [port, http]: [u16; 2], dir: &Path, more: &[&str]) -> Self {
-        let mut server = Server::with_dir(&format!(":{port}"), port, dir);
+    fn new(test_dir: &'a TestDir, [port, http]: [u16; 2], dir: &Path) -> Self {
+        // The member keeps the address with which it was recorded, but listens at a free port.
+        let identity = fs::read_to_string(dir.join("member/NODE")).expect("a text file");
+        let address = identity.lines().find_map(|line| line.strip_prefix("address "));
+        let (_, recorded) = address.and_then(|it| it.rsplit_once(':')).expect("an address");
+        let recorded = recorded.parse().expect("a port");
+        let mut server = Server::with_dir(&format!(":{recorded}"), recorded, dir);
+        server.port = port;
+        server.add_arguments(&["--bind", &server.address()]);
         // The dates in the data get older, and the history must stay.
         server.add_arguments(&["--http", &format!(":{http}"), "--history", "manual"]);
-        server.add_arguments(more);
         server.start(test_dir).wait_err("this server leads");
         Self { test_dir, server, http }
     }
@@ -121,7 +127,7 @@ fn continue_in_data_directory(release: &Path) {
     let dir = test_dir.join("data");
     copy(&release.join("data"), &dir);
     run(&test_dir, raft([Path::new("log"), Path::new("verify"), &dir])).exits(0);
-    let started = Started::new(&test_dir, free_ports(), &dir, &["--moved"]);
+    let started = Started::new(&test_dir, free_ports(), &dir);
     started.has_everything();
     // The session of the first message is in the snapshot, with its owner.
     started.run("log result 2/1").exits(5).says(["session 2 belongs to another client"]);
@@ -135,5 +141,5 @@ fn restore(release: &Path, source: &str) {
     restore.arg(format!(":{}", ports[0])).arg("--data-dir").arg(&dir);
     restore.arg("--backup-key").arg(key).arg(release.join(source));
     run(&test_dir, restore).exits(0);
-    Started::new(&test_dir, ports, &dir, &[]).has_everything();
+    Started::new(&test_dir, ports, &dir).has_everything();
 }

@@ -215,8 +215,9 @@ pub(super) fn hint_after_server_failure(
              wrote this one"
         }
         FailureClass::OtherAddress => {
-            "start it at that address, or use another directory with --data-dir; if the member \
-             moved to the new address, start it with --moved (RAFT_MOVED=true)"
+            "start it at that address, or use another directory with --data-dir; to move the \
+             member, start it with --listen OLD --bind NEW, run `raft member update OLD NEW --endpoints NEW`, and \
+             restart it with --listen NEW"
         }
         FailureClass::InitialMembers => {
             "start all initial members with the same list (-c, --cluster or --initial-cluster), each with an address \

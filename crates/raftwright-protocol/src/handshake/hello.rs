@@ -161,7 +161,7 @@ pub struct PeerIdentity {
     pub nonce: u64,
     /// Listening address, as given by the user.
     pub address: String,
-    /// `true` if the server was started with `--moved`: its address may have changed.
+    /// `true` if the server listens at an address that its configuration does not have yet.
     pub moved: bool,
     /// Name of the state machine that a server runs, or whose commands a client sends. Empty for a
     /// client that can use any.

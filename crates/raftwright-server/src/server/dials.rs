@@ -201,6 +201,11 @@ impl Dials {
         &self.own
     }
 
+    /// Stops stating in handshakes that this server has moved.
+    pub(super) const fn clear_moved(&mut self) {
+        self.own.moved = false;
+    }
+
     /// Connects to another server, and stays connected to it from now on.
     pub(super) fn keep_connected(
         &mut self,

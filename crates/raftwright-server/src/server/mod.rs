@@ -57,11 +57,8 @@ pub struct Settings {
     pub state_machine: &'static str,
     /// Newest format version that this program supports.
     pub newest_format: u32,
-    /// `true` if the operator says that the member of this data directory has moved to `address`.
-    /// Other members may have moved too, so they are also looked for at the addresses in `cluster`.
-    pub moved: bool,
-    /// `true` if the other members may look for the member of this data directory elsewhere than at `address`. It
-    /// starts nevertheless, but dials them only after one of them has dialled it.
+    /// `true` if `address` does not show where this server listens, so that it must be treated like a member at a new
+    /// address. Unlike such a member, it also starts if no other member could confirm it.
     pub is_address_unconfirmed: bool,
     /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
@@ -168,26 +165,11 @@ impl Settings {
         (self.election_timeout * TEMPORARY_TIMEOUTS).max(TEMPORARY_TIMEOUT_MIN)
     }
 
-    /// Returns `true` if the member of a data directory may start at this server's address: the
-    /// directory or the configuration in its log contains that address, or the server was started
-    /// with `--moved`, or waits for a confirmation. At another address, the other members would not find it.
+    /// Returns the address that the identity of a starting member is to have, or `None` if the member must not start.
     ///
-    /// # Errors
-    /// The same as those of [`recovered`].
-    pub fn may_start_member(
-        &self,
-        me: &MemberIdentity,
-        log: &RecoveredLog,
-        base: Option<&Snapshot>,
-    ) -> Result<bool, Unusable> {
-        if self.moved || self.is_address_unconfirmed || self.is_own_address(&me.address) {
-            return Ok(true);
-        }
-        Ok(configured_address(me, log, base)?.is_some_and(|address| self.is_own_address(&address)))
-    }
-
-    /// Returns the address that the identity of a starting member is to have. An unconfirmed address is never stored:
-    /// at its second start, a copy would pass for the member.
+    /// An address that neither the identity nor the log has is never stored, because a copy of the directory would pass
+    /// for the member at its second start. The member starts, and waits until a peer dials it. A member that is a quorum
+    /// by itself must not start there: it would serve without a confirmation, possibly beside its original.
     ///
     /// # Errors
     /// The same as those of [`recovered`].
@@ -196,12 +178,17 @@ impl Settings {
         me: &MemberIdentity,
         log: &RecoveredLog,
         base: Option<&Snapshot>,
-    ) -> Result<String, Unusable> {
-        let new = match self.is_address_unconfirmed {
-            true => configured_address(me, log, base)?,
-            false => (!self.is_own_address(&me.address)).then(|| self.address.to_string()),
-        };
-        Ok(new.unwrap_or_else(|| me.address.clone()))
+    ) -> Result<Option<String>, Unusable> {
+        if self.is_own_address(&me.address) && !self.is_address_unconfirmed {
+            return Ok(Some(me.address.clone()));
+        }
+        let known = recovered(me, log, base)?;
+        let Some((_, newest)) = known.memberships.last() else { return Ok(None) };
+        let configured = newest.members.get(&me.id).map_or(&me.address, |member| &member.address);
+        let may_start = self.is_own_address(configured)
+            || self.is_address_unconfirmed
+            || !newest.is_quorum(|id| id == me.id);
+        Ok(may_start.then(|| configured.clone()))
     }
 
     /// Returns `true` if `address` is the address of this server.
@@ -232,17 +219,6 @@ impl Settings {
         });
         [Some(identity), ignored].into_iter().flatten()
     }
-}
-
-/// Returns the address of a member in the newest configuration of its log, if that has the member.
-fn configured_address(
-    me: &MemberIdentity,
-    log: &RecoveredLog,
-    base: Option<&Snapshot>,
-) -> Result<Option<String>, Unusable> {
-    let known = recovered(me, log, base)?;
-    let newest = known.memberships.last().and_then(|(_, newest)| newest.members.get(&me.id));
-    Ok(newest.map(|member| member.address.clone()))
 }
 
 /// Restricts [`UserId::PEER`] to the status, which has no data of clients and which members fetch from each other.

@@ -183,7 +183,6 @@ impl Cluster {
                     cluster_state: None,
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
-                    moved: false,
                     is_address_unconfirmed: false,
                     member_data: Default::default(),
                     state_machine: machine.name(),

@@ -106,11 +106,12 @@ impl ProcessResources {
             loaded => loaded?,
         };
         let base = machine.restored_snapshot();
-        if !settings.may_start_member(&me, &log.recovered, base).unwrap_or(false) {
+        let address = settings.address_to_store(&me, &log.recovered, base).ok().flatten();
+        if address.is_none() {
             world.checkers.fail("recovery", format!("{} is not at {}", me.id, settings.address));
         }
-        if !settings.is_own_address(&me.address) {
-            me.address = settings.address.to_string();
+        if let Some(address) = address.filter(|address| *address != me.address) {
+            me.address = address;
             let path = self.dir.disk().path("NODE");
             let error = |source| OpenError::Io { doing: "write", path, source };
             self.dir.set_identity(NodeState::Member(me.clone())).map_err(error)?;
@@ -292,7 +293,6 @@ impl Process {
             cluster_state: None,
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
-            moved: host.moved,
             is_address_unconfirmed: false,
             member_data: priority.into_iter().chain(name).collect(),
             state_machine: ObservedStore::NAME,

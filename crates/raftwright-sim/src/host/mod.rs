@@ -55,7 +55,7 @@ pub(crate) struct Host {
     pub(crate) cluster: Vec<Address>,
     /// `true` if the server listens on all addresses, so that other machines can reach it.
     pub(crate) is_reachable: bool,
-    /// `true` if the server is started with `--moved`, and with the new addresses of all members.
+    /// `true` if the server has a new address, which must be in the configuration at the end of the run.
     pub(crate) moved: bool,
     /// Its disk.
     pub sim_disk: SimulatedDisk,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::member_data::MEMBER_NAME;
-use raftwright_protocol::{Address, Answer, Reason};
+use raftwright_protocol::{Address, Answer, MemberChange, MemberName, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
 
@@ -481,7 +481,7 @@ impl Cluster {
         }
     }
 
-    /// Gives new addresses to servers that are off, all at once. They are started with `--moved`.
+    /// Gives new addresses to servers that are off, all at once, and lists these addresses in their settings.
     fn move_members_to_new_addresses(&mut self, hosts: &[usize]) {
         let parsed = |host: &usize| new_address(*host).parse().expect("an address");
         let cluster: Vec<Address> = hosts.iter().map(parsed).collect();
@@ -491,6 +491,37 @@ impl Cluster {
             self.world.checkers.address_changed(*index, new_address(*index));
         }
         self.world.checkers.probe(Probe::AllMoved);
+    }
+
+    /// Returns the running members that the other running members do not need for a quorum, with their hosts.
+    fn spare_members(&self) -> Vec<(usize, NodeId)> {
+        let running =
+            Vec::from_iter(self.running_members().map(|(host, it)| (host, it.identity().id)));
+        let is_spare = |spare: NodeId| {
+            let stays = |id| id != spare && running.iter().any(|(_, running)| *running == id);
+            self.running_members().all(|(_, it)| it.replica().raft().membership().is_quorum(stays))
+        };
+        running.iter().copied().filter(|(_, id)| is_spare(*id)).collect()
+    }
+
+    /// Starts one member at a new address that only its own list names. Its peers cannot tell it from a copy of its
+    /// directory, so it must stay out until a client changes its address.
+    fn move_one_member(&mut self, host: usize, id: NodeId, peer: usize) {
+        let address = new_address(host);
+        let moved = &mut self.hosts[host];
+        moved.cluster.push(address.parse().expect("an address"));
+        (moved.address, moved.moved) = (address.clone(), true);
+        self.run_until(self.world.time() + self.recovery_time_max());
+        if let Some(leader) = self.hosts[host].raft().and_then(|raft| raft.leader()) {
+            let what = format!("{id} follows {leader} at {address}, which nobody has confirmed");
+            self.world.checkers.fail("new address", what);
+        }
+        let client = self.add_client_of_host(peer);
+        self.submit(
+            client,
+            Op::Change(MemberChange::Update { member: MemberName::Id(id), address }),
+        );
+        self.world.checkers.probe(Probe::OneMoved);
     }
 
     /// Cuts the power of all servers once more, in the middle of writes, and checks that all
@@ -505,15 +536,23 @@ impl Cluster {
         }
         self.run_until(self.world.time() + random.below(30));
         let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
+        // The only voter of a cluster does not start at a new address.
+        let has_only_voter = self.running_members().any(|(_, member)| {
+            member.replica().raft().membership().is_quorum(|id| id == member.identity().id)
+        });
+        let spare = self.spare_members().into_iter().find(|(spare, _)| *spare != host);
         self.blackout();
         self.world.checkers.probe(Probe::LastPowerCut);
-        let all_move = random.below(3) == 0;
-        if all_move {
+        let kind = random.below(6);
+        if kind < 2 && !has_only_voter {
             self.move_members_to_new_addresses(&members);
+        } else if let (2, Some((moved, id))) = (kind, spare) {
+            self.move_one_member(moved, id, host);
         }
         self.run_until(self.world.time() + 20);
         // The configuration receives the new addresses one after another.
-        let time_limit = if all_move { self.change_time_max() } else { self.recovery_time_max() };
+        let has_moves = self.hosts.iter().any(|host| host.moved);
+        let time_limit = if has_moves { self.change_time_max() } else { self.recovery_time_max() };
         let until = self.wait_for_agreement(time_limit);
         self.write_through_all_members(until);
         self.finish_and_compare_members();

@@ -144,8 +144,9 @@ impl Admin {
         self.change_members(MemberChange::Replace { old, new: new.to_string() })
     }
 
-    /// Changes the address at which the others dial a member. Then start it there, with its data directory. If it
-    /// was down during the change, or a majority has moved, use [`Builder::moved`](crate::Builder::moved).
+    /// Changes the address at which the others dial a member. Start it there with its data directory, before or after
+    /// this call. If too many members have moved for a quorum, pass all new addresses to
+    /// [`Builder::cluster`](crate::Builder::cluster) at each member instead.
     pub fn change_address(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
         let member = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Update { member, address: new.to_string() })

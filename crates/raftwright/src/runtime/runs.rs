@@ -73,8 +73,7 @@ pub(crate) async fn run(
             NodeState::Member(mut me) => {
                 match load_member(&mut context, &mut dir, &me, &mut carry_over).await {
                     Ok(Some((log, machine))) => {
-                        check_own_address(&context, &dir, &me, &log, &machine)?;
-                        store_changed_address(&context, &mut dir, &mut me, &log, &machine)?;
+                        check_and_store_address(&context, &mut dir, &mut me, &log, &machine)?;
                         let (member, workers) = create_member(
                             &context,
                             &dir,
@@ -238,38 +237,25 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
     }
 }
 
-/// Checks that the member may start at this server's address: the directory or the log's
-/// configuration has that address, or the operator said that the member moved.
-fn check_own_address(
-    context: &NodeContext,
-    dir: &DataDir,
-    me: &MemberIdentity,
-    log: &Log,
-    machine: &Machine,
-) -> Result<(), Failure> {
-    let settings = &context.settings;
-    if !settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
-        let what = format!(
-            "{}: belongs to the member at {}, and this server is to listen at {}",
-            dir.disk().path(".").display(),
-            me.address,
-            settings.address
-        );
-        return Err(Failure::new(FailureClass::OtherAddress, what));
-    }
-    Ok(())
-}
-
-/// Writes the member's address into its identity on disk, if the member has moved.
-fn store_changed_address(
+/// Checks that the member may start at this server's address, and updates the address in its identity on disk.
+fn check_and_store_address(
     context: &NodeContext,
     dir: &mut DataDir,
     me: &mut MemberIdentity,
     log: &Log,
     machine: &Machine,
 ) -> Result<(), Failure> {
-    let base = machine.restored_snapshot();
-    let address = context.settings.address_to_store(me, &log.recovered, base)?;
+    let (settings, base) = (&context.settings, machine.restored_snapshot());
+    let Some(address) = settings.address_to_store(me, &log.recovered, base)? else {
+        let what = format!(
+            "{}: belongs to the member at {}, and this server is to listen at {}; that member is the only \
+             voter, so no other member can confirm that it has moved",
+            dir.disk().path(".").display(),
+            me.address,
+            settings.address
+        );
+        return Err(Failure::new(FailureClass::OtherAddress, what));
+    };
     if address != me.address {
         me.address = address;
         dir.set_identity(NodeState::Member(me.clone()))

@@ -85,8 +85,8 @@ impl RecoverArgs {
         let dir = new.dir.display();
         if has_diverged {
             output.write_note(&format!(
-                "next, with a port that no client or member knows: raft server --listen ':PORT' \
-                 --data-dir '{dir}' --moved"
+                "next, with a port that no client or member knows: raft server --listen '{address}' \
+                 --bind ':PORT' --data-dir '{dir}'"
             ));
             return Ok(());
         }

@@ -210,10 +210,6 @@ pub(crate) struct ServerOptions {
     /// Let everybody who reaches the server use it, without encryption and without a secret
     #[arg(long, env = "RAFT_INSECURE", value_parser = parse_boolean_variable)]
     pub(crate) insecure: bool,
-    /// Confirm that the member of this data directory moved to a new address, without
-    /// `raft member update`
-    #[arg(long, env = "RAFT_MOVED", value_parser = parse_boolean_variable)]
-    pub(crate) moved: bool,
     #[command(flatten)]
     pub(crate) peers: PeerArgs,
     #[command(flatten)]

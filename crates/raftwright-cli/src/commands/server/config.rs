@@ -42,7 +42,6 @@ impl ServerArgs {
             name: options.name,
             bind: options.bind,
             cluster_state: options.peers.cluster_state,
-            moved: options.moved,
             election_timeout: options.election_timeout.unwrap_or(defaults.election_timeout),
             leader_priority: options.leader_priority,
             http: options.http.unwrap_or_default(),

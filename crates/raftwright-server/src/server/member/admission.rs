@@ -90,8 +90,7 @@ impl Member {
     pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
         let me = &self.me;
         // Such a member may learn of its new address only now, and another one may have got its old address.
-        let listed =
-            membership.members.get(&me.id).filter(|_| self.settings.is_address_unconfirmed);
+        let listed = membership.members.get(&me.id).filter(|_| self.was_address_in_doubt());
         let own = listed.map_or(&me.address, |member| &member.address);
         for (id, member) in membership.members.iter() {
             // A member with this server's address is this server under an earlier id, and is skipped too.
@@ -99,7 +98,7 @@ impl Member {
             if *id == me.id || address == *own || !is_dialled(*id, membership) {
                 continue;
             }
-            if self.unconfirmed.as_ref().is_some_and(|wait| wait.holds_back(*id)) {
+            if self.moves.holds_back(*id) {
                 continue;
             }
             let to = self.expected_identity(*id, member);

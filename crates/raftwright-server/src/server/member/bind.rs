@@ -61,7 +61,7 @@ impl Member {
         if self.is_impostor(id, hello) {
             return self.drop_connection(now, id);
         }
-        self.confirm_address(now, credential, hello);
+        self.note_addresses_in_hello(now, credential, hello);
         let checked =
             self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
         let welcome = match checked {
@@ -84,7 +84,6 @@ impl Member {
             (Role::Peer, Some(peer)) => {
                 if let Some(end) = self.connections.other_end_mut(id) {
                     end.welcome = Some(Box::new(welcome));
-                    end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
                 }
                 self.bind_connection(now, id, Direction::Inbound, peer, &hello.from);
             }
@@ -249,12 +248,7 @@ impl Member {
             self.dials.dial_without_pause(now, peer.0, &mut self.actions);
         }
         self.replica.handle_link(now, peer, direction, true);
-        // A new address and published data are trusted only now that the connection is bound.
-        if let Some(address) =
-            self.connections.other_end_mut(id).and_then(|end| end.moved_to.take())
-        {
-            self.note_move(now, peer, address);
-        }
+        // Published data is trusted only now that the connection is bound.
         if let Some(data) = self.connections.other_end_mut(id).and_then(|end| end.data.take()) {
             self.note_member_data(peer, data);
         }

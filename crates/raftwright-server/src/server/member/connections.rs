@@ -73,8 +73,6 @@ pub(super) struct OtherEnd {
     pub(super) owner: ClientId,
     /// User that the client has authenticated as.
     pub(super) user: UserId,
-    /// New address of the member, if it moved.
-    pub(super) moved_to: Option<String>,
     /// Data that the member publishes, until its connection is bound.
     pub(super) data: Option<MemberData>,
     /// Welcome that the member gets once its connection is bound.

@@ -14,7 +14,6 @@ mod ready;
 mod removal;
 mod snapshot_transfers;
 mod space;
-mod unconfirmed;
 
 use std::sync::Arc;
 
@@ -37,14 +36,13 @@ use crate::replica::{
 use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
-use moves::MovedMembers;
+use moves::Moves;
 pub use priority::LEADER_PRIORITY;
 use priority::Succession;
 use published::Published;
 use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
-use unconfirmed::UnconfirmedAddress;
 
 pub use fair_queue::UNIT_BYTES;
 pub use space::LogSpace;
@@ -87,10 +85,8 @@ pub struct Member {
     transfers: SnapshotTransfers,
     /// Removed members that must be told of their removal.
     removed_peers: RemovedPeers,
-    /// New addresses of members that have moved.
-    moves: MovedMembers,
-    /// Set until a peer has dialled a member whose address is not confirmed.
-    unconfirmed: Option<UnconfirmedAddress>,
+    /// Changes of addresses that are not in the configuration yet.
+    moves: Moves,
     /// The data that each member has published about itself.
     published: Published,
     /// The preferred successor of this leader, by priority.
@@ -182,7 +178,7 @@ impl Member {
             epoch: log.boot.epoch,
             nonce: log.boot.nonce,
             address: me.address.clone(),
-            moved: settings.moved,
+            moved: !settings.is_own_address(&me.address),
             data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
@@ -198,8 +194,7 @@ impl Member {
             starts,
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
-            moves: MovedMembers::new(settings.moved.then_some(now)),
-            unconfirmed: None,
+            moves: Moves::default(),
             succession: Succession::default(),
             published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
@@ -232,10 +227,7 @@ impl Member {
         if let Some(lost) = self.replica.lost_entries() {
             self.actions.push(Action::Log(Notice::LostEntries(lost)));
         }
-        if self.settings.is_address_unconfirmed {
-            let timeout = self.settings.election_timeout;
-            self.unconfirmed = UnconfirmedAddress::new(self.me.id, &membership, now, timeout);
-        }
+        self.begin_moves(now, &membership);
         self.warn_of_other_address(&membership);
         self.dial_members(now, &membership);
         self.space.request_segment(&mut self.actions);
@@ -287,7 +279,6 @@ impl Member {
             self.transfers.next_deadline(),
             self.removed_peers.next_deadline(),
             self.moves.next_deadline(),
-            self.unconfirmed.as_ref().map(|wait| wait.ask_at),
             self.step_due,
             self.stop_by,
         ];
@@ -331,8 +322,7 @@ impl Member {
             self.drop_connection(now, idle);
         }
         self.tell_removed_peers(now);
-        self.search_moved_members(now);
-        self.await_confirmation(now);
+        self.handle_moves(now);
         self.connections.set_disk_backlog(self.replica.has_disk_backlog());
         self.step_due = self.next_step_time(now);
         self.continue_stop(now);

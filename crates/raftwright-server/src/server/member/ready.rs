@@ -281,25 +281,4 @@ impl Member {
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
         self.actions.push(Action::Log(notice));
     }
-
-    /// Warns the operator if the configuration has another address for this member than its own.
-    /// After a move there is no warning, because the configuration is about to change. A member that waits for
-    /// the first dial of a peer has a warning of its own.
-    pub(super) fn warn_of_other_address(&mut self, membership: &Membership) {
-        if self.settings.moved || self.unconfirmed.is_some() {
-            return;
-        }
-        let Some(own) = membership.members.get(&self.me.id) else { return };
-        if !self.settings.is_own_address(&own.address) {
-            let what = format!(
-                "the other members look for this one at {}: start it there, with this data \
-                 directory",
-                own.address
-            );
-            match self.settings.is_address_unconfirmed {
-                true => self.suggest_new_address(format!("{what}, or change its address")),
-                false => self.actions.push(Action::Log(Notice::Warning(what))),
-            }
-        }
-    }
 }

@@ -22,70 +22,91 @@ fn addresses(net: &Net, server: &str) -> Vec<String> {
     members.values().map(|member| member.address.clone()).collect()
 }
 
-/// Starts member `id` of three initial members at this address. `moved` tells if the address has
-/// changed.
-fn start_at(net: &mut Net, id: u64, address: &str, list: &[&str], moved: bool) {
-    let settings = Settings { moved, ..settings(address, list) };
-    let (incarnation, address) = (id.into(), address.to_owned());
-    let me = MemberIdentity { incarnation, id: NodeId(id), address, ..identity(&LIST) };
-    let address = me.address.clone();
-    net.servers.insert(address, member(&settings, me, net.now));
+/// Returns the identity of member `id` of the three initial members.
+fn identity_of(id: u64) -> MemberIdentity {
+    let address = format!(":{id}");
+    MemberIdentity { incarnation: id.into(), id: NodeId(id), address, ..identity(&LIST) }
 }
 
-#[test]
-fn members_find_each_other_after_all_addresses_changed() {
-    let (mut net, moved) = (Net::default(), [":11", ":12", ":13"]);
-    for (id, address) in (1..).zip(moved) {
-        start_at(&mut net, id, address, &moved, true);
-    }
-    net.run(12 * T);
-    for server in moved {
-        assert_eq!(addresses(&net, server), moved);
-    }
+/// Starts a server with the directory of member `id` at this address, and with this list of initial members.
+fn start_at(net: &mut Net, id: u64, address: &str, list: &[&str]) {
+    net.servers.insert(address.into(), member(&settings(address, list), identity_of(id), net.now));
 }
 
-#[test]
-fn a_member_that_moved_alone_tells_the_others() {
+/// Starts the three members at these addresses, which they all have as their list.
+fn start_all_at(list: [&str; 3]) -> Net {
     let mut net = Net::default();
-    for (id, address) in [(1, ":1"), (2, ":2"), (3, ":13")] {
-        start_at(&mut net, id, address, &LIST, id == 3);
+    for (id, address) in (1..).zip(list) {
+        start_at(&mut net, id, address, &list);
     }
-    net.run(12 * T);
-    for server in [":1", ":2", ":13"] {
-        assert_eq!(addresses(&net, server), [":1", ":2", ":13"]);
-    }
-}
-
-/// Starts member `id` of three initial members at an address that may not be its own.
-fn start_unconfirmed(net: &mut Net, id: u64, address: &str) {
-    let settings = Settings { is_address_unconfirmed: true, ..settings(address, &[]) };
-    let stored = format!(":{id}");
-    let me = MemberIdentity {
-        incarnation: id.into(),
-        id: NodeId(id),
-        address: stored,
-        ..identity(&LIST)
-    };
-    net.servers.insert(address.into(), member(&settings, me, net.now));
+    net
 }
 
 #[test]
-fn members_confirm_the_addresses_of_each_other_but_not_that_of_a_copy() {
-    let mut net = Net::default();
-    // The original of the copy is down, so nothing else tells the two apart.
-    for (id, address) in [(1, ":1"), (2, ":2"), (3, ":13")] {
-        start_unconfirmed(&mut net, id, address);
+fn members_find_each_other_at_the_new_addresses_in_their_lists() {
+    for moved in
+        [[":11", ":12", ":13"], [":1", ":12", ":13"], [":1", ":2", ":13"], [":2", ":3", ":4"]]
+    {
+        let mut net = start_all_at(moved);
+        net.run(12 * T);
+        for server in moved {
+            assert_eq!(addresses(&net, server), moved);
+        }
     }
-    net.run(12 * T);
-    assert!(net.leader(":1").is_some() && net.leader(":13").is_none());
-    let waits = |(_, notice): &&(String, Notice)| matches!(notice, Notice::OtherAddress { .. });
-    let waiting: Vec<_> = net.notices.iter().filter(waits).map(|(address, _)| address).collect();
-    assert_eq!(waiting, [":13"]);
+}
 
-    let member = MemberName::Id(NodeId(3));
-    init::change(&mut net, ":1", MemberChange::Update { member, address: ":13".into() });
-    net.run(2 * T);
-    assert_eq!(net.leader(":13"), net.leader(":1"));
+#[test]
+fn a_member_that_starts_late_is_found_by_those_that_moved_with_it() {
+    let moved = [":11", ":12", ":13"];
+    let mut net = start_all_at(moved);
+    net.servers.remove(":13");
+    net.run(12 * T);
+    assert_eq!(addresses(&net, ":11"), [":11", ":12", ":3"]);
+    start_at(&mut net, 3, ":13", &moved);
+    net.run(6 * T);
+    assert_eq!(addresses(&net, ":13"), moved);
+}
+
+#[test]
+fn copies_that_list_each_other_wait_while_an_original_of_them_runs() {
+    for stopped in [None, Some(":2"), Some(":3")] {
+        let mut net = start_all_at(LIST);
+        if let Some(stopped) = stopped {
+            net.servers.remove(stopped);
+        }
+        let copies = [":1", ":12", ":13"];
+        start_at(&mut net, 2, ":12", &copies);
+        start_at(&mut net, 3, ":13", &copies);
+        net.run(20 * T);
+        assert!(net.leader(":1").is_some(), "{stopped:?}");
+        assert_eq!((net.leader(":12"), net.leader(":13")), (None, None), "{stopped:?}");
+        assert_eq!(addresses(&net, ":1"), LIST);
+    }
+}
+
+#[test]
+fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
+    for is_address_unconfirmed in [false, true] {
+        let mut net = Net::default();
+        // The other two may wait as well. Their questions confirm each other, but not the third.
+        for (id, address) in [(1, ":1"), (2, ":2")] {
+            let settings = Settings { is_address_unconfirmed, ..settings(address, &LIST) };
+            net.servers.insert(address.into(), member(&settings, identity_of(id), net.now));
+        }
+        // Its own list confirms nothing, because it may be a copy whose original is down.
+        start_at(&mut net, 3, ":13", &[":1", ":2", ":13"]);
+        net.run(12 * T);
+        assert!(net.leader(":1").is_some() && net.leader(":13").is_none());
+        let waits = |(_, notice): &&(String, Notice)| matches!(notice, Notice::OtherAddress { .. });
+        let waiting: Vec<_> =
+            net.notices.iter().filter(waits).map(|(address, _)| address).collect();
+        assert_eq!(waiting, [":13"]);
+
+        let member = MemberName::Id(NodeId(3));
+        init::change(&mut net, ":1", MemberChange::Update { member, address: ":13".into() });
+        net.run(2 * T);
+        assert_eq!(net.leader(":13"), net.leader(":1"));
+    }
 }
 
 /// A cluster of three members with a leader.

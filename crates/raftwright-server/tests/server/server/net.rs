@@ -44,7 +44,6 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         election_timeout: T,
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,
-        moved: false,
         is_address_unconfirmed: false,
         member_data: Default::default(),
     }

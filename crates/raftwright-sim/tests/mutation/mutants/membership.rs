@@ -186,6 +186,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "new-address-unconfirmed",
+        what: "a member at a new address dials its peers before one of them has dialled it",
+        escaped: "invented for this project",
+        caught_by: "new address",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/member/moves.rs",
+            find: "        self.wait.as_ref().is_some_and(|wait| wait.peers.contains(&peer))",
+            replace: "        !MUTATED && self.wait.as_ref().is_some_and(|wait| wait.peers.contains(&peer))",
+        }],
+    },
+    Mutant {
         name: "second-cluster",
         what: "a server that has lost its disk, and knows no other one, creates a new cluster",
         escaped: "found in this project, with Patroni",
