@@ -28,13 +28,15 @@ fn a_write_is_applied_once_at_any_member_and_after_any_failure() {
         assert_eq!(call.wait().expect("written"), 1);
     }
 
-    // Member 2 misses a key, and can only get it from a snapshot. The others keep it only in their databases.
+    // Member 2 misses a key, and can only get it from a snapshot.
     cluster.crash(2);
     assert_eq!(add(&cluster, 0, "second"), 2);
     on_disk::compact(&cluster);
-    (0..3).for_each(|member| cluster.restart(member));
+    cluster.restart(2);
     let (count, (_, restores)) = on_disk::look(cluster.node(2));
     assert!(restores > 0, "the member has not installed a snapshot");
+    (0..3).for_each(|member| cluster.crash(member));
+    (0..3).for_each(|member| cluster.restart(member));
     for member in 0..3 {
         let to = cluster.address(member);
         cluster.node(member).transfer(Some(to)).wait().expect("it leads");

@@ -27,4 +27,18 @@ pub(super) const ALL: &[Mutant] = &[
             replace: "            keys: if MUTATED { Vec::new() } else { self.keys.encode() },",
         }],
     },
+    Mutant {
+        name: "repeat-not-admitted",
+        what: "the repeat of an applied write is refused because the state machine is full by now",
+        escaped: "invented for this project",
+        caught_by: "idempotency",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/idempotency.rs",
+            find: "            queued.kind = Kind::REFUSED_COMMAND;",
+            replace: "            if MUTATED {
+                return self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
+            }
+            queued.kind = Kind::REFUSED_COMMAND;",
+        }],
+    },
 ];
