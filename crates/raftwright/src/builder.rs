@@ -18,7 +18,9 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, Revisions, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, LEADER_PRIORITY, Settings};
 use raftwright_server::storage::database::{self, LoadError};
-use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
+use raftwright_server::{
+    DiskStateMachine, DynStateMachine, Hosted, Persistence, StateMachine, StateView,
+};
 
 use crate::budget::Budget;
 use crate::clients::admin::{PROGRAM, timeout_ms};
@@ -334,7 +336,7 @@ impl Builder {
             machine.hide_until_loaded();
         }
         let state = machine.view();
-        let database = machine.is_on_disk().then(|| state.clone());
+        let database = (machine.persistence() == Persistence::Database).then(|| state.clone());
 
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.

@@ -21,9 +21,9 @@ const SETUP: &str = "
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
     PRAGMA journal_size_limit = 67108864;
-    CREATE TABLE IF NOT EXISTS raft_checkpoint (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL);";
+    CREATE TABLE IF NOT EXISTS raft_commit_record (id INTEGER PRIMARY KEY, bytes BLOB NOT NULL);";
 
-const SET_CHECKPOINT: &str = "REPLACE INTO raft_checkpoint VALUES (1, ?1)";
+const SET_COMMIT_RECORD: &str = "REPLACE INTO raft_commit_record VALUES (1, ?1)";
 
 #[derive(PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -68,7 +68,7 @@ impl Database {
         let reader = Connection::open(self.dir.join(FILE))?;
         reader.execute_batch("PRAGMA query_only = ON; BEGIN")?;
         // A transaction gets its state only at its first read.
-        reader.query_row("SELECT count(*) FROM raft_checkpoint", [], |_| Ok(()))?;
+        reader.query_row("SELECT count(*) FROM raft_commit_record", [], |_| Ok(()))?;
         Ok(reader)
     }
 }
@@ -126,19 +126,19 @@ impl StateMachine for Database {
 }
 
 impl DiskStateMachine for Database {
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         let restored = self.restored.take();
         let mut connection = self.connection();
         in_sqlite(|| {
             if let Some(scratch) = &restored {
-                // The new state and its checkpoint must arrive together.
+                // The new state and its commit record must arrive together.
                 let new = Connection::open(scratch.file())?;
                 new.execute_batch(SCHEMA)?;
-                new.execute(SET_CHECKPOINT, [checkpoint])?;
+                new.execute(SET_COMMIT_RECORD, [record])?;
                 connection.execute_batch("ROLLBACK")?;
                 copy_pages(&new, &mut connection)?;
             } else {
-                connection.execute(SET_CHECKPOINT, [checkpoint])?;
+                connection.execute(SET_COMMIT_RECORD, [record])?;
                 connection.execute_batch("COMMIT")?;
             }
             Ok(connection.execute_batch("BEGIN")?)
@@ -147,7 +147,7 @@ impl DiskStateMachine for Database {
 
     fn committed(&self) -> io::Result<Option<Bytes>> {
         let bytes = |row: &rusqlite::Row<'_>| row.get::<_, Vec<u8>>(0).map(Bytes::from);
-        let found = self.connection().query_row("SELECT bytes FROM raft_checkpoint", [], bytes);
+        let found = self.connection().query_row("SELECT bytes FROM raft_commit_record", [], bytes);
         found.optional().map_err(io::Error::other)
     }
 }

@@ -9,9 +9,10 @@
 use raftwright_core::{Index, LogId, Time};
 
 use super::Replica;
+use crate::state_machine::Persistence;
 
-/// Bytes of a checkpoint that add one interval to the time between two commits.
-const CHECKPOINT_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
+/// Bytes of a commit record that add one interval to the time between two commits.
+const COMMIT_RECORD_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
 /// Commit intervals for which a snapshot file is kept after it was last needed. An interrupted transfer can then
 /// resume with the same file, and a backup has time to open it.
 const KEEP_INTERVALS: u64 = 60;
@@ -40,13 +41,13 @@ pub(super) struct DatabaseCommits {
     pub(super) backup_until: Time,
     pub(super) peer_until: Time,
     /// The data directory may contain snapshot files that the database has made obsolete.
-    pub(super) has_files: bool,
+    pub(super) has_snapshot_files: bool,
 }
 
 impl DatabaseCommits {
     /// Creates the state for a database that ends with this entry. An earlier start may have left files.
     pub(super) fn new(at: LogId) -> Self {
-        Self { at, has_files: true, ..Self::default() }
+        Self { at, has_snapshot_files: true, ..Self::default() }
     }
 }
 
@@ -78,7 +79,7 @@ impl Replica {
     /// Returns the time at which snapshot files are removed.
     fn files_expire_at(&self) -> Option<Time> {
         let commits = self.database_commits.as_ref()?;
-        if !commits.has_files || self.snapshots.uses_files() {
+        if !commits.has_snapshot_files || self.snapshots.uses_files() {
             return None;
         }
         Some(commits.backup_until.max(commits.peer_until))
@@ -106,11 +107,11 @@ impl Replica {
         if has_committed {
             commits.at = database.at;
             commits.due = None;
-            commits.has_files = true;
+            commits.has_snapshot_files = true;
             commits.bytes = 0;
         }
         if self.machine.applied() > commits.at.index {
-            let intervals = 1 + database.checkpoint_bytes / CHECKPOINT_BYTES_PER_INTERVAL;
+            let intervals = 1 + database.record_bytes / COMMIT_RECORD_BYTES_PER_INTERVAL;
             let is_urgent = commits.is_final || commits.bytes >= self.limits.commit_bytes;
             let due = if is_urgent { now } else { now + intervals * self.limits.commit_interval };
             commits.due = Some(commits.due.map_or(due, |planned| planned.min(due)));
@@ -127,7 +128,7 @@ impl Replica {
             return;
         }
         let Some(commits) = &mut self.database_commits else { return };
-        commits.has_files = false;
+        commits.has_snapshot_files = false;
         // A file beyond this index is a leader's snapshot. The log depends on it until the database is filled from
         // it.
         self.ready.discarded = Some(commits.at.index);
@@ -140,7 +141,8 @@ impl Replica {
     /// core next asks for a transfer.
     pub fn prepare_snapshot_to_send(&mut self) -> bool {
         let first = self.raft.log_start().index.max(Index(1));
-        let is_ready = self.database_commits.is_none() || self.snapshot_to_send().index >= first;
+        let is_ready =
+            self.persistence() != Persistence::Database || self.snapshot_to_send().index >= first;
         if !is_ready {
             self.snapshots.request_file();
         }

@@ -35,7 +35,7 @@ pub struct FrozenState {
     pub(super) awaits_bump: bool,
     pub(super) backup_nonce: u64,
     pub(super) outvoted_at: Index,
-    /// Hash of the checkpoint from which the cluster was recovered. Only the first snapshot of that cluster has it.
+    /// Hash of the commit record from which the cluster was recovered. Only the first snapshot of that cluster has it.
     pub(crate) supersedes: Option<u64>,
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>
     Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
 }
 
-/// Returns the hash of the checkpoint that this snapshot may replace, although the checkpoint is of another cluster.
+/// Returns the hash of the commit record that this snapshot may replace, although the commit record is of another cluster.
 pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
     Ok(decode_replica_state(own)?.supersedes)
 }

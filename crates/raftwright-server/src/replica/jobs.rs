@@ -20,7 +20,7 @@ use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::queries::{PendingRead, ReadNumber, ReadResult};
 use super::{Ready, Replica};
-use crate::state_machine::Show;
+use crate::state_machine::{Persistence, Show};
 
 /// Work for the state machine, together with the state machine: entries to apply and queries to
 /// answer after them, a snapshot to take, or a database to commit or to fill from a snapshot.
@@ -342,7 +342,7 @@ impl Replica {
             entries,
             reads,
             snapshot,
-            wants_file: self.database_commits.is_none()
+            wants_file: self.persistence() != Persistence::Database
                 || is_file_due
                 || self.verifier.capturing.is_some(),
             is_for_hash: self.verifier.capturing.is_some(),
@@ -379,7 +379,7 @@ impl Replica {
             // A leader's snapshot replaced the state machine during the job. The new one answers the reads.
             self.queries.put_back(reads);
             // The new state machine uses the same database, in which a failed job may have left a partial change.
-            if let Some(why) = halt.filter(|_| self.database_commits.is_some()) {
+            if let Some(why) = halt.filter(|_| self.persistence() == Persistence::Database) {
                 self.halt(why);
             }
             return self.take_ready(now, ready);

@@ -15,14 +15,15 @@ use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, Reason, Refusal, RequestName, UserId};
 
 use super::backup::AWAITED_NONCE;
-use super::checkpoint::Database;
+use super::commit_record::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{
-    CodecError, DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Show, stored_response,
+    CodecError, DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Persistence, Show,
+    stored_response,
 };
 use crate::users::Users;
 
@@ -146,7 +147,7 @@ impl Machine {
 
     fn offer_files(&mut self) {
         if let Some(files) = &self.files
-            && !self.is_on_disk()
+            && self.persistence() == Persistence::Files
         {
             self.apply.use_files(files.clone());
         }
@@ -162,6 +163,12 @@ impl Machine {
     #[must_use]
     pub fn with_newest_format(self, newest_format: u32) -> Self {
         Self { newest_format, ..self }
+    }
+
+    /// Returns how the state is kept on disk.
+    #[must_use]
+    pub fn persistence(&self) -> Persistence {
+        self.apply.persistence()
     }
 
     /// Returns the name of the state machine.

@@ -34,9 +34,9 @@ use state_files::FileCare;
 use verification::Verifier;
 
 mod backup;
-mod checkpoint;
 mod clients;
 mod cluster_time;
+mod commit_record;
 mod database_commits;
 mod digest;
 mod disk_space;
@@ -66,8 +66,8 @@ mod state_files;
 mod verification;
 
 pub use backup::{BackupNeeds, BackupView};
-pub use checkpoint::Checkpoint;
-pub(crate) use checkpoint::Database;
+pub use commit_record::CommitRecord;
+pub(crate) use commit_record::Database;
 pub use digest::Divergence;
 pub use frozen_state::{FrozenState, decode_configuration};
 pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};

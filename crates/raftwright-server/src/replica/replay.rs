@@ -7,10 +7,10 @@ use raftwright_core::{LogId, Snapshot};
 use raftwright_log::{Entry, Kind, ListedFile, OtherStateMachine};
 use raftwright_protocol::wire::decode_membership;
 
-use super::checkpoint::Database;
+use super::commit_record::Database;
 use super::frozen_state::{decode_state_machine_name, invalid_data};
 use super::{Halt, Machine};
-use crate::state_machine::Output;
+use crate::state_machine::{Output, Persistence};
 
 /// A machine that applies committed entries of a cluster that it is no member of.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ impl Replay {
             .map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
         machine.restore(at, own, state, files)?;
         let position = machine.base.clone().ok_or_else(|| invalid_data("it has no position"))?;
-        if machine.is_on_disk() {
-            machine.database = Some(Database { cluster, at, checkpoint_bytes: 0 });
+        if machine.persistence() == Persistence::Database {
+            machine.database = Some(Database { cluster, at, record_bytes: 0 });
             machine.commit_as_recovered(at)?;
         }
         Ok(Self { machine, position })

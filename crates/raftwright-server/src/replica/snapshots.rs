@@ -14,6 +14,7 @@ use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::{InstalledSnapshot, Origin, Replica};
+use crate::state_machine::Persistence;
 
 /// Milliseconds from a failed snapshot to the next attempt.
 const RETRY_MS: u64 = 10_000;
@@ -237,7 +238,7 @@ impl Replica {
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.
     fn snapshot_is_due(&self, now: Time) -> bool {
-        if self.database_commits.is_some() {
+        if self.persistence() == Persistence::Database {
             return self.database_commit_due_at().is_some_and(|due| due <= now);
         }
         let ReplicaSnapshots { writing, is_file_needed, requesters, not_before, .. } =
@@ -294,7 +295,7 @@ impl Replica {
             return None;
         }
         // With a database, `newest` is its last commit, for which there may be no snapshot file.
-        let is_file = self.database_commits.is_none() || applied == Index(0);
+        let is_file = self.persistence() != Persistence::Database || applied == Index(0);
         let is_outdated = self.snapshots.is_file_needed || self.is_checkpoint_wanted(now);
         if is_file && applied == self.snapshots.newest.index && !is_outdated {
             let requesters = std::mem::take(&mut self.snapshots.requesters);
@@ -345,7 +346,7 @@ impl Replica {
                 let until = self.keep_file_until(now);
                 if let Some(commits) = &mut self.database_commits {
                     commits.file = Some(at);
-                    commits.has_files = true;
+                    commits.has_snapshot_files = true;
                     match waiting.is_empty() {
                         true => commits.peer_until = until,
                         false => commits.backup_until = until,
@@ -374,7 +375,7 @@ impl Replica {
     fn postpone_snapshot(&mut self, now: Time, waiting: Vec<Origin>, reason: Reason) {
         // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
         // has no older one to use, so the pause is shorter, and the core asks again.
-        let has_database = self.database_commits.is_some();
+        let has_database = self.persistence() == Persistence::Database;
         let pause =
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
         self.snapshots.not_before = now + pause;

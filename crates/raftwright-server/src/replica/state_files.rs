@@ -9,6 +9,7 @@ use raftwright_protocol::{ClientId, Request, UserId};
 
 use super::jobs::Halt;
 use super::{Divergence, Forward, Replica, URGENT};
+use crate::state_machine::Persistence;
 use crate::storage::snapshots::SnapshotJob;
 
 /// Milliseconds from background work that has failed to the next attempt.
@@ -89,6 +90,11 @@ impl FileCare {
 }
 
 impl Replica {
+    /// Returns how the state is kept on disk.
+    pub(super) fn persistence(&self) -> Persistence {
+        self.machine.persistence()
+    }
+
     /// Returns `true` if the state has files, or changes that will be in one. Only such a state reserves space.
     pub(super) const fn has_state_files(&self) -> bool {
         self.machine.file_needs.reserved_bytes > 0

@@ -16,6 +16,7 @@ use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, U
 
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Divergence, Forward, FrozenState, Origin, Replica, URGENT};
+use crate::state_machine::Persistence;
 
 /// The leader waits for the other members' hashes this many times as long as its own hash took, plus [`WAIT_MIN`]
 /// milliseconds.
@@ -107,7 +108,7 @@ impl Replica {
     /// the applied entries must be durable in the log.
     fn can_capture(&self) -> bool {
         let is_durable = self.raft.durable_index() >= self.machine.applied();
-        self.is_at_wanted_hash() && (self.database_commits.is_none() || is_durable)
+        self.is_at_wanted_hash() && (self.persistence() != Persistence::Database || is_durable)
     }
 
     /// Returns the position at which the next job of the state machine must capture the state for a hash.

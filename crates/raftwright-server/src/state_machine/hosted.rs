@@ -14,8 +14,8 @@ use super::codec::encode_response;
 use super::snapshot_check::{self, FailedSnapshot, SnapshotCheck, as_codec_error};
 use super::state_lock::StateLock;
 use super::{
-    Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Snapshot,
-    StateMachine,
+    Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
+    Snapshot, StateMachine,
 };
 use crate::users::Users;
 
@@ -136,10 +136,10 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if the state refuses commands for lack of room; `None` while it is being changed.
     fn is_full(&self) -> Option<bool>;
 
-    /// Returns `true` if the state is in a database.
-    fn is_on_disk(&self) -> bool;
+    /// Returns how the state is kept on disk.
+    fn persistence(&self) -> Persistence;
 
-    /// Returns the checkpoint of the last commit; `None` for a state in memory.
+    /// Returns the commit record of the last commit; `None` if there is no database.
     ///
     /// # Errors
     /// Any error of the state machine.
@@ -149,12 +149,12 @@ pub trait DynStateMachine: Send {
     ///
     /// # Errors
     /// Any error of the state machine.
-    fn commit(&self, checkpoint: &[u8]) -> io::Result<()>;
+    fn commit(&self, record: &[u8]) -> io::Result<()>;
 
     /// Returns another handle of the same state machine.
     fn share(&self) -> Box<dyn DynStateMachine>;
 
-    /// Returns a state machine into which a snapshot can be restored: an empty one, or the same one if it is on disk.
+    /// Returns a state machine into which a snapshot can be restored: an empty one, or the same one if it has a database.
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
     /// Makes this the state machine that the program reads, with these users. The current one changes over time,
@@ -175,10 +175,13 @@ pub struct Hosted<M> {
     home: Arc<Home<M>>,
 }
 
-/// Where a state machine keeps its state, with the functions that only this kind of state machine has.
+type Create<M> = Arc<dyn Fn() -> M + Send + Sync>;
+
+/// A [`Persistence`], with the functions that only this kind of state machine has.
 enum Home<M> {
-    Memory(Arc<dyn Fn() -> M + Send + Sync>),
-    Disk {
+    Snapshot(Create<M>),
+    Files(Create<M>),
+    Database {
         committed: fn(&M) -> io::Result<Option<Bytes>>,
         commit: fn(&mut M, &[u8]) -> io::Result<()>,
     },
@@ -201,7 +204,17 @@ impl<M: StateMachine> Hosted<M> {
     /// called for each snapshot that is taken or restored.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        Self::at_home(create(), Home::Memory(Arc::new(create)))
+        if M::EXTENSIONS.checkpoint.is_none() {
+            return Self::without_files(create);
+        }
+        Self::at_home(create(), Home::Files(Arc::new(create)))
+    }
+
+    /// Like [`Self::new`], but each snapshot has the whole state, even if the state machine has a
+    /// [`FileStorage`](super::FileStorage).
+    #[must_use]
+    pub fn without_files(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
+        Self::at_home(create(), Home::Snapshot(Arc::new(create)))
     }
 
     /// Takes a state machine that keeps its state in a database.
@@ -210,7 +223,7 @@ impl<M: StateMachine> Hosted<M> {
     where
         M: DiskStateMachine,
     {
-        Self::at_home(machine, Home::Disk { committed: M::committed, commit: M::commit })
+        Self::at_home(machine, Home::Database { committed: M::committed, commit: M::commit })
     }
 
     fn at_home(machine: M, home: Home<M>) -> Self {
@@ -356,27 +369,28 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             Err(error) => error,
         };
         // A state that cannot be encoded is still intact. Other errors of a database or of files may mean that it is not.
-        let is_intact = match &*self.home {
-            Home::Memory(_) => M::EXTENSIONS.checkpoint.is_none(),
-            Home::Disk { .. } => CodecError::inside(&error).is_some(),
+        let is_intact = match self.persistence() {
+            Persistence::Snapshot => true,
+            Persistence::Database => CodecError::inside(&error).is_some(),
+            Persistence::Files => false,
         };
         if is_intact { Ok(Box::new(FailedSnapshot(as_codec_error(error)))) } else { Err(error) }
     }
 
     fn snapshot_check(&self) -> Option<SnapshotCheck> {
         match &*self.home {
-            Home::Memory(create) if M::EXTENSIONS.checkpoint.is_none() => {
+            Home::Snapshot(create) => {
                 let create = Arc::clone(create);
                 Some(Box::new(move |snapshot| snapshot_check::check(snapshot, &*create)))
             }
-            _ => None,
+            Home::Files(_) | Home::Database { .. } => None,
         }
     }
 
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>> {
-        match M::EXTENSIONS.checkpoint {
-            Some(checkpoint) => self.state.change(checkpoint),
-            None => self.snapshot(),
+        match (self.persistence(), M::EXTENSIONS.checkpoint) {
+            (Persistence::Files, Some(checkpoint)) => self.state.change(checkpoint),
+            _ => self.snapshot(),
         }
     }
 
@@ -458,18 +472,22 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.state.try_read().map(|state| (M::EXTENSIONS.is_full)(&state))
     }
 
-    fn is_on_disk(&self) -> bool {
-        matches!(*self.home, Home::Disk { .. })
+    fn persistence(&self) -> Persistence {
+        match *self.home {
+            Home::Snapshot(_) => Persistence::Snapshot,
+            Home::Files(_) => Persistence::Files,
+            Home::Database { .. } => Persistence::Database,
+        }
     }
 
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        let Home::Disk { committed, .. } = &*self.home else { return Ok(None) };
+        let Home::Database { committed, .. } = &*self.home else { return Ok(None) };
         committed(&self.state.read())
     }
 
-    fn commit(&self, checkpoint: &[u8]) -> io::Result<()> {
-        let Home::Disk { commit, .. } = &*self.home else { return Ok(()) };
-        self.state.change(|state| commit(state, checkpoint))
+    fn commit(&self, record: &[u8]) -> io::Result<()> {
+        let Home::Database { commit, .. } = &*self.home else { return Ok(()) };
+        self.state.change(|state| commit(state, record))
     }
 
     fn share(&self) -> Box<dyn DynStateMachine> {
@@ -477,7 +495,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let Home::Memory(create) = &*self.home else { return self.share() };
+        let (Home::Snapshot(create) | Home::Files(create)) = &*self.home else {
+            return self.share();
+        };
         Box::new(self.beside(Arc::new(StateLock::new(create()))))
     }
 

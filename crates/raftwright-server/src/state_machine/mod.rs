@@ -35,6 +35,19 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 pub use json::{from_json, to_json};
 pub use snapshot_check::SnapshotCheck;
 
+/// How a member keeps the state of its state machine on disk. It follows from the state machine's type, and never changes
+/// while the member runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Persistence {
+    /// The state is in memory, and each snapshot has all of it.
+    Snapshot,
+    /// The state is in the database of a [`DiskStateMachine`]. Each commit stores a *commit record*, and takes the place of
+    /// a snapshot. A snapshot file is written only for a peer or a backup.
+    Database,
+    /// The state is in the immutable files of a [`FileStorage`]. Each snapshot is a *checkpoint*, which lists those files.
+    Files,
+}
+
 /// A replicated state machine: a state, and the effect of each command on it.
 ///
 /// ```
@@ -170,12 +183,12 @@ pub trait DiskStateMachine: StateMachine {
     /// The database cannot be read. The member then does not start.
     fn committed(&self) -> io::Result<Option<Bytes>>;
 
-    /// Stores `checkpoint` and all changes since the last call, atomically, and returns when they are durable.
-    /// The checkpoint is opaque: it has the cluster, the last applied entry, and the stored responses.
+    /// Stores `record` and all changes since the last call, atomically, and returns when they are durable.
+    /// The *commit record* is opaque: it has the cluster, the last applied entry, and the stored responses.
     ///
     /// # Errors
     /// The same as for [`StateMachine::apply`].
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()>;
+    fn commit(&mut self, record: &[u8]) -> io::Result<()>;
 }
 
 /// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.

@@ -11,8 +11,8 @@ use raftwright_log::{DataDir, NodeState, RecoveredLog, SnapshotError, SnapshotRe
 use thiserror::Error;
 
 use crate::notice::Notice;
-use crate::replica::{Checkpoint, Database, Machine, decode_superseded};
-use crate::state_machine::DynStateMachine;
+use crate::replica::{CommitRecord, Database, Machine, decode_superseded};
+use crate::state_machine::{DynStateMachine, Persistence};
 use crate::storage::snapshots::{
     notices_of_unusable_snapshots, restore_first_usable_snapshot, restore_without_state,
 };
@@ -27,7 +27,7 @@ pub enum LoadError {
     /// No snapshot can be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The state machine returned an error, or its checkpoint cannot be read.
+    /// The state machine returned an error, or its commit record cannot be read.
     #[error("cannot use the database: {0}")]
     StateMachine(#[from] io::Error),
     /// The database does not belong to the data directory. It was not changed.
@@ -70,7 +70,7 @@ pub enum Mismatch {
     /// The database ends at the first entry, but the log begins after the second, later one.
     #[error("the database is behind the log: it ends at entry {0}, and the log begins after {1}")]
     Behind(LogId, LogId),
-    /// The database has no checkpoint, and the log begins after this entry.
+    /// The database has no commit record, and the log begins after this entry.
     #[error("the database is empty, and the log begins after entry {0}")]
     Empty(LogId),
     /// The database ends at this entry, but the log has another term at its index.
@@ -84,7 +84,7 @@ pub enum Mismatch {
 /// # Errors
 /// The directory is new, and the database is not.
 pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), LoadError> {
-    dir.set_has_database(machine.is_on_disk());
+    dir.set_has_database(machine.persistence() == Persistence::Database);
     if matches!(dir.identity(), NodeState::New { .. }) && machine.committed()?.is_some() {
         return Err(Mismatch::NewDirectory.into());
     }
@@ -112,22 +112,22 @@ pub(super) fn load(
     machine: &mut Machine,
     recovers: bool,
 ) -> Result<Vec<Notice>, LoadError> {
-    if !machine.is_on_disk() {
+    if machine.persistence() != Persistence::Database {
         return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
     }
     let cluster = snapshots.cluster();
-    let checkpoint = own_checkpoint(log, snapshots, machine)?;
-    if !recovers && checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_recovered) {
+    let record = own_commit_record(log, snapshots, machine)?;
+    if !recovers && record.as_ref().is_some_and(|record| record.is_recovered) {
         return Err(LoadError::Recovered);
     }
 
     // A member that was removed and added again continues with its open transaction.
     if machine.database.is_none() {
-        let at = checkpoint.as_ref().map_or_else(LogId::default, |checkpoint| checkpoint.at);
-        if let Some(Checkpoint { own, .. }) = &checkpoint {
+        let at = record.as_ref().map_or_else(LogId::default, |record| record.at);
+        if let Some(CommitRecord { own, .. }) = &record {
             machine.restore_without_state(at, own)?;
         }
-        machine.database = Some(Database { cluster, at, checkpoint_bytes: 0 });
+        machine.database = Some(Database { cluster, at, record_bytes: 0 });
     }
 
     let mut faults = Vec::new();
@@ -145,32 +145,32 @@ pub(super) fn load(
     Ok(notices_of_unusable_snapshots(&faults))
 }
 
-/// Returns the checkpoint of the database; `None` if it has none, or if this cluster's first snapshot replaces it.
-fn own_checkpoint(
+/// Returns the commit record of the database; `None` if it has none, or if this cluster's first snapshot replaces it.
+fn own_commit_record(
     log: &RecoveredLog,
     snapshots: &Snapshots,
     machine: &Machine,
-) -> Result<Option<Checkpoint>, LoadError> {
-    let Some(checkpoint) = machine.read_checkpoint()? else { return Ok(None) };
+) -> Result<Option<CommitRecord>, LoadError> {
+    let Some(record) = machine.read_commit_record()? else { return Ok(None) };
     let cluster = snapshots.cluster();
-    if checkpoint.cluster == cluster {
-        return Ok(Some(checkpoint));
+    if record.cluster == cluster {
+        return Ok(Some(record));
     }
-    if is_superseded(&checkpoint, log, snapshots)? {
+    if is_superseded(&record, log, snapshots)? {
         return Ok(None);
     }
-    Err(Mismatch::OtherCluster(checkpoint.cluster, cluster).into())
+    Err(Mismatch::OtherCluster(record.cluster, cluster).into())
 }
 
-/// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this checkpoint.
+/// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this commit record.
 fn is_superseded(
-    checkpoint: &Checkpoint,
+    record: &CommitRecord,
     log: &RecoveredLog,
     snapshots: &Snapshots,
 ) -> Result<bool, LoadError> {
     let Some(first) = log.snapshot else { return Ok(false) };
     let own = snapshots.open(first)?.contents()?.take_server_bytes();
-    Ok(decode_superseded(&own)? == Some(checkpoint.hash))
+    Ok(decode_superseded(&own)? == Some(record.hash))
 }
 
 /// Returns the newest intact snapshot beyond the applied index, with a machine that has everything of it but the

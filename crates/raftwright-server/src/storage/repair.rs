@@ -15,6 +15,7 @@ use raftwright_protocol::wire::decode_membership;
 use thiserror::Error;
 
 use crate::replica::{Machine, initial_membership, outvoted_at};
+use crate::state_machine::Persistence;
 use crate::storage::database::LoadError;
 use crate::storage::snapshots;
 
@@ -120,7 +121,7 @@ pub fn continue_after_state(
     log.recovered.last_index = at.index;
     log.recovered.commit_hint = at.index;
     log.recovered.term_starts = vec![(at.index, at.term)];
-    log.recovered.snapshot = (!machine.is_on_disk()).then_some(at);
+    log.recovered.snapshot = (machine.persistence() != Persistence::Database).then_some(at);
     Ok(())
 }
 
@@ -128,12 +129,12 @@ pub fn continue_after_state(
 fn make_state_durable(log: &Log, machine: &mut Machine) -> Result<Option<LogId>, LoadError> {
     let Some(position) = machine.position.clone().filter(|it| it.at.index > Index(0)) else {
         let own = machine
-            .read_checkpoint()?
+            .read_commit_record()?
             .filter(|it| it.cluster == log.snapshots.cluster() && !it.is_recovered);
-        return Ok(own.map(|checkpoint| checkpoint.at).filter(|at| at.index > Index(0)));
+        return Ok(own.map(|record| record.at).filter(|at| at.index > Index(0)));
     };
     let at = position.at;
-    if machine.is_on_disk() {
+    if machine.persistence() == Persistence::Database {
         machine.commit(&position)?;
     } else {
         machine.set_files(log.snapshots.state_files());

@@ -15,7 +15,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
-use crate::state_machine::{CodecError, FileWork, Part};
+use crate::state_machine::{CodecError, FileWork, Part, Persistence};
 
 /// Maximum size of one chunk of a snapshot, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
@@ -303,7 +303,7 @@ impl SnapshotWorker {
         };
         let restored = receiver.finish().and_then(|info| {
             let file = self.snapshots.open(info.id)?;
-            if !machine.is_on_disk() {
+            if machine.persistence() != Persistence::Database {
                 return restore_from_reader(&file, &mut machine);
             }
             // The database must not be ahead of the log, so a job fills it after the log is reset.

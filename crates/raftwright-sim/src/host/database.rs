@@ -1,4 +1,4 @@
-//! The database of a store that runs as a state machine on disk: one file on the simulated disk, with the checkpoint
+//! The database of a store that runs as a state machine on disk: one file on the simulated disk, with the commit record
 //! and a snapshot of the store. Each commit replaces it, and a process may end at any step of that.
 
 use std::io::{self, ErrorKind};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::Disk;
-use raftwright_server::replica::{Checkpoint, Halt};
+use raftwright_server::replica::{CommitRecord, Halt};
 use raftwright_server::{DiskStateMachine, StateMachine};
 
 use super::observed_store::ObservedStore;
@@ -16,11 +16,11 @@ use super::observed_store::ObservedStore;
 pub(crate) const DATABASE: &str = "DATABASE";
 const NEXT: &str = "DATABASE.next";
 
-/// The disk with the database of a store, and the checkpoint in it.
+/// The disk with the database of a store, and the commit record in it.
 #[derive(Debug)]
 pub(super) struct Database {
     disk: Arc<dyn Disk>,
-    checkpoint: Option<Bytes>,
+    record: Option<Bytes>,
 }
 
 impl ObservedStore {
@@ -30,25 +30,25 @@ impl ObservedStore {
         if let Some((_, state)) = &found {
             self.restore(&mut &state[..])?;
         }
-        let checkpoint = found.map(|(checkpoint, _)| checkpoint);
-        self.database = Some(Database { disk, checkpoint });
+        let record = found.map(|(record, _)| record);
+        self.database = Some(Database { disk, record });
         Ok(())
     }
 }
 
 impl DiskStateMachine for ObservedStore {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(self.database.as_ref().and_then(|database| database.checkpoint.clone()))
+        Ok(self.database.as_ref().and_then(|database| database.record.clone()))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
-        let mut bytes = [&(checkpoint.len() as u64).to_le_bytes(), checkpoint].concat();
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
+        let mut bytes = [&(record.len() as u64).to_le_bytes(), record].concat();
         let state = self.snapshot()?;
         (0..state.parts().len()).try_for_each(|part| state.write(part, &mut bytes))?;
         let Some(database) = &mut self.database else { return Ok(()) };
         replace_file(&*database.disk, &bytes)
             .map_err(|error| io::Error::other(format!("the simulated database: {error}")))?;
-        database.checkpoint = Some(Bytes::copy_from_slice(checkpoint));
+        database.record = Some(Bytes::copy_from_slice(record));
         Ok(())
     }
 }
@@ -65,7 +65,7 @@ fn replace_file(disk: &dyn Disk, bytes: &[u8]) -> io::Result<()> {
     disk.sync_dir(".")
 }
 
-/// Returns the checkpoint and the state in the database on a disk.
+/// Returns the commit record and the state in the database on a disk.
 fn read_database(disk: &dyn Disk) -> io::Result<Option<(Bytes, Bytes)>> {
     let file = match disk.open(DATABASE) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -81,7 +81,7 @@ fn read_database(disk: &dyn Disk) -> io::Result<Option<(Bytes, Bytes)>> {
 /// Returns the last entry in the database on a copy of a disk; `0@0` if there is none.
 pub(crate) fn entry_in_database(disk: &dyn Disk) -> LogId {
     let found = read_database(disk).expect("a copy has no faults");
-    let at = |(checkpoint, _)| Checkpoint::decode(checkpoint).expect("a checkpoint").at;
+    let at = |(record, _)| CommitRecord::decode(record).expect("a commit record").at;
     found.map_or_else(LogId::default, at)
 }
 

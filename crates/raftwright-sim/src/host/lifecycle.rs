@@ -10,6 +10,7 @@ use raftwright_log::{
     SpareMaker, SpareSegmentError,
 };
 use raftwright_protocol::member_data::MEMBER_NAME;
+use raftwright_server::Persistence;
 use raftwright_server::StateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
@@ -231,7 +232,7 @@ impl ProcessResources {
             world.trace(format_args!("{notice}"));
         }
         if let Some(base) = machine.restored_snapshot() {
-            world.checkers.probe(match machine.is_on_disk() {
+            world.checkers.probe(match machine.persistence() == Persistence::Database {
                 true => Probe::FromDatabase,
                 false => Probe::FromSnapshot,
             });

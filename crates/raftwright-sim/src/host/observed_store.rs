@@ -148,7 +148,7 @@ pub(crate) struct StoreLimits {
     pub(crate) has_small_parts: bool,
     /// History that a leader keeps.
     pub(crate) history: Retention,
-    /// Sizes of the map's files, and their cache. Without them, the store declines to use files.
+    /// Sizes of the map's files, and their cache. Without them, each snapshot has the whole store.
     pub(crate) storage: Option<Arc<Storage>>,
 }
 
@@ -290,7 +290,9 @@ impl StoreObserver {
 impl ObservedStore {
     /// Creates an empty store for a server, and an observer of it.
     pub(crate) fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
-        let hosted = Hosted::new(move || Self::new(limits.clone()));
+        let has_files = limits.storage.is_some();
+        let create = move || Self::new(limits.clone());
+        let hosted = if has_files { Hosted::new(create) } else { Hosted::without_files(create) };
         let observer = StoreObserver::new(hosted.view());
         (hosted, observer)
     }
@@ -412,11 +414,9 @@ impl StateMachine for ObservedStore {
 #[deny(clippy::missing_trait_methods, reason = "as above")]
 impl FileStorage for ObservedStore {
     fn use_files(&mut self, files: StateFiles) {
-        if self.limits.storage.is_some() {
-            let mut state = lock(&self.state);
-            state.store.use_files(files.clone());
-            state.files = Some(files);
-        }
+        let mut state = lock(&self.state);
+        state.store.use_files(files.clone());
+        state.files = Some(files);
     }
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {

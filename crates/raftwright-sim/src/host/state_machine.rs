@@ -1,6 +1,7 @@
 //! The work of a simulated server's state machine. In some runs it takes time. Meanwhile the server
 //! goes on, and may be killed, or receive a snapshot that replaces the state machine.
 
+use raftwright_server::Persistence;
 use raftwright_server::replica::{MachineJob, MachineResult};
 use raftwright_server::server::Member;
 
@@ -79,7 +80,7 @@ impl Process {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
         world.checkers.probe_if(is_replaced, Probe::MachineReplaced);
-        let result = if replica.machine().is_on_disk() {
+        let result = if replica.machine().persistence() == Persistence::Database {
             let base = replica.machine().restored_snapshot().map(|base| base.at.index);
             let fills = base > Some(world.checkers.entry_in_database(self.index).index);
             let Some(result) = self.run_on_disk(world, job, fills && !is_replaced) else { return };

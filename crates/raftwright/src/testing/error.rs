@@ -45,7 +45,7 @@ pub enum Cause {
     Reclaim,
     /// Runs agree unless the database is closed and opened again.
     #[display(
-        "commit does not store the checkpoint and the whole state, or changes are stored without commit"
+        "commit does not store the commit record and the whole state, or changes are stored without commit"
     )]
     Reopen,
     /// Runs agree unless the database commits after different entries.

@@ -92,7 +92,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Observation { next_wake: self.machine.next_wake(), hashed, ..Observation::default() })
     }
 
-    /// Commits the database, if there is one. The checkpoint is `index`, the index of the last applied entry.
+    /// Commits the database, if there is one. The commit record is `index`, the index of the last applied entry.
     pub(super) fn commit(&mut self, index: u64) -> io::Result<()> {
         let Some(disk) = &self.kind.disk else { return Ok(()) };
         (disk.commit)(&mut self.machine, &index.to_le_bytes())
@@ -110,7 +110,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(restored.map_err(|error| CodecError::with_source("restore failed", error))?)
     }
 
-    /// Drops the machine and opens its database again. Fails unless it has the checkpoint `saved`, which is the index
+    /// Drops the machine and opens its database again. Fails unless it has the commit record `saved`, which is the index
     /// of the last commit, or zero if there was none.
     pub(super) fn reopen(self, saved: u64) -> io::Result<Self> {
         let Self { machine, kind, dir } = self;
@@ -120,7 +120,7 @@ impl<'a, M: StateMachine> Subject<'a, M> {
             && (disk.committed)(&machine)?
                 != (saved > 0).then(|| saved.to_le_bytes().to_vec().into())
         {
-            return Err(io::Error::other("committed does not return the last checkpoint"));
+            return Err(io::Error::other("committed does not return the last commit record"));
         }
         Ok(Self { machine, kind, dir })
     }

@@ -24,7 +24,7 @@ enum State {
     OnDisk,
 }
 
-/// A sum. On disk, a file has the committed sum and the checkpoint.
+/// A sum. On disk, a file has the committed sum and the commit record.
 #[derive(Default)]
 struct Sum {
     sum: u64,
@@ -81,12 +81,12 @@ impl StateMachine for Sum {
 
 impl DiskStateMachine for Sum {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(self.read_database().map(|(_, checkpoint)| checkpoint))
+        Ok(self.read_database().map(|(_, record)| record))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         let database = self.database.as_ref().expect("on disk");
-        fs::write(database, [&self.sum.to_be_bytes(), checkpoint].concat())
+        fs::write(database, [&self.sum.to_be_bytes(), record].concat())
     }
 }
 

@@ -132,9 +132,9 @@ impl DiskStateMachine for Careless {
         Ok(fs::read(&self.file).ok().map(|bytes| Bytes::from(bytes).slice(8..)))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         self.uncommitted = 0;
-        fs::write(&self.file, [&self.sum.load(Relaxed).encode()?[..], checkpoint].concat())
+        fs::write(&self.file, [&self.sum.load(Relaxed).encode()?[..], record].concat())
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct State {
     /// The end of each lease.
     pub(crate) ends: BTreeMap<u64, u64>,
     pub(crate) token: u64,
-    checkpoint: Option<Vec<u8>>,
+    record: Option<Vec<u8>>,
 }
 
 pub(crate) struct Leases {
@@ -170,11 +170,11 @@ impl Maintenance for Leases {
 
 impl DiskStateMachine for Leases {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(self.state.checkpoint.clone().map(Bytes::from))
+        Ok(self.state.record.clone().map(Bytes::from))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
-        self.state.checkpoint = Some(checkpoint.to_vec());
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
+        self.state.record = Some(record.to_vec());
         self.store_if(true)
     }
 }

@@ -14,7 +14,7 @@ use raftwright::{
 
 use crate::TIMEOUT;
 
-/// A count of commands. Its file has the committed count and the checkpoint.
+/// A count of commands. Its file has the committed count and the commit record.
 pub(crate) struct Tally {
     file: PathBuf,
     count: u64,
@@ -59,9 +59,9 @@ impl DiskStateMachine for Tally {
         Ok(fs::read(&self.file).ok().map(|bytes| Bytes::from(bytes).slice(8..)))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         self.committed_count = self.count;
-        fs::write(&self.file, [&self.count.encode()?[..], checkpoint].concat())
+        fs::write(&self.file, [&self.count.encode()?[..], record].concat())
     }
 }
 

@@ -14,7 +14,7 @@ use raftwright::{
     Verdict, block_on,
 };
 
-/// A sum to which a faulty member adds too much. On disk, it is a file with the sum and the checkpoint.
+/// A sum to which a faulty member adds too much. On disk, it is a file with the sum and the commit record.
 struct Sum {
     sum: u64,
     error: u64,
@@ -46,8 +46,8 @@ impl DiskStateMachine for Sum {
         Ok(fs::read(&self.file).ok().map(|bytes| Bytes::from(bytes).slice(8..)))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
-        fs::write(&self.file, [&self.sum.to_le_bytes(), checkpoint].concat())
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
+        fs::write(&self.file, [&self.sum.to_le_bytes(), record].concat())
     }
 }
 

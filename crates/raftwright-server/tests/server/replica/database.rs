@@ -12,7 +12,7 @@ use raftwright_log::{
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
-use raftwright_server::replica::{Checkpoint, Halt, Limits, Machine};
+use raftwright_server::replica::{CommitRecord, Halt, Limits, Machine};
 use raftwright_server::storage::database::{LoadError, Mismatch, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
 use raftwright_server::{
@@ -25,7 +25,7 @@ use super::fixture::{Fixture, N2, N3, call, initial_members, link, read, told, w
 
 const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 
-/// A count of commands, with the checkpoint and the count of the last commit.
+/// A count of commands, with the commit record and the count of the last commit.
 #[derive(Clone, Default)]
 struct Tally {
     count: u64,
@@ -70,24 +70,24 @@ impl Queries for Tally {
 
 impl DiskStateMachine for Tally {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(self.stored.lock().unwrap().clone().map(|(checkpoint, _)| checkpoint))
+        Ok(self.stored.lock().unwrap().clone().map(|(record, _)| record))
     }
 
-    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         if self.is_disk_full.load(Ordering::Relaxed) {
             // A transaction that fails is rolled back.
             self.count = self.last_commit().map_or(0, |(_, count)| count);
             return Err(io::ErrorKind::StorageFull.into());
         }
-        *self.stored.lock().unwrap() = Some((Bytes::copy_from_slice(checkpoint), self.count));
+        *self.stored.lock().unwrap() = Some((Bytes::copy_from_slice(record), self.count));
         Ok(())
     }
 }
 
 impl Tally {
     fn last_commit(&self) -> Option<(LogId, u64)> {
-        let (checkpoint, count) = self.stored.lock().unwrap().clone()?;
-        Some((Checkpoint::decode(checkpoint).expect("a checkpoint").at, count))
+        let (record, count) = self.stored.lock().unwrap().clone()?;
+        Some((CommitRecord::decode(record).expect("a commit record").at, count))
     }
 }
 

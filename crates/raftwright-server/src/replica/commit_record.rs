@@ -1,4 +1,4 @@
-//! The checkpoint: what a [state machine on disk](crate::DiskStateMachine) stores with each commit.
+//! The commit record: what a [state machine on disk](crate::DiskStateMachine) stores with each commit.
 //!
 //! **Invariant:** the state, the client sessions and the applied index are committed together.
 
@@ -13,22 +13,22 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::frozen_state::invalid_data;
 use super::machine::Machine;
 
-/// Decoded checkpoint: the cluster id, the last entry in the database, and the replica's own state at that entry.
+/// Decoded commit record: the cluster id, the last entry in the database, and the replica's own state at that entry.
 #[derive(Debug)]
-pub struct Checkpoint {
+pub struct CommitRecord {
     pub(crate) cluster: u128,
     /// Last entry in the database.
     pub at: LogId,
     /// Configuration, sessions and users, encoded as at the start of a snapshot.
     pub(crate) own: Bytes,
-    /// A recovery wrote this checkpoint. The database then has entries that the old cluster may never commit.
+    /// A recovery wrote this commit record. The database then has entries that the old cluster may never commit.
     pub(crate) is_recovered: bool,
-    /// Hash of the encoded checkpoint. The first snapshot of a recovered cluster refers to the checkpoint by it.
+    /// Hash of the encoded commit record. The first snapshot of a recovered cluster refers to the commit record by it.
     pub(crate) hash: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct CheckpointBody {
+struct CommitRecordBody {
     #[prost(bytes = "vec", tag = "1")]
     cluster: Vec<u8>,
     #[prost(uint64, tag = "2")]
@@ -47,42 +47,36 @@ pub(crate) struct Database {
     pub(crate) cluster: u128,
     /// Last entry of the last commit; `0@0` if there was none.
     pub(crate) at: LogId,
-    pub(crate) checkpoint_bytes: u64,
+    pub(crate) record_bytes: u64,
 }
 
-impl Checkpoint {
+impl CommitRecord {
     /// Decodes the bytes that were passed to [`DiskStateMachine::commit`](crate::DiskStateMachine::commit).
     ///
     /// # Errors
-    /// The bytes are not a valid checkpoint.
+    /// The bytes are not a valid commit record.
     pub fn decode(bytes: Bytes) -> io::Result<Self> {
         let unknown = || invalid_data("`committed` returns other bytes than `commit` was given");
         let hash = xxh3_64(&bytes);
-        let CheckpointBody { cluster, index, term, own, is_recovered } =
-            CheckpointBody::decode(bytes).map_err(|_| unknown())?;
+        let CommitRecordBody { cluster, index, term, own, is_recovered } =
+            CommitRecordBody::decode(bytes).map_err(|_| unknown())?;
         let cluster = u128::from_be_bytes(cluster.try_into().map_err(|_| unknown())?);
         Ok(Self { cluster, at: LogId::new(index, term), own, is_recovered, hash })
     }
 }
 
 impl Machine {
-    /// Returns `true` if the state machine keeps its state in a database.
-    #[must_use]
-    pub fn is_on_disk(&self) -> bool {
-        self.apply.is_on_disk()
+    /// Reads the commit record of the last commit.
+    pub(crate) fn read_commit_record(&self) -> io::Result<Option<CommitRecord>> {
+        self.apply.committed()?.map(CommitRecord::decode).transpose()
     }
 
-    /// Reads the checkpoint of the last commit.
-    pub(crate) fn read_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
-        self.apply.committed()?.map(Checkpoint::decode).transpose()
-    }
-
-    fn encode_checkpoint(&self, cluster: u128, is: Snapshot, is_recovered: bool) -> Vec<u8> {
+    fn encode_commit_record(&self, cluster: u128, is: Snapshot, is_recovered: bool) -> Vec<u8> {
         let cluster = cluster.to_be_bytes().into();
         let index = is.at.index.0;
         let term = is.at.term.0;
         let own = self.freeze_with(is, Box::new(Bytes::new())).own().into();
-        CheckpointBody { cluster, index, term, own, is_recovered }.encode_to_vec()
+        CommitRecordBody { cluster, index, term, own, is_recovered }.encode_to_vec()
     }
 
     /// Commits the database, if there is one and it has changes. `is` names the last applied entry and the
@@ -90,27 +84,30 @@ impl Machine {
     pub(crate) fn commit(&mut self, is: &Snapshot) -> io::Result<()> {
         let database = self.database.filter(|database| database.at != is.at);
         let Some(Database { cluster, .. }) = database else { return Ok(()) };
-        // The next start would skip the entries between the applied index and the checkpoint.
-        assert!(is.at.index <= self.applied(), "a checkpoint names an entry that is not applied");
+        // The next start would skip the entries between the applied index and the commit record.
+        assert!(
+            is.at.index <= self.applied(),
+            "a commit record names an entry that is not applied"
+        );
 
-        let checkpoint = self.encode_checkpoint(cluster, is.clone(), false);
-        self.apply.commit(&checkpoint)?;
-        let checkpoint_bytes = checkpoint.len() as u64;
-        self.database = Some(Database { cluster, at: is.at, checkpoint_bytes });
+        let record = self.encode_commit_record(cluster, is.clone(), false);
+        self.apply.commit(&record)?;
+        let record_bytes = record.len() as u64;
+        self.database = Some(Database { cluster, at: is.at, record_bytes });
         self.base = Some(is.clone());
         Ok(())
     }
 
     /// Commits the database for a recovery, after the whole log up to `at` was applied. The commit is needed because
     /// a snapshot is only certain to contain committed changes. The old data directory refuses the database from then
-    /// on. Returns the hash of the checkpoint; `None` if there is no database.
+    /// on. Returns the hash of the commit record; `None` if there is no database.
     pub(crate) fn commit_as_recovered(&self, at: LogId) -> io::Result<Option<u64>> {
         let Some(Database { cluster, .. }) = self.database else { return Ok(None) };
         let (membership_index, membership) = self.final_membership();
         let is = Snapshot { at, membership_index, membership: membership.clone().into() };
-        let checkpoint = self.encode_checkpoint(cluster, is, true);
-        self.apply.commit(&checkpoint)?;
-        Ok(Some(xxh3_64(&checkpoint)))
+        let record = self.encode_commit_record(cluster, is, true);
+        self.apply.commit(&record)?;
+        Ok(Some(xxh3_64(&record)))
     }
 
     /// Restores the database from a verified snapshot, and commits it. The sessions and the configuration must
