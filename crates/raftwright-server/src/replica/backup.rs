@@ -11,6 +11,7 @@ use raftwright_protocol::Answer;
 
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Origin, Replica};
+use crate::state_machine::Persistence;
 
 /// The nonce of a restored or recovered cluster, until it has committed one. Two restores with the same file and token
 /// give clusters with the same id, which must not share a backup. The id of a new cluster is random, and its nonce is 0.
@@ -164,7 +165,7 @@ impl Replica {
         let holds_snapshot = self.backup.needs.snapshot_from.is_some();
         if std::mem::replace(&mut self.backup.holds_snapshot, holds_snapshot)
             && !holds_snapshot
-            && self.has_state_files()
+            && self.persistence() == Persistence::Files
             && !self.snapshots.is_resetting_log()
         {
             self.ready.pruned.get_or_insert(newest);

@@ -33,6 +33,8 @@ use snapshots::ReplicaSnapshots;
 use state_files::FileCare;
 use verification::Verifier;
 
+use crate::state_machine::Persistence;
+
 mod backup;
 mod clients;
 mod cluster_time;
@@ -444,7 +446,7 @@ impl Replica {
     pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
         self.begin_call(now);
         // The needs of the files depend on the free space, and a member that refuses commands has no other cause to ask.
-        self.file_care.needs_refresh |= self.has_state_files()
+        self.file_care.needs_refresh |= self.persistence() == Persistence::Files
             && free_log_bytes != self.space.own_free
             && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         self.space.own_free = free_log_bytes;

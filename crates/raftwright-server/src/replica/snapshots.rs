@@ -266,9 +266,11 @@ impl Replica {
     fn log_bytes_between_snapshots(&self) -> u64 {
         let free = self.space.own_free;
         let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
-        match self.has_state_files() {
-            true => usual.min((free / CHECKPOINT_SHARE).max(self.limits.reserved_log_bytes)),
-            false => usual,
+        match self.persistence() {
+            Persistence::Files => {
+                usual.min((free / CHECKPOINT_SHARE).max(self.limits.reserved_log_bytes))
+            }
+            Persistence::Snapshot | Persistence::Database => usual,
         }
     }
 
@@ -401,11 +403,10 @@ impl Replica {
             unneeded,
             keep_bytes: keep_bytes.min(space / KEEP_SHARE),
             log_bytes_max: log_bytes_max.min(space / LOG_SHARE),
-            // A state with files asks for its checkpoints much earlier. So does one that was emptied, when it fills again.
-            spare_bytes: if self.file_care.has_had_files {
-                0
-            } else {
-                self.log_bytes_between_snapshots()
+            spare_bytes: match self.persistence() {
+                // Such a state asks for its checkpoints much earlier, so the log would not fill the spares.
+                Persistence::Files => 0,
+                Persistence::Snapshot | Persistence::Database => self.log_bytes_between_snapshots(),
             },
         });
     }

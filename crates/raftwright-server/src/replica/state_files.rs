@@ -37,8 +37,6 @@ pub(super) struct FileCare {
     election_timeout: u64,
     /// Something has changed the files, so the state machine must be asked for its needs again.
     pub(super) needs_refresh: bool,
-    /// The state has had files since the start, even if all its data was deleted since.
-    pub(super) has_had_files: bool,
     /// Earliest times for a checkpoint that the state machine wants, for a step of its work, and for one of the scrub.
     checkpoint_at: Time,
     work_at: Option<Time>,
@@ -95,17 +93,12 @@ impl Replica {
         self.machine.persistence()
     }
 
-    /// Returns `true` if the state has files, or changes that will be in one. Only such a state reserves space.
-    pub(super) const fn has_state_files(&self) -> bool {
-        self.machine.file_needs.reserved_bytes > 0
-    }
-
     /// Returns the free space that new data must leave to the files. The free space of a member includes the spares of
     /// its log, which files cannot use. Those take an eighth of it, or a few of the smallest segments.
     pub(super) const fn bytes_reserved_for_files(&self) -> u64 {
         let reserved = self.machine.file_needs.reserved_bytes;
         let spares = reserved / 4 + 4 * self.limits.reserved_log_bytes;
-        if self.has_state_files() { reserved + spares } else { 0 }
+        if reserved > 0 { reserved + spares } else { 0 }
     }
 
     /// Returns `true` if the state machine wants a checkpoint, and may have one now.
@@ -123,7 +116,6 @@ impl Replica {
     /// Orders the work on the state machine's files that is due.
     pub(super) fn care_for_files(&mut self, now: Time) {
         self.file_care.last_step = now;
-        self.file_care.has_had_files |= self.has_state_files();
         self.continue_healing(now);
         if self.has_stopped_applying() {
             return;
@@ -135,7 +127,9 @@ impl Replica {
             care.work_at = None;
             self.ready.file_jobs.push(SnapshotJob::Maintain(work));
         }
-        if self.has_state_files() && self.file_care.scrub_at.take_if(|at| *at <= now).is_some() {
+        if self.persistence() == Persistence::Files
+            && self.file_care.scrub_at.take_if(|at| *at <= now).is_some()
+        {
             self.ready.file_jobs.push(SnapshotJob::Scrub);
         }
     }

@@ -9,11 +9,14 @@ use raftwright_log::{Kind, ListedFile, SnapshotInfo, StateFiles};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
+use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
     Entry, Extensions, FileNeeds, FileStorage, Hosted, Snapshot, StateMachine,
 };
 
-use super::fixture::{Call, Fixture, N2, N3, call, initial_members, link, persisted, told, write};
+use super::fixture::{
+    Call, Fixture, N2, N3, call, initial_members, link, persisted, timer, told, write,
+};
 
 const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
 const PAGE: u64 = 4096;
@@ -334,6 +337,20 @@ fn the_log_keeps_no_spares_for_a_state_whose_files_were_all_deleted() {
         fixture.snapshot();
         assert_eq!(fixture.compaction().map(|done| done.spare_bytes), Some(0));
     }
+}
+
+#[test]
+fn files_are_scrubbed_even_if_they_reserve_no_space() {
+    let is_scrubbed = |state: Hosted<InFiles>| {
+        let machine = Machine::new(Box::new(state), Index(0), initial_members());
+        let mut fixture = Fixture::of(machine, Limits::default());
+        fixture.now = 10_000;
+        fixture.step(vec![timer()]);
+        let mut jobs = fixture.results.iter().flat_map(|ready| &ready.file_jobs);
+        jobs.any(|job| matches!(job, SnapshotJob::Scrub))
+    };
+    assert!(is_scrubbed(Hosted::new(InFiles::default)));
+    assert!(!is_scrubbed(Hosted::without_files(InFiles::default)));
 }
 
 #[test]
