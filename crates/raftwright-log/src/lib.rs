@@ -38,6 +38,7 @@ pub use dir::layout::{self, is_data_dir, member_dir};
 pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
+pub use disk::budget::{self as disk_budget, Space};
 pub use disk::{Disk, DiskFile, FillCallback, RealDisk};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,

@@ -18,7 +18,7 @@ pub mod users;
 pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId};
 pub use raftwright_log::{
-    ListedFile, Span, StateFile, StateFileWriter, StateFiles, Writing, is_full,
+    ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
 };
 pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};

@@ -62,6 +62,7 @@ use command::answer::encode_txn;
 use command::parse_single_put;
 use lsm::Spool;
 use mvcc::MvccMap;
+use raftwright_server::disk_budget::reserve_for_import;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 use standby::{Standby, Step};
@@ -503,8 +504,7 @@ impl FileStorage for Store {
     fn file_needs(&self) -> FileNeeds {
         let mut needs = self.map.file_needs();
         if self.map.has_files() {
-            // The staged records stay until their segments and their index are complete.
-            needs.reserved_bytes += self.staged.bytes() / 2 * 3;
+            needs.reserved_bytes += reserve_for_import(self.staged.bytes());
         }
         needs
     }

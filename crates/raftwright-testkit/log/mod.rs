@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{
     DataDir, Disk, DiskFile, InitialMember, ListedFile, LockHolder, Log, MemberIdentity, NodeState,
-    OpenError, Options, Span, StateFiles, Writing,
+    OpenError, Options, Space, Span, StateFiles, Writing,
 };
 
 /// The smallest unit that a disk reads.
@@ -336,8 +336,8 @@ impl Disk for MemDisk {
         Ok(())
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.inner().free.unwrap_or(u64::MAX))
+    fn free_space(&self) -> io::Result<Space> {
+        Ok(self.inner().free.map_or(Space::Unknown, Space::Bytes))
     }
 
     fn path(&self, name: &str) -> PathBuf {

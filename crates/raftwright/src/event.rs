@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftwright_core::Index;
-use raftwright_log::SpareSegmentError;
+use raftwright_log::{Space, SpareSegmentError};
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
 use raftwright_server::replica::{Chunk, MachineResult, Origin};
@@ -55,7 +55,7 @@ pub(crate) enum ReactorEvent {
     /// Result of creating a spare segment, if the log needed one.
     Spare { result: Result<(), SpareSegmentError> },
     /// Disk space in bytes: used by the data directory, and free on its file system.
-    Disk { used: u64, free: u64 },
+    Disk { used: u64, free: Space },
     /// Result of a job of the state machine during which another thread took over the event loop.
     MachineDone(Box<MachineResult>),
     /// A report to which the monitor has added its part.

@@ -180,8 +180,8 @@ pub mod users {
 pub mod state_machine {
     pub use raftwright_server::{
         Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
-        ListedFile, Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Span, StateFile,
-        StateFileWriter, StateFiles, Usage, Writing,
+        ListedFile, Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Space, Span,
+        StateFile, StateFileWriter, StateFiles, Usage, Writing,
     };
 
     pub use crate::workers::output::{Line, Lines};

@@ -170,7 +170,13 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         stats.free_log_bytes,
     );
     page.gauge("data_dir_bytes", "Bytes that the data directory takes.", stats.disk_used);
-    page.gauge("disk_free_bytes", "Bytes that its file system has left.", stats.disk_free);
+    // An unknown size must not raise the alert for a full disk.
+    let free = stats.disk_free.map_or_else(|| "NaN".to_owned(), |bytes| bytes.to_string());
+    page.gauge(
+        "disk_free_bytes",
+        "Bytes that its file system has left; NaN if that is unknown.",
+        free,
+    );
 }
 
 fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
+use raftwright_log::Space;
 use raftwright_protocol::fill;
 use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::stats::{Counters, Durations, Stats};
@@ -156,7 +157,7 @@ impl Observed {
             counters: Arc::default(),
             disk_used: AtomicU64::new(0),
             // Until the first check of the disk, no shortage is assumed.
-            disk_free: AtomicU64::new(u64::MAX),
+            disk_free: AtomicU64::new(Space::Unknown.as_limit()),
             repairs: AtomicU64::new(0),
             syncs: Latencies::new(),
             requests: Latencies::new(),
@@ -262,7 +263,7 @@ impl Observed {
             apply_durations: Durations::sum([&self.apply_durations]),
             repairs: read(&self.repairs),
             disk_used: read(&self.disk_used),
-            disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
+            disk_free: Space::from_limit(read(&self.disk_free)).known(),
             log_write_ms,
             data_dir: self.dir.display().to_string(),
             gauges: lock(&self.gauges).clone()

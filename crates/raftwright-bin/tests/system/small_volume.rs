@@ -10,7 +10,10 @@ use raftwright::client::{Client, ClientOptions, Reason};
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
 use raftwright_testkit::e2e::backup::wait_for_error;
-use raftwright_testkit::e2e::{Cluster, Rng, TIMEOUT, TestDir, raft, run};
+use raftwright_testkit::e2e::health::{get, wait_for_metric};
+use raftwright_testkit::e2e::{
+    Cluster, Process, Rng, TIMEOUT, TestDir, append, free_ports, raft, require, run, shell,
+};
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
@@ -184,4 +187,28 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
         assert!(volumes.write(put).is_some(), "refused after {number} puts");
     }
     wait_for_error(&volumes.cluster, "move it to another volume");
+}
+
+#[test]
+fn a_file_system_that_reports_no_size_is_not_full() {
+    require(&["unshare", "mount"]);
+    let test_dir = TestDir::new();
+    let volume = test_dir.join("volume");
+    fs::create_dir(&volume).expect("a directory");
+    let [port, http] = free_ports();
+    let own = format!(":{port}");
+    let mut command = shell("exec unshare --map-root-user --mount sh -c \"$0\" sh \"$@\"");
+    command.arg("mount -t ramfs none \"$1\" && shift && exec \"$RAFT\" \"$@\"").arg(&volume);
+    command.args(["-c", &own, "-p", &own, "--http", &format!(":{http}"), "--data-dir"]);
+    command.arg(volume.join("data"));
+    let server = Process::spawn(command, &own, &test_dir.record("server"));
+    server.wait_err("listening at");
+    append(&test_dir, "before the server has looked at its disk", port);
+
+    wait_for_metric(http, "raft_data_dir_bytes", |bytes| bytes > 0);
+    append(&test_dir, "and afterwards", port);
+    let (_, metrics) = get(http, "/metrics");
+    assert!(metrics.contains("\nraft_disk_free_bytes NaN\n"), "{metrics}");
+    let status = run(&test_dir, raft(["status", "-S", &own])).exits(0);
+    assert!(!status.out.contains("disk nearly full"), "{status:?}");
 }

@@ -1,6 +1,7 @@
 //! The interface between the log and a file system. The log accesses the disk only through it, so
 //! that a simulator can record, lose, tear and damage writes.
 
+pub mod budget;
 mod system;
 mod trash;
 
@@ -18,6 +19,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
+use budget::{Space, Volume};
 use trash::{RemovedFile, Trash};
 
 /// File access within one directory, which a simulator can replace. Names are relative: `NODE`,
@@ -49,8 +51,8 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn file_bytes(&self, name: &str) -> io::Result<u64> {
         self.open_for_reading(name)?.bytes()
     }
-    /// Returns the free space of the file system in bytes.
-    fn free_bytes(&self) -> io::Result<u64>;
+    /// Returns the free space of the file system.
+    fn free_space(&self) -> io::Result<Space>;
     /// Returns the full path of a file for messages, given its relative name.
     fn path(&self, name: &str) -> PathBuf;
     /// Takes the access to the directory away from other users, as far as this process may.
@@ -337,6 +339,19 @@ fn write_zeros(
     Ok(offset)
 }
 
+impl Volume {
+    /// Measures the file system that has this directory, or that will have it once it is created. Both figures are unknown if
+    /// that fails.
+    #[must_use]
+    pub fn of(dir: &Path) -> Self {
+        let Ok(dir) = std::path::absolute(dir) else { return Self::default() };
+        match dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()) {
+            Some(stat) => Self::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail),
+            None => Self::default(),
+        }
+    }
+}
+
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(self.open_file(name, OFlags::empty(), self.read_only)?))
@@ -381,7 +396,8 @@ impl Disk for RealDisk {
 
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
-        if Trash::suits(self.file_bytes(name)?, self.free_bytes().unwrap_or(0))
+        let free = self.free_space().unwrap_or(Space::Unknown);
+        if Trash::suits(self.file_bytes(name)?, free.as_limit())
             && let Ok(file) = self.remove_and_keep_open(name)
         {
             self.trash.get_or_init(Trash::start).add(file);
@@ -417,9 +433,9 @@ impl Disk for RealDisk {
         Ok(if is_file { stat.st_size.cast_unsigned() } else { 0 })
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
+    fn free_space(&self) -> io::Result<Space> {
         let stat = rustix::fs::fstatvfs(&self.directory)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).free)
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -22,12 +22,12 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
 
 use crate::disk::Disk;
+use crate::disk::budget::Space;
 use crate::error::{SnapshotError, is_full};
 use crate::format::le;
 use crate::nonces::NonceGenerator;
@@ -99,8 +99,8 @@ struct SnapshotDirectory {
     names: Mutex<NonceGenerator>,
     /// Names of the state files in which damage was found, each with a description.
     damaged: Mutex<BTreeMap<u64, String>>,
-    /// See [`StateFiles::free_bytes`].
-    free_bytes: AtomicU64,
+    /// See [`StateFiles::free_space`].
+    free_space: Mutex<Space>,
 }
 
 /// Prevents the removal of snapshot files that are being read or written, until it is dropped.
@@ -299,7 +299,7 @@ impl SnapshotDirectory {
             proven: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
             damaged: Mutex::default(),
-            free_bytes: AtomicU64::new(u64::MAX),
+            free_space: Mutex::default(),
         }
     }
 

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use super::section::SECTION_BYTES_MAX;
 use super::streamed::StreamedFile;
 use super::{FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, locked};
+use crate::disk::budget::Space;
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::SnapshotError;
 
@@ -137,15 +138,15 @@ impl StateFiles {
         Ok(StateFileWriter { stream: StreamedFile::new(Arc::clone(&file.file), writing), file })
     }
 
-    /// Returns the free space of the disk when the server last looked; `u64::MAX` before that. It does no I/O.
+    /// Returns the free space of the disk when the server last looked; unknown before that. It does no I/O.
     #[must_use]
-    pub fn free_bytes(&self) -> u64 {
-        self.store.free_bytes.load(Ordering::Relaxed)
+    pub fn free_space(&self) -> Space {
+        *locked(&self.store.free_space)
     }
 
-    /// Records the result of a look at the disk, for [`Self::free_bytes`].
-    pub fn set_free_bytes(&self, bytes: u64) {
-        self.store.free_bytes.store(bytes, Ordering::Relaxed);
+    /// Records the result of a look at the disk, for [`Self::free_space`].
+    pub fn set_free_space(&self, free: Space) {
+        *locked(&self.store.free_space) = free;
     }
 
     /// Describes the damage that a read has found in one of these files, if there is any.

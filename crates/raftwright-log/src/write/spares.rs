@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use crate::disk::budget::{DiskBudget, DiskUsage, Space};
 use crate::disk::{Disk, DiskFile, FillCallback, remove_file_if_exists};
 use crate::error::{SpareSegmentError, is_full};
 use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors};
@@ -25,9 +26,6 @@ pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
 const ALLOCATED_BYTES_MIN: u64 = 32 << 20;
 /// Bytes of a reused segment that a start examines at once.
 const ERASE_BYTES: u64 = 1024 * 1024;
-
-/// A new segment takes at most this share of the log's files and the free space together, as a divisor.
-const SEGMENT_SHARE: u64 = 32;
 
 /// Options for opening a log.
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +77,12 @@ impl SpareMaker {
 
     /// Adapts the log to the free space of its disk: limits the size of new segments, and removes the spares that the
     /// log does not need soon. Blocks on the disk.
-    pub fn fit_to_disk(&self, free_bytes: u64) {
+    pub fn fit_to_disk(&self, free: Space) {
         let surplus = {
             let mut pool = self.shared.pool();
-            let space = free_bytes.saturating_add(pool.log_bytes + pool.free_bytes());
-            pool.fitting_bytes = Some(1 << (space / SEGMENT_SHARE).max(1).ilog2());
+            let free = free.plus(pool.free_bytes());
+            let usage = DiskUsage { free, log_bytes: pool.log_bytes, ..DiskUsage::default() };
+            pool.fitting_bytes = Some(1 << DiskBudget::of(usage).log_segment.max(1).ilog2());
             pool.take_surplus()
         };
         for spare in surplus {

@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raftwright_log::{Disk, DiskFile};
+use raftwright_log::{Disk, DiskFile, Space};
 
 use crate::contents::{Contents, PAGE, SECTOR};
 use raftwright_testkit::log::Random;
@@ -456,8 +456,8 @@ impl Disk for Recorder {
         Ok(())
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
-        Ok(u64::MAX)
+    fn free_space(&self) -> io::Result<Space> {
+        Ok(Space::Unknown)
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Kind, ListedFile, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
-    SnapshotError, SnapshotPart, Snapshots, Span, StateFiles, Write, encode_entry,
+    SnapshotError, SnapshotPart, Snapshots, Space, Span, StateFiles, Write, encode_entry,
 };
 
 use crate::disk::{Image, Kept, Moment, Recorder};
@@ -292,7 +292,7 @@ impl<'a> Life<'a> {
             Step::CatchUp(more) => self.install(*more, true),
             Step::Shrink => {
                 self.start()?;
-                self.log.as_ref().ok_or("no log")?.spares.fit_to_disk(0);
+                self.log.as_ref().ok_or("no log")?.spares.fit_to_disk(Space::Bytes(0));
                 Ok(())
             }
             Step::Stop => {

@@ -3,7 +3,7 @@
 
 use raftwright_core::{Index, LogId};
 use raftwright_log::{
-    DataDir, Log, OpenError, ReadError, RecoveredLog, SnapshotPart, Write, WriteError,
+    DataDir, Log, OpenError, ReadError, RecoveredLog, SnapshotPart, Space, Write, WriteError,
 };
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, format, open, read_all};
@@ -176,15 +176,15 @@ fn surplus_spares_are_removed_once_a_header_records_their_compaction() {
     let (dir, mut log) = filled(&disk);
     let segments = format::segments(&disk).len();
     let start = log.writer.compact(snapshot(&dir, 20, 1), 0);
-    log.spares.fit_to_disk(u64::MAX);
+    log.spares.fit_to_disk(Space::Unknown);
     assert_eq!(format::segments(&disk).len(), segments, "a start would still read them");
 
     log.writer.attest().unwrap();
     log.writer.expect_growth(1 << 20);
-    log.spares.fit_to_disk(u64::MAX);
+    log.spares.fit_to_disk(Space::Unknown);
     assert_eq!(format::segments(&disk).len(), segments, "the log needs them soon");
     log.writer.expect_growth(0);
-    log.spares.fit_to_disk(u64::MAX);
+    log.spares.fit_to_disk(Space::Unknown);
     assert_eq!(format::segments(&disk).len(), 4, "two segments of the log, and two spares");
     assert_eq!(log.spares.needed_spare_bytes(), None);
 

@@ -1,7 +1,7 @@
 //! Tests of disk space: full disks, large entries, and spare segments.
 
 use raftwright_core::Index;
-use raftwright_log::{OpenError, Options, SpareSegmentError, Write, WriteError};
+use raftwright_log::{OpenError, Options, Space, SpareSegmentError, Write, WriteError};
 use raftwright_testkit::log::model::{Model, entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open, open_with, read_all, small};
 
@@ -129,7 +129,7 @@ fn a_disk_that_fills_up_gets_smaller_segments_in_place_of_large_spares() {
     let (_dir, mut log) = open_with(&disk, options).unwrap();
     log.writer.write(&[entries(1, 1, 1, 300_000)]).unwrap();
     let spares_beside = |free_bytes| loop {
-        log.spares.fit_to_disk(free_bytes);
+        log.spares.fit_to_disk(Space::Bytes(free_bytes));
         let Some(bytes) = log.spares.needed_spare_bytes() else {
             let spares = disk.names().into_iter().filter(|name| name.ends_with(".seg")).skip(2);
             break spares.map(|name| disk.read(&name).len() >> 10).collect::<Vec<_>>();

@@ -110,9 +110,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         let details = format!("1 of 100 syncs takes {} ms", stats.sync_p99_us / 1000);
         add(ProblemKind::SlowDisk, "slow disk", &details);
     }
-    // Both are zero before the disk was examined; after that, `disk_used` of a member never is.
-    if stats.disk_used > 0 && stats.disk_free < DISK_FREE_LOW {
-        let details = format!("{} MiB left", stats.disk_free >> 20);
+    if let Some(free) = stats.disk_free
+        && free < DISK_FREE_LOW
+    {
+        let details = format!("{} MiB left", free >> 20);
         add(ProblemKind::DiskNearlyFull, "disk nearly full", &details);
     }
     for Usage { what, bytes, bytes_max, evicts } in

@@ -142,8 +142,8 @@ pub struct Stats {
     pub data_dir: String,
     /// Size of the data directory in bytes.
     pub disk_used: u64,
-    /// Free bytes of its file system.
-    pub disk_free: u64,
+    /// Free bytes of its file system; `None` before the first check, and if the file system reports no size.
+    pub disk_free: Option<u64>,
     /// Repairs whose damaged files were in the data directory at the last start or repair.
     pub repairs: u64,
     /// Bytes that can be written to the log before a new segment must be created.

@@ -17,10 +17,6 @@ use crate::state_machine::Persistence;
 /// give clusters with the same id, which must not share a backup. The id of a new cluster is random, and its nonce is 0.
 pub(super) const AWAITED_NONCE: u64 = u64::MAX;
 
-/// The log that a backup holds takes at most this share of the log and the free space together, as a divisor. It is half
-/// of what a member that lags may hold.
-const HELD_SHARE: u64 = 4;
-
 /// The state of a leader that has applied all entries of earlier leaders, as its uploader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupView {
@@ -137,8 +133,8 @@ impl Replica {
     /// Returns the entry after which the log stays for the backup. If that log gets too large, the backup gets a gap.
     pub(super) fn log_held_for_backup(&self) -> Option<Index> {
         let log_bytes = self.snapshots.log_bytes;
-        let space = self.space.own_free.saturating_add(log_bytes);
-        let bytes_max = (self.limits.snapshots.log_bytes_max / 2).min(space / HELD_SHARE);
+        let bytes_max =
+            (self.limits.snapshots.log_bytes_max / 2).min(self.disk_budget().log_for_backup);
         let is_affordable = || log_bytes <= bytes_max && !self.lacks_space_for_backup();
         self.backup_needs().log_after.filter(|_| is_affordable())
     }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Raft, Time, WriteId};
+use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space};
 
 use super::Replica;
 use super::peers::Peers;
@@ -17,6 +18,7 @@ const VOTES_BYTES: u64 = 64 * 1024;
 /// Bytes of log that the disks of this member and of its peers can still take.
 #[derive(Debug)]
 pub(super) struct DiskSpace {
+    /// Free bytes of this member; `u64::MAX` if they are [unknown](Space::Unknown).
     pub(super) own_free: u64,
     /// Free bytes of each peer, as stated in its last message.
     pub(super) free: BTreeMap<NodeId, u64>,
@@ -87,6 +89,15 @@ impl DiskSpace {
 }
 
 impl Replica {
+    /// Returns the limits for the log on this member's disk.
+    pub(super) fn disk_budget(&self) -> DiskBudget {
+        DiskBudget::of(DiskUsage {
+            free: Space::from_limit(self.space.own_free),
+            log_bytes: self.snapshots.log_bytes,
+            ..DiskUsage::default()
+        })
+    }
+
     /// Schedules a transfer of leadership to the voter with the most disk space, if a quorum can store
     /// `bytes` and this member cannot. Returns that voter.
     pub(super) fn schedule_transfer_for_space(&mut self, bytes: u64) -> Option<NodeId> {

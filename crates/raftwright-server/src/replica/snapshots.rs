@@ -27,13 +27,8 @@ const STRETCH_MAX: u64 = 4;
 /// Size of a snapshot in bytes above which that upper bound grows with the snapshot. Otherwise a state of 10 GB would
 /// cause ten bytes of snapshot for each byte of log.
 const LARGE: u64 = 1024 * 1024 * 1024;
-/// Lower bound of that growth on a full disk, as a divisor of [`SnapshotLimits::bytes`].
-const SCARCE_SHARE: u64 = 16;
-/// A state with files gets a checkpoint when the new log has this share of the free space, as a divisor.
-const CHECKPOINT_SHARE: u64 = 8;
-/// Shares of the log and the free space together, as divisors: for the log below a snapshot, and for the whole log.
-const KEEP_SHARE: u64 = 16;
-const LOG_SHARE: u64 = 2;
+/// On a full disk, that growth is up to this many times smaller than [`SnapshotLimits::bytes`].
+const SHRINK_MAX: u64 = 16;
 
 /// Limits for taking snapshots and compacting the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +71,7 @@ impl SnapshotLimits {
         let most =
             self.bytes.saturating_mul(STRETCH_MAX).saturating_add(last.saturating_sub(LARGE) / 2);
         let usual = last.saturating_mul(LOG_PER_SNAPSHOT).clamp(self.bytes, most);
-        usual.min(free.saturating_sub(last).max(self.bytes / SCARCE_SHARE))
+        usual.min(free.saturating_sub(last).max(self.bytes / SHRINK_MAX))
     }
 }
 
@@ -268,7 +263,8 @@ impl Replica {
         let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
         match self.persistence() {
             Persistence::Files => {
-                usual.min((free / CHECKPOINT_SHARE).max(self.limits.reserved_log_bytes))
+                let fitting = self.disk_budget().log_between_checkpoints;
+                usual.min(fitting.max(self.limits.reserved_log_bytes))
             }
             Persistence::Snapshot | Persistence::Database => usual,
         }
@@ -397,12 +393,12 @@ impl Replica {
         let unneeded = self.last_unneeded_entry(through.index);
         let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
         let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
-        let space = self.space.own_free.saturating_add(self.snapshots.log_bytes);
+        let budget = self.disk_budget();
         self.ready.compaction = Some(Compaction {
             through,
             unneeded,
-            keep_bytes: keep_bytes.min(space / KEEP_SHARE),
-            log_bytes_max: log_bytes_max.min(space / LOG_SHARE),
+            keep_bytes: keep_bytes.min(budget.log_below_snapshot),
+            log_bytes_max: log_bytes_max.min(budget.log_for_peers),
             spare_bytes: match self.persistence() {
                 // Such a state asks for its checkpoints much earlier, so the log would not fill the spares.
                 Persistence::Files => 0,

@@ -5,6 +5,7 @@
 //! for that snapshot. Meanwhile it does not vote, so it gives up if nobody answers: the others may need it for a majority.
 
 use raftwright_core::{NodeId, Time};
+use raftwright_log::disk_budget::reserve_with_spares;
 use raftwright_protocol::{ClientId, Request, UserId};
 
 use super::jobs::Halt;
@@ -93,12 +94,9 @@ impl Replica {
         self.machine.persistence()
     }
 
-    /// Returns the free space that new data must leave to the files. The free space of a member includes the spares of
-    /// its log, which files cannot use. Those take an eighth of it, or a few of the smallest segments.
+    /// Returns the free space that new data must leave to the files.
     pub(super) const fn bytes_reserved_for_files(&self) -> u64 {
-        let reserved = self.machine.file_needs.reserved_bytes;
-        let spares = reserved / 4 + 4 * self.limits.reserved_log_bytes;
-        if reserved > 0 { reserved + spares } else { 0 }
+        reserve_with_spares(self.machine.file_needs.reserved_bytes, self.limits.reserved_log_bytes)
     }
 
     /// Returns `true` if the state machine wants a checkpoint, and may have one now.

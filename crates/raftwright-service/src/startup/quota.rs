@@ -4,6 +4,7 @@ use std::path::Path;
 
 use raftwright::budget::state_files_max;
 use raftwright::{Membership, Node};
+use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space, Volume};
 use raftwright_store::{Storage, Store};
 use tracing::warn;
 
@@ -12,20 +13,14 @@ use crate::Config;
 /// Name under which a member publishes the size of its volume, in bytes.
 pub(super) const MEMBER_DISK_BYTES: &str = "disk_bytes";
 
-/// Divisor of a volume that the keys and their history may take. Their files take up to twice as much, and the log and the
-/// cleaning need room beside them.
-const DISK_SHARE: u64 = 3;
-
 /// Returns the size of the volume that has this directory, or will have it.
 pub(super) fn volume_bytes(dir: &Path) -> Option<u64> {
-    let dir = std::path::absolute(dir).ok()?;
-    let stat = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
-    Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|bytes| *bytes > 0)
+    Volume::of(dir).size.known()
 }
 
 /// Returns the quota for a volume of this size.
-const fn quota_for_volume(bytes: u64) -> u64 {
-    bytes / DISK_SHARE
+fn quota_for_volume(bytes: u64) -> u64 {
+    DiskBudget::of(DiskUsage { size: Space::Bytes(bytes), ..DiskUsage::default() }).default_quota
 }
 
 /// Returns the quota in bytes that is `wanted`, or else that for the volume of this directory.

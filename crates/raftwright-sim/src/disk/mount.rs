@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raftwright_log::{Disk, DiskFile};
+use raftwright_log::{Disk, DiskFile, Space};
 
 use super::file::{File, SECTOR_BYTES};
 use super::pages::zeros;
@@ -115,8 +115,8 @@ impl Disk for MountedDisk {
         Ok(())
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.state()?.free_bytes())
+    fn free_space(&self) -> io::Result<Space> {
+        Ok(Space::Bytes(self.state()?.free_bytes()))
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use raftwright_log::{Disk, DiskFile, FillCallback};
+use raftwright_log::{Disk, DiskFile, FillCallback, Space};
 
 use crate::lock;
 use crate::trace::hash::TraceHash;
@@ -106,8 +106,8 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("sync {dir}"), self.disk.sync_dir(dir))
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
-        self.recorder.record(format_args!("free"), self.disk.free_bytes())
+    fn free_space(&self) -> io::Result<Space> {
+        self.recorder.record(format_args!("free"), self.disk.free_space())
     }
 
     fn file_bytes(&self, name: &str) -> io::Result<u64> {

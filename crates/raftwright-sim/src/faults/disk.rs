@@ -1,6 +1,7 @@
 //! Injects faults into the disks of the simulated servers, except those that power cuts cause.
 
 use raftwright_core::{Index, Random};
+use raftwright_log::Space;
 use raftwright_protocol::Request;
 use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
@@ -60,7 +61,7 @@ impl Cluster {
                 for host in 0..self.hosts.len() {
                     self.hosts[host].sim_disk.fill_with_other_data(0);
                     // A server looks at its disk whenever a monitor asks for its status.
-                    self.deliver_input(host, Incoming::DiskSeen(0));
+                    self.deliver_input(host, Incoming::DiskSeen(Space::Bytes(0)));
                     self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
                 }
                 Some(format!("for {time} ms"))

@@ -309,6 +309,8 @@ pub(crate) struct RunSettings {
     pub commit_interval: Option<u64>,
     /// `true` if the stores keep their maps in files, once the format of the cluster allows that.
     pub has_files: bool,
+    /// `true` if the file systems report no size, as ramfs does. Servers then learn of a full disk only from a failed write.
+    pub hides_disk_size: bool,
     /// Size of the pieces in which snapshots are sent, in bytes.
     pub chunk_bytes: usize,
     /// `true` if a snapshot may take longer to restore than a leader waits for progress.
@@ -391,6 +393,7 @@ impl RunSettings {
         }
         settings.draw_database(plan);
         settings.draw_files(plan.seed);
+        settings.hides_disk_size = random_stream(plan.seed, "disk size", 0).below(10) == 0;
         settings.draw_machine_delay(plan.seed);
         settings.limit_to_rare_combination(plan.seed);
         settings.limit_to_file_faults(plan.seed);

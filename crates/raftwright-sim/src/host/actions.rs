@@ -1,7 +1,7 @@
 //! Carries out the actions of a server, and shows them to the checkers.
 
 use raftwright_core::{Index, RoleKind, Time};
-use raftwright_log::NodeState;
+use raftwright_log::{NodeState, Space};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_server::Show;
@@ -136,7 +136,7 @@ impl Process {
     /// Returns `true` if the server has too little disk space to accept writes.
     fn is_disk_nearly_full(&self, world: &World) -> bool {
         let spare = self.workers.as_ref().map_or(0, |workers| workers.free_space().spare_bytes);
-        let on_disk = self.resources.dir.disk().free_bytes().unwrap_or(0);
+        let on_disk = self.resources.dir.disk().free_space().map_or(0, Space::as_limit);
         spare.saturating_add(on_disk) < world.settings.replica_limits().reserved_log_bytes
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raftwright_core::Index;
 use raftwright_log::{
-    DataDir, Log, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark,
+    DataDir, Log, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark, Space,
     SpareMaker, SpareSegmentError,
 };
 use raftwright_protocol::member_data::MEMBER_NAME;
@@ -484,7 +484,10 @@ impl Process {
 
     /// Reports the free space of the disk to the server.
     pub(crate) fn report_free_space(&mut self, world: &World) {
-        let free = self.resources.dir.disk().free_bytes().unwrap_or(u64::MAX);
+        let free = match world.settings.hides_disk_size {
+            true => Space::Unknown,
+            false => self.resources.dir.disk().free_space().unwrap_or(Space::Unknown),
+        };
         self.queue_own_input(world, Incoming::DiskSeen(free));
     }
 

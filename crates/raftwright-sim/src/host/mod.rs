@@ -16,7 +16,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftwright_core::{LogId, Raft, Random, Time, WriteId};
-use raftwright_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, SpareSegmentError};
+use raftwright_log::{
+    DataDir, LockHolder, LogReader, NewIdentity, OpenError, Space, SpareSegmentError,
+};
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
@@ -134,7 +136,7 @@ pub(crate) enum Incoming {
     /// A spare segment was made, or the attempt failed.
     SegmentMade(Result<(), SpareSegmentError>),
     /// Number of free bytes on the disk.
-    DiskSeen(u64),
+    DiskSeen(Space),
     /// The log waits for free space.
     NoSpace(String),
     /// The log was compacted, and begins after this entry now.

@@ -206,16 +206,19 @@ fn a_full_disk_still_allows_overwriting_allocated_space() {
     let sim_disk = SimulatedDisk::new(3);
     let (disk, file) = file(&sim_disk, "a", PAGE_BYTES);
     sim_disk.fill_with_other_data(1000);
-    assert_eq!(disk.free_bytes().unwrap(), 1000);
+    assert_eq!(disk.free_space().unwrap().as_limit(), 1000);
     let error = file.write_at(&[&[NEW; 3000]], PAGE_BYTES as u64).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    assert_eq!((file.bytes().unwrap(), disk.free_bytes().unwrap()), (PAGE_BYTES as u64 + 1000, 0));
+    assert_eq!(
+        (file.bytes().unwrap(), disk.free_space().unwrap().as_limit()),
+        (PAGE_BYTES as u64 + 1000, 0)
+    );
     file.write_at(&[&[NEW; PAGE_BYTES]], 0).unwrap();
     drop(disk.create("b").unwrap());
     disk.remove("a").unwrap();
-    assert_eq!(disk.free_bytes().unwrap(), PAGE_BYTES as u64 + 1000);
+    assert_eq!(disk.free_space().unwrap().as_limit(), PAGE_BYTES as u64 + 1000);
     sim_disk.remove_other_data();
-    assert!(disk.free_bytes().unwrap() > 1 << 29);
+    assert!(disk.free_space().unwrap().as_limit() > 1 << 29);
 }
 
 #[test]

@@ -2,14 +2,16 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use foldhash::fast::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
+use raftwright_server::disk_budget::{DiskBudget, DiskUsage};
 
 use super::Revision;
 use super::sstable::Page;
+use super::tree::locked;
 use crate::Record;
 
 /// Memory that the cache needs for an item besides its bytes.
@@ -21,8 +23,6 @@ const SHARDS_MAX: u64 = 16;
 
 /// Smallest size at which a memtable is full, unless the options ask for less.
 const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
-/// Largest share of a memtable in the disk space of the files, as a divisor.
-const MEMTABLE_SHARE: u64 = 64;
 
 /// Sizes of the map's memory and files. Members may differ in them, and no answer depends on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ pub struct Storage {
     pub(crate) options: StorageOptions,
     /// See [`Self::set_quota`]; 0 if there is none.
     quota: AtomicU64,
-    /// Bytes of the files and of the free space together; 0 if that is unknown.
-    disk_bytes: AtomicU64,
+    /// The free space and the size of the files, when they were last measured.
+    disk: Mutex<DiskUsage>,
     /// Created by the first read, which a small store never makes.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
@@ -147,18 +147,18 @@ impl Storage {
         Some(self.quota.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    pub(crate) fn set_disk_bytes(&self, bytes: u64) {
-        self.disk_bytes.store(bytes, Ordering::Relaxed);
+    pub(super) fn set_disk_usage(&self, usage: DiskUsage) {
+        *locked(&self.disk) = usage;
     }
 
-    /// Returns the disk space that the files have or can get.
-    pub(crate) fn disk_bytes(&self) -> u64 {
-        Some(self.disk_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+    /// Returns the limits for the files, if they need this reserve.
+    pub(crate) fn disk_budget(&self, reserved_bytes: u64) -> DiskBudget {
+        DiskBudget::of(DiskUsage { reserved_bytes, ..*locked(&self.disk) })
     }
 
     /// Returns the options with a memtable that suits the disk. The tolerated garbage and the reserve follow from it.
     pub(crate) fn fitted_options(&self) -> StorageOptions {
-        let fitting = (self.disk_bytes() / MEMTABLE_SHARE).max(MEMTABLE_BYTES_MIN);
+        let fitting = self.disk_budget(0).memtable.max(MEMTABLE_BYTES_MIN);
         StorageOptions { memtable_bytes: self.options.memtable_bytes.min(fitting), ..self.options }
     }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftwright_server::disk_budget::{DiskUsage, Space, reserve_for_deletion};
 use raftwright_server::{FileWork, StateFiles};
 
 use super::compaction::{Compaction, due_for_compaction};
@@ -62,7 +63,7 @@ struct Tasks {
     gc: Option<ValueLogGc>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -97,9 +98,11 @@ impl LsmTree {
     /// Tells the storage how much disk space the files have or can get.
     pub(crate) fn measure_disk(&self) {
         let Shared { dir, status, .. } = &*locked(&self.shared);
-        let free = dir.as_ref().map_or(u64::MAX, StateFiles::free_bytes);
-        let own = status.value_log_bytes + status.run_bytes + status.replaced_bytes;
-        self.storage.set_disk_bytes(free.saturating_add(own).max(1));
+        self.storage.set_disk_usage(DiskUsage {
+            free: dir.as_ref().map_or(Space::Unknown, StateFiles::free_space),
+            file_bytes: status.value_log_bytes + status.run_bytes + status.replaced_bytes,
+            ..DiskUsage::default()
+        });
     }
 
     /// Records that a checkpoint will list files that are at least as new as the present ones.
@@ -246,8 +249,7 @@ impl FileStatus {
     /// Returns the disk space for one rewritten value-log file, for the deletions of all keys, and for an LSM compaction
     /// of all sorted runs.
     pub(crate) fn reserved_bytes(&self, storage: &Storage) -> u64 {
-        // A deletion takes about three times as much in a value-log file as in a sorted run, which is compressed.
-        self.value_log_bytes.min(storage.fitted_options().value_log_file_bytes())
-            + 6 * self.run_bytes
+        let gc_bytes = self.value_log_bytes.min(storage.fitted_options().value_log_file_bytes());
+        reserve_for_deletion(self.run_bytes, gc_bytes)
     }
 }

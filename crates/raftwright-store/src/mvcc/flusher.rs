@@ -24,11 +24,6 @@ const FIRST_SEQUENCE: u64 = 1;
 /// Number of full memtables that may wait for their flush before apply does it.
 const WAITING_MAX: u64 = 4;
 
-/// Shares of the disk space, as divisors: the history goes if it takes more together with the keys, but not below the
-/// second one. Dead records and the index need the rest.
-const RECORDS_SHARE: u64 = 3;
-const HISTORY_SHARE_MIN: u64 = 32;
-
 /// The state of a map that has files.
 #[derive(Debug)]
 pub(super) struct Flusher {
@@ -156,9 +151,8 @@ impl MvccMap {
     /// Returns the bytes of history for which the disk has room. A quota above the disk must not let the history fill it.
     pub(crate) fn history_room_on_disk(&self) -> u64 {
         let Some(Flusher { tree, .. }) = &self.flusher else { return u64::MAX };
-        let disk_bytes = tree.storage.disk_bytes();
-        let usable = disk_bytes.saturating_sub(tree.status().reserved_bytes(&tree.storage));
-        (usable / RECORDS_SHARE).saturating_sub(self.bytes).max(usable / HISTORY_SHARE_MIN)
+        let budget = tree.storage.disk_budget(tree.status().reserved_bytes(&tree.storage));
+        budget.keys_and_history.saturating_sub(self.bytes).max(budget.history_min)
     }
 
     /// Returns the memory of the changes that wait for a flush.

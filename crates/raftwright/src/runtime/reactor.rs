@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raftwright_core::Time;
-use raftwright_log::{DataDir, SpareMaker};
+use raftwright_log::{DataDir, Space, SpareMaker};
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
@@ -421,10 +421,10 @@ impl<'a> Reactor<'a> {
         self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
-    fn handle_disk_space(&mut self, used: u64, free: u64) {
+    fn handle_disk_space(&mut self, used: u64, free: Space) {
         let observed = &self.context.observed;
         observed.disk_used.store(used, Ordering::Relaxed);
-        observed.disk_free.store(free, Ordering::Relaxed);
+        observed.disk_free.store(free.as_limit(), Ordering::Relaxed);
         if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
             member.note_log_space(LogSpace::of(&workers.spares));
             member.handle_free_space(self.context.now(), free);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use raftwright_log::{Disk, LogReader, ReadError, SpareMaker, StateFiles};
+use raftwright_log::{Disk, LogReader, ReadError, Space, SpareMaker, StateFiles};
 use raftwright_server::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -75,22 +75,22 @@ impl Helper {
 
     /// Measures the free disk space, and the size of the data directory. First removes the spares that are not needed.
     fn measure_disk(&self) -> ReactorEvent {
-        self.spares.fit_to_disk(self.free_bytes());
-        let free = self.free_bytes();
-        self.state_files.set_free_bytes(free);
+        self.spares.fit_to_disk(self.free_space());
+        let free = self.free_space();
+        self.state_files.set_free_space(free);
         ReactorEvent::Disk { used: used_bytes(&*self.disk), free }
     }
 
     /// If the free space is unknown, no shortage is assumed: a write that finds no space reports it.
-    fn free_bytes(&self) -> u64 {
-        self.disk.free_bytes().unwrap_or(u64::MAX)
+    fn free_space(&self) -> Space {
+        self.disk.free_space().unwrap_or(Space::Unknown)
     }
 
     /// Creates a spare log segment slowly, and reads old entries in the pauses. Gives up when the
     /// reactor ends. A disk check waits for the end, because half a segment is neither free space
     /// nor a segment.
     fn make_segment(&self, other_jobs: &Receiver<HelperJob>) -> ReactorEvent {
-        self.spares.fit_to_disk(self.free_bytes());
+        self.spares.fit_to_disk(self.free_space());
         let Some(bytes) = self.spares.needed_spare_bytes() else {
             return ReactorEvent::Spare { result: Ok(()) };
         };

@@ -46,7 +46,7 @@ fn example_status(id: u64) -> NodeStatus {
         stats: Box::new(fill!(Stats {
             sync_p99_us: 1_250,
             disk_used: 64 << 20,
-            disk_free: (12 << 30) + (512 << 20)
+            disk_free: Some((12 << 30) + (512 << 20))
         })),
         members: vec![example_member(1), example_member(2), example_member(3)],
     })

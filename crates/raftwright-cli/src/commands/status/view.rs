@@ -100,7 +100,7 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
         row.lag.map_or_else(none, |lag| lag.to_string()),
         format_duration(status.stats.sync_p99_us),
         format_size_or_dash(status.stats.disk_used),
-        format_size_or_dash(status.stats.disk_free),
+        format_size_or_dash(status.stats.disk_free.unwrap_or(0)),
         status.version.clone(),
         health,
     ]

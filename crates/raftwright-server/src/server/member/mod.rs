@@ -18,7 +18,7 @@ mod space;
 use std::sync::Arc;
 
 use raftwright_core::{Config, Index, Input, LogId, Membership, NodeId, Random, Time, WriteId};
-use raftwright_log::{MemberIdentity, RecoveredLog, SpareSegmentError};
+use raftwright_log::{MemberIdentity, RecoveredLog, Space, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols};
 use raftwright_protocol::stats::Counters;
@@ -418,7 +418,7 @@ impl Member {
     }
 
     /// Handles the result of a check of the free disk space.
-    pub fn handle_free_space(&mut self, now: Time, free: u64) {
+    pub fn handle_free_space(&mut self, now: Time, free: Space) {
         self.space.handle_free_space(free);
         self.space.report(now, &mut self.replica);
     }

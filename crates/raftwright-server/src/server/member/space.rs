@@ -1,7 +1,7 @@
 //! Disk space for the log: spare segments, and free space on the disk.
 
 use raftwright_core::Time;
-use raftwright_log::{SpareMaker, SpareSegmentError};
+use raftwright_log::{Space, SpareMaker, SpareSegmentError};
 use raftwright_protocol::stats::DISK_FREE_LOW;
 
 use super::Action;
@@ -39,8 +39,8 @@ impl LogSpace {
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
     room: LogSpace,
-    /// Free bytes on the disk. `u64::MAX` until the first check, so that no shortage is assumed.
-    disk_free: u64,
+    /// Free space on the disk, as of the last check.
+    disk_free: Space,
     /// A segment is being made.
     is_making_segment: bool,
     /// A check of the disk is under way.
@@ -56,7 +56,7 @@ pub(super) struct DiskMonitor {
 
 impl DiskMonitor {
     pub(super) fn new(room: LogSpace) -> Self {
-        Self { room, disk_free: u64::MAX, ..Self::default() }
+        Self { room, ..Self::default() }
     }
 
     /// Stores the new values of the log's space. If the log needs no more segments, because compaction has freed
@@ -69,9 +69,10 @@ impl DiskMonitor {
         }
     }
 
-    /// Returns the bytes that the log can still take: in existing segments, and in free disk space.
+    /// Returns the bytes that the log can still take: in existing segments, and in free disk space. It is `u64::MAX`
+    /// if the free space is unknown.
     pub(super) const fn free_log_bytes(&self) -> u64 {
-        let disk = if self.full { 0 } else { self.disk_free };
+        let disk = if self.full { 0 } else { self.disk_free.as_limit() };
         self.room.spare_bytes.saturating_add(disk)
     }
 
@@ -106,7 +107,7 @@ impl DiskMonitor {
         self.set_room(room);
     }
 
-    pub(super) const fn handle_free_space(&mut self, free: u64) {
+    pub(super) const fn handle_free_space(&mut self, free: Space) {
         self.is_polling = false;
         self.disk_free = free;
     }

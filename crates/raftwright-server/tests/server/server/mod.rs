@@ -13,7 +13,7 @@ mod verification;
 use std::io::ErrorKind;
 
 use raftwright_core::{Index, NodeId, Time};
-use raftwright_log::{InitialMember, MemberIdentity, NodeState, PeerBoot};
+use raftwright_log::{InitialMember, MemberIdentity, NodeState, PeerBoot, Space};
 use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
 };
@@ -369,7 +369,7 @@ fn a_failed_segment_counts_as_a_full_disk_only_without_space() {
     take(&mut server);
     let disk = 1 << 40;
     let own = server.member_mut().expect("a member");
-    own.handle_free_space(Time(0), disk);
+    own.handle_free_space(Time(0), Space::Bytes(disk));
     let wanted = raftwright_server::server::LogSpace { segment_wanted: true, ..ROOM };
     let all = ROOM.spare_bytes + disk;
     for (result, room, free) in [

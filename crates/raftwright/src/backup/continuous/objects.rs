@@ -16,6 +16,7 @@ use object_store::{
     BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
 };
 use raftwright_backup::{Error, Target};
+use raftwright_log::disk_budget::Volume;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -185,8 +186,7 @@ impl Objects {
         let (_, taken) =
             size.insert(known.unwrap_or_else(|| (Instant::now(), bytes_below(&folder))));
         let needed = (FREE_FACTOR * node.disk_used.load(Ordering::Relaxed)).max(*taken);
-        let space = rustix::fs::statvfs(&folder)?;
-        if space.f_bavail.saturating_mul(space.f_frsize) < needed {
+        if Volume::of(&folder).free.as_limit() < needed {
             let why = format!(
                 "it is on the volume of the data directory, and leaves {} MiB free for that; move it to another volume",
                 needed >> 20
