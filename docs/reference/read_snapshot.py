@@ -5,7 +5,7 @@ import re
 import struct
 
 HEADER = 128
-ROWS, END, FILES = 3, 4, 5
+END, FILES = 4, 5
 LISTS_FILES = 1
 
 
@@ -35,10 +35,10 @@ def number(data, offset, size):
     return int.from_bytes(data[offset:offset + size], "little")
 
 
-def sections(data, magic, node, *numbers):
+def sections(data, node, *numbers):
     """All sections of a snapshot's file, kind and body, if it is sound."""
     header, kind, found = data[:HEADER], 0, []
-    right = header[:10] == magic + b"\3\0" and not number(header, 16, 8) & ~LISTS_FILES
+    right = header[:10] == b"RAFTSNAP\3\0" and not number(header, 16, 8) & ~LISTS_FILES
     right = right and number(header, 12, 4) == crc32c(header[:12] + header[16:])
     right = right and header[32:64] == struct.pack(
         "<QQQQ", *divmod(int(node["cluster"], 16), 1 << 64)[::-1], *numbers)
@@ -51,7 +51,7 @@ def sections(data, magic, node, *numbers):
         found.append((kind, body))
         at, heads = at + 32 + len(body), heads + (head if kind != END else b"")
     right = right and at == len(data) and number(body, 0, 8) == len(found) - 1
-    return found if right and number(body, 32, 4) == crc32c(heads) else None
+    return found if right and number(body, 24, 4) == crc32c(heads) else None
 
 
 def state_files_sound(directory, rows):
@@ -67,16 +67,9 @@ def state_files_sound(directory, rows):
 
 def sound(path, node, *numbers):
     """Whether all of a snapshot can be read, the files that it names too."""
-    found = sections(path.read_bytes(), b"RAFTSNAP", node, *numbers) or []
-    rows, good = b"".join(body for kind, body in found if kind == ROWS), bool(found)
-    for at in range(0, len(rows), 24):
-        if number(rows, at, 4):
-            name = number(rows, at + 8, 8)
-            part = path.with_name(f"{name:016x}.part")
-            read = part.exists() and sections(part.read_bytes(), b"RAFTPART", node, name, 0)
-            good = good and read and number(read[-1][1], 32, 4) == number(rows, at + 4, 4)
+    found = sections(path.read_bytes(), node, *numbers) or []
     files = b"".join(body for kind, body in found if kind == FILES)
-    return good and state_files_sound(path.parent, files)
+    return bool(found) and state_files_sound(path.parent, files)
 
 
 def newest_snapshot(directory, node, terms):

@@ -67,7 +67,7 @@ pub(crate) struct Manifest {
     /// The replica's own part of the snapshot, such as sessions and users.
     #[prost(message, repeated, tag = "8")]
     pub(crate) own: Vec<ChunkRef>,
-    /// All parts of the state machine.
+    /// The state machine's own data.
     #[prost(message, repeated, tag = "9")]
     pub(crate) state: Vec<ChunkRef>,
     #[prost(message, repeated, tag = "10")]

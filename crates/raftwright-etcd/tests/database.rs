@@ -194,7 +194,7 @@ fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
             }
         };
         let (snapshot, mut bytes) = (store.snapshot().unwrap(), Vec::new());
-        (0..snapshot.parts().len()).for_each(|part| snapshot.write(part, &mut bytes).unwrap());
+        snapshot.write(&mut bytes).unwrap();
         let restored = Store::default().restore(&mut &*bytes);
         assert!(restored.is_ok(), "seed {seed}: {restored:?}");
         accepted += 1;

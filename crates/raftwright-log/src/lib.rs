@@ -9,7 +9,7 @@
 //! - [`DataDir`] opens a directory; [`DataDir::open_log`] recovers the log in it.
 //! - [`LogWriter`] makes writes durable, many in one sync. After its first failure all calls fail.
 //! - [`LogReader`] reads entries during writes; [`SpareMaker`] makes segments ahead of need.
-//! - [`Snapshots`] writes, reads, sends and receives snapshots; unchanging parts are written once.
+//! - [`Snapshots`] writes, reads, sends and receives snapshots, which share their state files.
 //! - [`StateFiles`] creates the files of a state machine that snapshots only list.
 //! - [`LogBuffer`] holds the tail of the log in memory, encoded, each entry once.
 //! - [`inspect`] reads a directory without changing it, even while a server uses it.
@@ -56,9 +56,9 @@ pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
 pub use snapshot::{
-    ChosenFile, InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotPart,
-    SnapshotReader, SnapshotReceiver, SnapshotWriter, Snapshots, Span, StateFile, StateFileWriter,
-    StateFiles, StateReader, Writing, choose_files, scratch_files,
+    ChosenFile, InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotReader,
+    SnapshotReceiver, Snapshots, Span, StateFile, StateFileWriter, StateFiles, StateReader,
+    Writing, choose_files, scratch_files,
 };
 pub use write::spares::{Options, SpareMaker};
 pub use write::{LogWriter, Write, WriteCounters};

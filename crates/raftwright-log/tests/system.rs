@@ -193,7 +193,7 @@ fn the_script_uses_a_snapshot_only_if_its_state_files_are_intact() {
     log.writer.write(&[vote(1, Some(1)), entries(1, 3, 1, 20)]).unwrap();
     let file = |bytes: &[u8]| state_file(&log.snapshots.state_files(), None, bytes).unwrap();
     let files = vec![file(b"one"), file(b"another")];
-    log.snapshots.write_with_files(LogId::new(3, 1), b"own", files).unwrap().finish().unwrap();
+    log.snapshots.write(LogId::new(3, 1), b"own", files, |_| Ok(())).unwrap();
 
     let (mut script, temp) = (Script::start(), tempfile::tempdir().unwrap());
     write_out(&disk, temp.path());

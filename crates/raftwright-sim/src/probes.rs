@@ -281,6 +281,7 @@ probes! {
     FileRemoved "snapshot file removed" "nobody needed it beside the database any more",
     // The files of the store.
     Flushed "memtable flushed" "a checkpoint listed a segment with new changes",
+    MessagesInFiles "messages in files" "a checkpoint listed a file with messages",
     Merged "runs merged" "a checkpoint no longer listed a run of the one before",
     Cleaned "segments cleaned" "a checkpoint no longer listed a segment of the one before",
     FileWorkCut "merge or cleaning cut short" "a process ended in the middle of a step",

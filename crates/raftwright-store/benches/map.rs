@@ -98,9 +98,7 @@ fn snapshots(store: &Store) -> Outcome<()> {
     let snapshot = snapshot(store);
     let mut bytes = Vec::new();
     let begin = clock();
-    for part in 0..snapshot.parts().len() {
-        snapshot.write(part, &mut bytes)?;
-    }
+    snapshot.write(&mut bytes)?;
     report_once(&format!("writing it, {} MB", bytes.len() / 1_000_000), clock() - begin);
     let begin = clock();
     Store::default().restore(&mut &bytes[..])?;

@@ -32,9 +32,7 @@ fn main() -> Outcome<()> {
     let snapshot = snapshot(&store);
     let mut written = Vec::new();
     let begin = clock();
-    for part in 0..snapshot.parts().len() {
-        snapshot.write(part, &mut written)?;
-    }
+    snapshot.write(&mut written)?;
     report_once("writing it", clock() - begin);
     let used = allocation_counter::measure(|| _ = black_box(append(&mut store, 1, bytes)));
     report("memory of the next append", used.bytes_current as f64);

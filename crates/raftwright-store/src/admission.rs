@@ -244,7 +244,7 @@ impl Store {
     }
 
     const fn text_log_quota(&self) -> Quota {
-        let bytes = self.messages.bytes() + self.messages.count() * MESSAGE_BYTES;
+        let bytes = self.messages.stored_bytes();
         Quota { what: status::TEXT_LOG, bytes, bytes_max: self.limits.text_bytes_max }
     }
 

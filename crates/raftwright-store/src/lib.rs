@@ -36,6 +36,8 @@ mod admission;
 mod alarms;
 mod command;
 mod lsm;
+mod message_files;
+mod messages;
 mod mvcc;
 mod permissions;
 mod retention;
@@ -43,7 +45,6 @@ mod snapshot;
 mod snapshot_codec;
 pub mod standby;
 mod status;
-mod text_log;
 mod watch;
 
 use std::io::{self, Read};
@@ -61,6 +62,7 @@ use alarms::Alarms;
 use command::answer::encode_txn;
 use command::parse_single_put;
 use lsm::Spool;
+use message_files::MessageFiles;
 use mvcc::MvccMap;
 use raftwright_server::disk_budget::reserve_for_import;
 use retention::RevisionTimes;
@@ -79,6 +81,8 @@ pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
 pub use lsm::{ReadMode, Storage, StorageOptions};
+pub use message_files::has_messages;
+pub use messages::{Messages, View};
 pub use mvcc::{
     BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError,
     ReadView, Record, RecordMeta, SizeOf,
@@ -86,7 +90,6 @@ pub use mvcc::{
 pub use permissions::permits_txn;
 pub use retention::Retention;
 pub use status::StoreStatus;
-pub use text_log::{Messages, View};
 pub use watch::{Watch, watcher};
 
 /// Message that makes every server show the number of messages.
@@ -108,6 +111,8 @@ pub struct Store {
     storage: Arc<Storage>,
     /// The text log.
     messages: Messages,
+    /// The files that have the older messages. Members differ in them.
+    message_files: MessageFiles,
     /// Keys with their history, and leases.
     map: MvccMap,
     /// `NOSPACE` alarms. While there is one, the leader admits no command that grows the map.
@@ -350,10 +355,11 @@ impl Store {
         self.map.compact(revision)
     }
 
-    /// Returns a snapshot that contains the whole map.
+    /// Returns a snapshot that contains all messages and the whole map.
     fn capture(&self) -> StoreSnapshot {
         StoreSnapshot {
             messages: self.messages.clone(),
+            message_files: MessageFiles::default(),
             map: self.map.view(),
             files: None,
             alarms: self.alarms.clone(),
@@ -487,8 +493,10 @@ impl FileStorage for Store {
     }
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
-        let files = self.map.checkpoint();
-        Ok(Box::new(StoreSnapshot { files, ..self.capture() }))
+        let Some(files) = self.map.checkpoint() else { return self.snapshot() };
+        self.message_files.plan(&self.messages, &self.storage.options);
+        let message_files = self.message_files.clone();
+        Ok(Box::new(StoreSnapshot { files: Some(files), message_files, ..self.capture() }))
     }
 
     fn restore_checkpoint(

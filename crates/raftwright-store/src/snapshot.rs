@@ -1,38 +1,32 @@
-//! Snapshot of the store: each sealed segment of text is a part, and a last part has the rest.
+//! Snapshot of the store. All numbers are little-endian, and a *piece* is a length, u32, followed by that many bytes.
 //!
-//! | part | bytes |
-//! |---|---|
-//! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
-//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, its marked revision u64, the [`Alarms`], the fences, the [`Standby`] as a piece, the number of staged pieces u64, those |
+//! ```text
+//! format u8 | number of messages in files u64 | number of further messages u64 | those as pieces | the map |
+//! its marked revision u64 | alarms | fences | the standby as a piece | number of staged pieces u64 | those pieces
+//! ```
 //!
-//! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
-//! identified by its number, counted from 0.
-//!
-//! In a checkpoint the rest has format 3, and its map has only numbers and leases: the records are in the files. So are
-//! the older ones of the staged pieces.
+//! A whole snapshot has everything. In a checkpoint, the map has only numbers and leases, because its records are in the listed
+//! files. So are the older messages, and the older staged pieces.
 
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_server::{ListedFile, Part, Snapshot, StateFiles};
+use raftwright_server::{ListedFile, Snapshot, StateFiles};
 
 use crate::Store;
 use crate::alarms::Alarms;
 use crate::command::codec::Reader;
 use crate::lsm::{Spool, Storage};
+use crate::message_files::{MessageFiles, has_messages};
+use crate::messages::Messages;
 use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 use crate::standby::Standby;
-use crate::text_log::{Messages, Segment};
 
-/// Format version of both kinds of parts.
-const FORMAT: u8 = 2;
-/// Format version of the rest in a checkpoint.
-const CHECKPOINT_FORMAT: u8 = 3;
-
-const SEGMENT: u8 = 1;
-const REST: u8 = 2;
+/// First byte of a whole snapshot, and of a checkpoint.
+const FORMAT: u8 = 4;
+const CHECKPOINT_FORMAT: u8 = 5;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -41,6 +35,8 @@ const BUFFER_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
+    /// Empty if the snapshot contains all messages.
+    pub(crate) message_files: MessageFiles,
     pub(crate) map: MapView,
     /// `None` if the snapshot contains the whole map.
     pub(crate) files: Option<CheckpointFiles>,
@@ -51,44 +47,44 @@ pub(crate) struct StoreSnapshot {
 }
 
 impl Snapshot for StoreSnapshot {
-    fn parts(&self) -> Vec<Part> {
-        let (sealed, _) = self.messages.segments();
-        (0..sealed.len() as u64).map(Part::Sealed).chain([Part::Changing]).collect()
-    }
-
     fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
         let Some(files) = &self.files else { return Ok(Vec::new()) };
-        Ok(files.write(dir)?.into_iter().chain(self.staged.list()).collect())
+        let mut list = files.write(dir)?;
+        list.extend(self.staged.list());
+        list.extend(self.message_files.write(&self.messages, dir)?);
+        Ok(list)
     }
 
-    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
-        let (sealed, _) = self.messages.segments();
-        match (sealed.get(part), &self.files) {
-            (Some(segment), _) => write_messages([SEGMENT, FORMAT], part, segment, to),
-            _ if part > sealed.len() => Ok(()),
-            (None, None) => self.write_rest(FORMAT, to, |to| self.map.write(to)),
-            (None, Some(files)) => {
-                self.write_rest(CHECKPOINT_FORMAT, to, |to| self.map.write_checkpoint(files, to))
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        match &self.files {
+            None => self.encode(FORMAT, to, |to| self.map.write(to)),
+            Some(files) => {
+                self.encode(CHECKPOINT_FORMAT, to, |to| self.map.write_checkpoint(files, to))
             }
         }
     }
 
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
-        (0..self.messages.segments().0.len()).try_for_each(|part| self.write(part, hasher))?;
-        self.write_rest(FORMAT, hasher, |to| self.map.hash(to))
+        self.encode(FORMAT, hasher, |to| self.map.hash(to))
     }
 }
 
 impl StoreSnapshot {
-    /// Writes the last part, with the map as `write_map` writes it.
-    fn write_rest(
+    /// Writes the snapshot in a format, with the map as `write_map` writes it.
+    fn encode(
         &self,
         format: u8,
         to: &mut dyn Write,
         write_map: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (sealed, open) = self.messages.segments();
-        write_messages([REST, format], sealed.len(), open, to)?;
+        to.write_all(&[format])?;
+        let in_files = if format == CHECKPOINT_FORMAT { self.message_files.count() } else { 0 };
+        to.write_all(&in_files.to_le_bytes())?;
+        to.write_all(&(self.messages.count() - in_files).to_le_bytes())?;
+        for message in self.messages.iter_from(in_files) {
+            write_piece(to, message)?;
+        }
+
         write_map(to)?;
         to.write_all(&self.map.marked_compacted.to_le_bytes())?;
         self.alarms.write(to)?;
@@ -108,18 +104,6 @@ impl StoreSnapshot {
     }
 }
 
-fn write_messages(
-    kind_and_format: [u8; 2],
-    number: usize,
-    segment: &Segment,
-    to: &mut dyn Write,
-) -> io::Result<()> {
-    to.write_all(&kind_and_format)?;
-    to.write_all(&(number as u64).to_le_bytes())?;
-    to.write_all(&segment.count().to_le_bytes())?;
-    segment.iter().try_for_each(|message| write_piece(to, message))
-}
-
 /// Reads a snapshot into a store with the default limits.
 pub(crate) fn read_snapshot(
     from: &mut dyn Read,
@@ -129,12 +113,29 @@ pub(crate) fn read_snapshot(
     let input = BufReader::with_capacity(BUFFER_BYTES, from);
     let from = &mut SnapshotReader::new(input);
 
-    let (messages, format) = read_messages(from)?;
-    let has_files = !files.is_empty();
+    let [format] = from.array()?;
+    if format != FORMAT && format != CHECKPOINT_FORMAT {
+        let what = format!(
+            "the store's snapshot has format {format}; this version reads {FORMAT} and {CHECKPOINT_FORMAT}"
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+    }
+    if format == FORMAT && !files.is_empty() {
+        return Err(damage_error("it has the whole map, and files too"));
+    }
+
+    let (of_messages, files) = files.into_iter().partition(has_messages);
+    let (message_files, mut messages) = MessageFiles::read(of_messages)?;
+    if from.u64()? != messages.count() {
+        return Err(damage_error("its files have another number of messages than it states"));
+    }
+    for _ in 0..from.u64()? {
+        messages.push(&Bytes::copy_from_slice(from.piece()?));
+    }
+
     let (mut staged, files) = Spool::open(files, storage)?;
     let mut map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, files, storage)?,
-        _ if has_files => return Err(damage_error("it has the whole map, and files too")),
         _ => MvccMap::read(from)?,
     };
     map.marked_compacted = from.u64()?;
@@ -147,6 +148,7 @@ pub(crate) fn read_snapshot(
     from.end()?;
     Ok(Store {
         messages,
+        message_files,
         map,
         alarms,
         fences,
@@ -155,45 +157,6 @@ pub(crate) fn read_snapshot(
         storage: Arc::clone(storage),
         ..Store::default()
     })
-}
-
-/// Reads the sealed segments, and the messages with which the last part begins. Returns the format of that part, too.
-fn read_messages(from: &mut SnapshotReader<impl Read>) -> io::Result<(Messages, u8)> {
-    let mut messages = Messages::default();
-    loop {
-        let sealed_before = messages.segments().0.len();
-        let [kind, format] = read_part_header(from, sealed_before)?;
-        for _ in 0..from.u64()? {
-            messages.push(&Bytes::copy_from_slice(from.piece()?));
-        }
-
-        // All members seal at the same size, so the pushes must seal exactly where the writer did.
-        let (sealed, open) = messages.segments();
-        if kind == REST {
-            if sealed.len() != sealed_before {
-                return Err(damage_error("the rest of the text log is more than a segment"));
-            }
-            return Ok((messages, format));
-        }
-        if sealed.len() != sealed_before + 1 || open.count() != 0 {
-            return Err(damage_error("a segment of the text log is not whole"));
-        }
-    }
-}
-
-/// Checks the format and the number of the next part. Returns its kind and its format.
-fn read_part_header(from: &mut SnapshotReader<impl Read>, number: usize) -> io::Result<[u8; 2]> {
-    let [kind, format] = from.array()?;
-    if format != FORMAT && [kind, format] != [REST, CHECKPOINT_FORMAT] {
-        let what = format!(
-            "the store's snapshot has format {format}; this version reads {FORMAT} and {CHECKPOINT_FORMAT}"
-        );
-        return Err(io::Error::new(io::ErrorKind::Unsupported, what));
-    }
-    if !matches!(kind, SEGMENT | REST) || from.u64()? != number as u64 {
-        return Err(damage_error("a part is missing or at a wrong place"));
-    }
-    Ok([kind, format])
 }
 
 fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {

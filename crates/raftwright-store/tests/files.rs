@@ -1,5 +1,5 @@
 //! Tests of the map on disk. A store that has everything in memory is the oracle: whatever the sizes and the times of
-//! flushes, merges, cleanings, restarts and transfers are, a store with files must give the same answers.
+//! flushes, compactions, GC, restarts and transfers are, a store with files must give the same answers.
 #![allow(missing_docs)]
 
 mod support;
@@ -9,7 +9,7 @@ use raftwright_server::{Admission, FileStorage, Maintenance, StateMachine};
 use raftwright_store::standby::{Step, stage_record};
 use raftwright_store::{
     Answer, Command, Keys, Limits, MapImport, Only, Op, Query, Range, ReadError, ReadMode,
-    ReadView, Record, Refusal, Storage, StorageOptions, Store, Txn,
+    ReadView, Record, Refusal, Storage, StorageOptions, Store, Txn, message,
 };
 
 use support::chance::Chance;
@@ -44,6 +44,7 @@ fn command(chance: &mut Chance, store: &Store) -> Bytes {
         }
         10 if chance.below(4) == 0 => only(Op::Delete(chance.some_keys())),
         10..20 => Command::Txn(chance.full_txn(oldest, newest)),
+        20..24 => return message(&chance.value()),
         _ => Txn::put(chance.key(), chance.value()).into(),
     };
     command.encode()

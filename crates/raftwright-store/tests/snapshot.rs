@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use bytes::Bytes;
-use raftwright_server::{Admission, Index, NotAdmitted, Part, Queries, StateMachine, Usage};
+use raftwright_server::{Admission, Index, NotAdmitted, Queries, StateMachine, Usage};
 use raftwright_store::{Answer, Command, Keys, Limits, Op, Query, Range, Store, Txn, message};
 
 use support::chance::Chance;
@@ -93,42 +93,6 @@ fn later_commands_do_not_change_a_snapshot() {
     }
 }
 
-#[test]
-fn sealed_text_is_a_separate_part_that_never_changes() {
-    let part = |store: &Store, part| {
-        let mut bytes = Vec::new();
-        store
-            .snapshot()
-            .expect("no error")
-            .write(part, &mut bytes)
-            .expect("a Vec takes everything");
-        bytes
-    };
-    let mut store = store();
-    let text = message(&vec![b'x'; 1 << 20]);
-    (0..9).for_each(|_| drop(apply(&mut store, &text)));
-    assert_eq!(store.snapshot().expect("no error").parts(), [Part::Sealed(0), Part::Changing]);
-    let first = part(&store, 0);
-    assert_eq!((first.len() >> 10, part(&store, 1).len() >> 10), (8192, 1024));
-    (0..9).for_each(|_| drop(apply(&mut store, &text)));
-    assert_eq!(
-        store.snapshot().expect("no error").parts(),
-        [Part::Sealed(0), Part::Sealed(1), Part::Changing]
-    );
-    assert!(part(&store, 0) == first, "a sealed part changed");
-    assert_eq!(part(&store, 3), b"");
-    let mut other = Store::default();
-    other.restore(&mut &saved(&store)[..]).expect("a snapshot");
-    assert!(saved(&other) == saved(&store), "the restored store has another snapshot");
-    assert!(part(&other, 0) == first, "a sealed part changed after a restore");
-    // Parts in the wrong order, and missing parts.
-    for parts in [[1, 0, 2].as_slice(), &[0, 2], &[0, 1], &[0, 1, 2, 2], &[2]] {
-        let bytes: Vec<u8> = parts.iter().flat_map(|place| part(&store, *place)).collect();
-        other.restore(&mut &bytes[..]).expect_err("wrong or missing parts");
-        assert_eq!(other.messages().count(), 18);
-    }
-}
-
 /// A small store. The test below contains its expected bytes.
 fn small() -> Store {
     let mut store = store();
@@ -153,7 +117,7 @@ fn the_snapshot_formats_do_not_change() {
         let head = format!("{length}{created}{modified}{version}{}", number(0));
         format!("{head}01000000{}{}", hex(key.as_bytes()), hex(value.as_bytes()))
     };
-    let text = format!("0202{}{}0400000062656572", number(0), number(1));
+    let text = format!("04{}{}0400000062656572", number(0), number(1));
     let current = format!("{}{}", number(1), record("z", "", [5, 5, 1]));
     // The record that each revision replaced: none, `v`, `w`, none.
     let replaced = [("k", "", [0, 0, 0]), ("k", "v", [2, 2, 1]), ("k", "w", [2, 3, 2])];
@@ -191,10 +155,10 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
         assert!(saved(&store) == before, "{length} bytes changed the store");
     }
     let mut newer = bytes.clone();
-    newer[1] = 9;
+    newer[0] = 9;
     let error = store.restore(&mut &newer[..]).expect_err("a newer format");
     assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 2 and 3");
+    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 4 and 5");
     let longer = [&bytes[..], &[0]].concat();
     let error = store.restore(&mut &longer[..]).expect_err("additional bytes").to_string();
     assert_eq!(error, "the store's snapshot is damaged: something follows its end");
@@ -206,7 +170,7 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
 #[test]
 fn inconsistent_histories_are_refused() {
     let bytes = saved(&small());
-    let (text, leases, values, mark) = (2 + 8 + 8 + 4 + 4, 2 * 8, 2, 8);
+    let (text, leases, values, mark) = (1 + 8 + 8 + 4 + 4, 2 * 8, 2, 8);
     let (mut taken, mut why) = (0, BTreeSet::new());
     for place in text..bytes.len() {
         for flip in [1, 2, 4, 0x80] {

@@ -200,10 +200,10 @@ pub fn seal_sections(seal: u8, file: &mut [u8]) {
             break;
         };
         let Some(section) = file.get_mut(at..end) else { break };
-        let is_end = section[8..12] == [4, 0, 0, 0] && length == 40;
+        let is_end = section[8..12] == [4, 0, 0, 0] && length == 32;
         if is_end && seal & SEAL_CHAIN != 0 {
             section[SECTION..SECTION + 8].copy_from_slice(&count.to_le_bytes());
-            put(section, SECTION + 32, all);
+            put(section, SECTION + 24, all);
         }
         if seal & SEAL_BODIES != 0 {
             let crc = crc32c::crc32c(&section[SECTION..]);

@@ -180,7 +180,7 @@ pub mod users {
 pub mod state_machine {
     pub use raftwright_server::{
         Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
-        ListedFile, Maintenance, NotAdmitted, Output, Part, Queries, Render, Show, Space, Span,
+        ListedFile, Maintenance, NotAdmitted, Output, Queries, Render, Show, Space, Span,
         StateFile, StateFileWriter, StateFiles, Usage, Writing,
     };
 

@@ -159,7 +159,7 @@ struct Frozen {
 }
 
 impl Snapshot for Frozen {
-    fn write(&self, _part: usize, to: &mut dyn Write) -> io::Result<()> {
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         // The file in use lacks the pages that are in the WAL.
         let scratch = Scratch::create(self.scratch.clone())?;
         in_sqlite(|| Ok(copy_pages(&self.reader, &mut Connection::open(scratch.file())?)?))?;

@@ -128,11 +128,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         let (_, membership) =
             decode_configuration(&own).map_err(Error::cannot("read the snapshot"))?;
 
-        // Each part begins a chunk, so that a sealed part has the same chunks in each checkpoint.
-        let mut state = Vec::new();
-        for bytes in reader.part_bytes() {
-            state.extend(self.upload_bytes(new, &mut contents, bytes).await?);
-        }
+        let state = self.upload_bytes(new, contents, reader.state_bytes()).await?;
         let at = reader.info().id;
         Ok(Manifest {
             index: at.index.0,

@@ -48,8 +48,8 @@ fn find_wasteful(offered: &[Costed], earlier: &[Costed], chosen: &[ChosenFile]) 
     let reused: Vec<(usize, Span)> = chosen.iter().filter_map(own).collect();
     let mut saved = vec![0; earlier.len()];
     for (span, cost) in offered.iter().filter_map(|(span, cost)| Some(((*span)?, *cost))) {
-        let first = reused.partition_point(|(_, it)| it.end <= span.start);
-        let covering = || reused[first..].iter().take_while(|(_, it)| it.start < span.end);
+        let first = reused.partition_point(|(_, it)| it.is_before(span));
+        let covering = || reused[first..].iter().take_while(|(_, it)| !span.is_before(*it));
         let sum: u128 = covering().map(|(at, _)| u128::from(earlier[*at].1)).sum();
         for (at, _) in covering() {
             saved[*at] += u128::from(cost) * u128::from(earlier[*at].1) / sum.max(1);

@@ -18,7 +18,7 @@ type Change = fn(&Path);
 /// 01 and 03 are the log, and 02 is a spare. In `v1-recycled`, the order is 02, 01, 00, 03, and
 /// nothing follows the last commit. `v1-compacted` begins with its older snapshot, and
 /// `v1-installed` with its only one.
-const STATES: [(&str, &str, Change); 45] = [
+const STATES: [(&str, &str, Change); 43] = [
     ("whole", "two-starts", |_| {}),
     ("whole, nothing proves the last commit yet", "recycled", |_| {}),
     ("whole, of a removed member", "removed", |_| {}),
@@ -96,12 +96,6 @@ const STATES: [(&str, &str, Change); 45] = [
     ("whole, installed from a snapshot", "installed", |_| {}),
     ("the newest snapshot is damaged", "compacted", |dir| turn(dir, "snap/5-2", 165)),
     ("the older snapshot was cut", "compacted", |dir| cut(dir, "snap/4-2", 300)),
-    ("a part that all snapshots share is damaged", "compacted", |dir| {
-        turn(dir, "snap/00000000000000a1.part", 1000);
-    }),
-    ("a part that all snapshots share is lost", "compacted", |dir| {
-        remove(dir, "snap/00000000000000a1.part");
-    }),
     ("the only snapshot is damaged", "installed", |dir| turn(dir, "snap/40-3", 165)),
     ("the only snapshot is lost", "installed", |dir| remove(dir, "snap/40-3")),
     ("NODE is lost beside snapshots", "compacted", |dir| remove(dir, "NODE")),

@@ -22,13 +22,13 @@ pub(crate) fn check_snapshots(inspection: &mut Inspection, dir: &Path) -> Result
 
 /// Returns a table with a row for each snapshot in a data directory, in the given order.
 pub(crate) fn snapshot_table(snapshots: &[InspectedSnapshot]) -> Table {
-    let mut table = Table::new(&["snapshot", "size", "parts", "state"]);
+    let mut table = Table::new(&["snapshot", "size", "state"]);
     for row in snapshots {
-        let (size, parts) = match &row.fault {
-            Some(_) if row.bytes == 0 => ("-".into(), "-".into()),
-            _ => (text::format_size(row.bytes), row.parts.to_string()),
+        let size = match &row.fault {
+            Some(_) if row.bytes == 0 => "-".into(),
+            _ => text::format_size(row.bytes),
         };
-        table.add_row(vec![row.id.to_string(), size, parts, snapshot_state(row)]);
+        table.add_row(vec![row.id.to_string(), size, snapshot_state(row)]);
     }
     table
 }
@@ -53,7 +53,6 @@ pub(crate) fn snapshot_object(row: &InspectedSnapshot) -> Value {
         "index": row.id.index.0,
         "term": row.id.term.0,
         "bytes": row.bytes,
-        "parts": row.parts,
         "serves": row.is_usable(),
         "fault": row.fault.as_ref().map(ToString::to_string),
     })

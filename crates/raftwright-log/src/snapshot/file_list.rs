@@ -22,6 +22,8 @@ pub struct ListedFile {
 /// A member may leave out the records that its state no longer needs, and must not need them again later. So the files
 /// of an older state can serve a newer one. A member that receives a snapshot therefore fetches no file whose span its own
 /// files cover. It lists its own instead, with their spans cut to fit, so a file may have records beyond its span.
+///
+/// A snapshot may have several sequences. It must list its spans in the order of their sequences, and then of their positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// Number of the sequence. The state machine must use a new one when positions get another meaning.
@@ -30,6 +32,14 @@ pub struct Span {
     pub start: u128,
     /// Position after the last one.
     pub end: u128,
+}
+
+impl Span {
+    /// Returns `true` if this span precedes `other` in a list, and does not overlap it.
+    #[must_use]
+    pub fn is_before(self, other: Self) -> bool {
+        (self.sequence, self.end) <= (other.sequence, other.start)
+    }
 }
 
 /// A row of the list: `name u64 | bytes u64 | checksum u32 | has a span u32 | sequence u64 | start u128 | end u128 |
@@ -121,7 +131,7 @@ pub fn choose_files(offered: &[Option<Span>], own: &[Option<Span>]) -> Vec<Chose
 
 /// Returns the own files that cover a span, cut to it; `None` if they leave a gap.
 fn cover(wanted: Span, own: &[(usize, Span)]) -> Option<Vec<(usize, Span)>> {
-    let first = own.partition_point(|(_, span)| span.end <= wanted.start);
+    let first = own.partition_point(|(_, span)| span.is_before(wanted));
     let mut pieces = Vec::new();
     let mut start = wanted.start;
     for (at, span) in &own[first..] {
@@ -168,6 +178,15 @@ mod tests {
         let own = rows(0, &[(7, 0, 15), (8, 15, 25), (9, 0, 0)]);
         let expected = rows(0, &[(7, 0, 15), (8, 15, 20), (3, 20, 30), (4, 0, 0)]);
         assert_eq!(substitute_own_files(&offered, &own), expected);
+    }
+
+    #[test]
+    fn each_sequence_is_covered_by_its_own_files() {
+        let offered = [rows(1, &[(1, 0, 90), (2, 90, 99)]), rows(2, &[(3, 0, 5), (4, 5, 9)])];
+        let own = [rows(1, &[(6, 0, 50), (7, 50, 95)]), rows(2, &[(8, 0, 7)])];
+        let expected =
+            [rows(1, &[(6, 0, 50), (7, 50, 90), (2, 90, 99)]), rows(2, &[(8, 0, 5), (4, 5, 9)])];
+        assert_eq!(substitute_own_files(&offered.concat(), &own.concat()), expected.concat());
     }
 
     #[test]

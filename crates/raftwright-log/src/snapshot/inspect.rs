@@ -18,8 +18,6 @@ pub struct InspectedSnapshot {
     pub file: PathBuf,
     /// Size of all its files in bytes, including those shared with other snapshots.
     pub bytes: u64,
-    /// Number of parts of the state machine.
-    pub parts: usize,
     /// `true` if the snapshot lists state files. A start does not read them whole, so it may not notice their damage.
     pub lists_files: bool,
     /// `true` if the log continues from the snapshot: it contains that entry, or begins after it.
@@ -50,14 +48,13 @@ impl Snapshots {
                 id,
                 file,
                 bytes: 0,
-                parts: 0,
                 lists_files: false,
                 held: held(id),
                 fault: None,
             };
             match self.open(id) {
                 Ok(reader) => {
-                    (row.bytes, row.parts) = (reader.info().bytes, reader.parts().len());
+                    row.bytes = reader.info().bytes;
                     row.lists_files = reader.lists_files();
                 }
                 Err(_) if !self.snapshot_exists(id)? => continue,

@@ -1,13 +1,12 @@
 //! Snapshots: the state of the state machine and of the server at one log entry, so that the log
 //! below it can be removed.
 //!
-//! `snap/<index>-<term>` contains the server's own bytes, the parts that change, and a list of all
-//! parts. A part that never changes again has a name and a file of its own, `snap/<name>.part`:
-//! snapshots with the same part share the file, so it is written once, and removed with the last of
-//! them. Files are written under temporary names, synced, and renamed. A snapshot's own name comes
-//! last, so that every file it refers to is durable before it.
+//! `snap/<index>-<term>` contains the server's own bytes and those of the state machine. It may also list
+//! [state files](StateFile), which the state machine has written and reads itself. Snapshots share those files, so each is
+//! written once, and removed with the last snapshot that lists it.
 //!
-//! A snapshot may also list [state files](StateFile), which the state machine has written and reads itself.
+//! A snapshot is written under a temporary name, synced, and renamed. That rename comes last, so that every file that the
+//! snapshot lists is durable before it.
 
 mod file_list;
 mod inspect;
@@ -21,7 +20,7 @@ mod streamed;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
@@ -29,10 +28,9 @@ use raftwright_core::{Index, LogId};
 use crate::disk::Disk;
 use crate::disk::budget::Space;
 use crate::error::{SnapshotError, is_full};
-use crate::format::le;
 use crate::nonces::NonceGenerator;
 use file_list::FileRow;
-use section::{EndSection, FileId, FileKind, SectionReader};
+use section::FileId;
 use state_file::{STATE_FILE_SUFFIX, StateFileId};
 
 pub use file_list::{ChosenFile, ListedFile, Span, choose_files};
@@ -41,21 +39,9 @@ pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
 pub use scrub::Scrub;
 pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_files};
-pub use writer::SnapshotWriter;
 
 /// Directory of the snapshots.
 pub(crate) const SNAPSHOT_DIR: &str = "snap";
-/// Size of a row in the list of parts, in bytes.
-const ROW_BYTES: usize = 24;
-
-/// A part of a state machine's snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SnapshotPart {
-    /// A part whose contents may differ in the next snapshot.
-    Changing,
-    /// A part that never changes. The number is its name, which is the same on every member.
-    Sealed(u64),
-}
 
 /// Number of bytes read so far and in total, for a progress display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,9 +78,6 @@ struct SnapshotDirectory {
     cluster: u128,
     /// Files that are being read or made, with their number of users: they are not removed.
     held: Mutex<BTreeMap<String, usize>>,
-    /// Sealed parts that this process wrote, or read to their ends: reading all of them again for
-    /// each snapshot would take too long.
-    proven: Mutex<BTreeSet<u64>>,
     /// Source of the names of state files.
     names: Mutex<NonceGenerator>,
     /// Names of the state files in which damage was found, each with a description.
@@ -108,15 +91,6 @@ struct SnapshotDirectory {
 struct FileRemovalGuard {
     store: Arc<SnapshotDirectory>,
     names: Vec<String>,
-}
-
-/// A part of the state machine in a snapshot, with its size and checksum.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct PartRow {
-    part: SnapshotPart,
-    bytes: u64,
-    /// Checksum at the end of a sealed part's file; zero for other parts.
-    checksum: u32,
 }
 
 impl Snapshots {
@@ -156,21 +130,19 @@ impl Snapshots {
         Ok(ids)
     }
 
-    /// Begins to write a snapshot of the state at log entry `id`, which must be durable in the log.
-    /// `own` contains the bytes that the server adds to those of the state machine.
-    pub fn write(&self, id: LogId, own: &[u8]) -> Result<SnapshotWriter, SnapshotError> {
-        self.write_with_files(id, own, Vec::new())
-    }
-
-    /// Like [`Self::write`], for a snapshot that lists state files. Those that are not in this directory are copied
-    /// into it. The snapshot may replace one of the same entry.
-    pub fn write_with_files(
+    /// Writes a snapshot of the state at log entry `id`, which must be durable in the log, and makes it durable. It may
+    /// replace a snapshot of the same entry.
+    ///
+    /// `own` has the bytes that the server adds to those of the state machine, which `state` writes. The snapshot lists
+    /// `files`; those that are not in this directory are copied into it.
+    pub fn write(
         &self,
         id: LogId,
         own: &[u8],
         files: Vec<ListedFile>,
-    ) -> Result<SnapshotWriter, SnapshotError> {
-        SnapshotWriter::begin(&self.store, id, own, files)
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<SnapshotInfo, SnapshotError> {
+        writer::write_snapshot(&self.store, id, own, &files, state)
     }
 
     /// Opens a snapshot for reading. Checks the headers and ends of its files; the rest is verified
@@ -192,12 +164,6 @@ impl Snapshots {
         let earlier = earlier.and_then(|id| self.open(id).ok());
         let own = earlier.map(|reader| reader.file_rows).unwrap_or_default();
         SnapshotReceiver::begin(&self.store, info, own)
-    }
-
-    /// Makes the next snapshot read every file that it shares with older ones to its end. Called
-    /// when damage was found in the data directory.
-    pub fn require_full_part_checks(&self) {
-        self.store.lock_proven().clear();
     }
 
     /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps all files that are
@@ -235,20 +201,19 @@ impl Snapshots {
                     let is_older = (id.index, id.term) < (newest.index, newest.term);
                     older += u32::from(is_older || id == newest && reader.lists_files());
                     needed.extend(reader.file_rows.iter().map(|row| row.id.file_name()));
-                    needed.extend(reader.parts().into_iter().filter_map(sealed_file));
                 }
-                // The snapshot may be readable again later, and its parts are unknown until then:
-                // all parts are kept.
+                // The snapshot may be readable again later, and its state files are unknown until then:
+                // all of them are kept.
                 Err(_) => unknown = true,
             }
         }
         if removed {
-            // A part is removed only after the names of all snapshots that use it.
+            // A state file is removed only after the names of all snapshots that list it.
             store.sync_names()?;
         }
         for name in store.names()? {
             let full = format!("{SNAPSHOT_DIR}/{name}");
-            let useless = if name.ends_with(".part") || name.ends_with(STATE_FILE_SUFFIX) {
+            let useless = if name.ends_with(STATE_FILE_SUFFIX) {
                 !unknown && !needed.contains(&full)
             } else {
                 let is_awaited = in_database.is_some_and(|at| received_index(&name) > Some(at));
@@ -296,7 +261,6 @@ impl SnapshotDirectory {
             disk,
             cluster,
             held: Mutex::default(),
-            proven: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
             damaged: Mutex::default(),
             free_space: Mutex::default(),
@@ -322,20 +286,6 @@ impl SnapshotDirectory {
         locked(&self.held)
     }
 
-    fn lock_proven(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        locked(&self.proven)
-    }
-
-    /// Returns the last section of a sealed part's file, if the file exists and is undamaged.
-    fn read_sealed_part_end(&self, name: u64) -> Result<EndSection, SnapshotError> {
-        let mut file = SectionReader::open(&*self.disk, &sealed_name(name), self.sealed_id(name))?;
-        if !self.lock_proven().contains(&name) {
-            while file.next()?.is_some() {}
-            self.lock_proven().insert(name);
-        }
-        Ok(file.end)
-    }
-
     fn names(&self) -> Result<Vec<String>, SnapshotError> {
         self.disk.list(SNAPSHOT_DIR).map_err(|source| self.error(SNAPSHOT_DIR, "list", source))
     }
@@ -350,22 +300,12 @@ impl SnapshotDirectory {
     }
 
     fn snapshot_id(&self, id: LogId) -> FileId {
-        let (kind, cluster) = (FileKind::Snapshot, self.cluster);
-        FileId { kind, cluster, numbers: (id.index.0, id.term.0), embedded_bytes: None }
+        FileId { cluster: self.cluster, at: id, embedded_bytes: None }
     }
 
     /// Returns the header of a snapshot in this directory that lists these files.
     fn listing_id(&self, id: LogId, rows: &[FileRow]) -> FileId {
         FileId { embedded_bytes: (!rows.is_empty()).then_some(0), ..self.snapshot_id(id) }
-    }
-
-    fn sealed_id(&self, name: u64) -> FileId {
-        FileId {
-            kind: FileKind::Sealed,
-            cluster: self.cluster,
-            numbers: (name, 0),
-            embedded_bytes: None,
-        }
     }
 
     /// Creates the directory of the snapshots and makes its name durable.
@@ -425,28 +365,6 @@ impl Drop for FileRemovalGuard {
     }
 }
 
-impl PartRow {
-    fn encode(&self) -> [u8; ROW_BYTES] {
-        let mut bytes = [0; ROW_BYTES];
-        if let SnapshotPart::Sealed(name) = self.part {
-            le::put_u32(&mut bytes, 0, 1);
-            le::put_u64(&mut bytes, 8, name);
-        }
-        le::put_u32(&mut bytes, 4, self.checksum);
-        le::put_u64(&mut bytes, 16, self.bytes);
-        bytes
-    }
-
-    fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
-        let part = match le::u32_at(bytes, 0) {
-            0 => SnapshotPart::Changing,
-            1 => SnapshotPart::Sealed(le::u64_at(bytes, 8)),
-            _ => return None,
-        };
-        Some(Self { part, checksum: le::u32_at(bytes, 4), bytes: le::u64_at(bytes, 16) })
-    }
-}
-
 /// Returns the name of a snapshot's own file, such as `snap/120-3`.
 fn file_name(id: LogId) -> String {
     format!("{SNAPSHOT_DIR}/{}-{}", id.index.0, id.term.0)
@@ -463,18 +381,6 @@ fn parse_id(name: &str) -> Option<LogId> {
 fn received_index(name: &str) -> Option<Index> {
     let (index, _) = name.strip_suffix(".recv")?.split_once('-')?;
     index.parse().ok().map(Index)
-}
-
-/// Returns the name of a sealed part's file, such as `snap/00000000000000a1.part`.
-fn sealed_name(name: u64) -> String {
-    format!("{SNAPSHOT_DIR}/{name:016x}.part")
-}
-
-fn sealed_file(part: SnapshotPart) -> Option<String> {
-    match part {
-        SnapshotPart::Sealed(name) => Some(sealed_name(name)),
-        SnapshotPart::Changing => None,
-    }
 }
 
 /// Returns `true` for the names of temporary snapshot files that an interrupted process left.

@@ -9,13 +9,12 @@ use std::sync::Arc;
 use raftwright_core::LogId;
 
 use super::file_list::{FileRow, substitute_own_files};
-use super::reader::{SnapshotReader, read_file_rows, read_table};
-use super::section::{FileId, SECTION_BYTES_MAX, SectionReader};
+use super::reader::{SnapshotReader, read_file_rows};
+use super::section::{SECTION_BYTES_MAX, SectionReader};
 use super::state_file::{RunningChecksum, StateFile, StateFileId};
 use super::writer::TemporaryFile;
 use super::{
-    FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, SnapshotPart, Snapshots,
-    file_name, locked, sealed_name,
+    FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, SnapshotInfo, Snapshots, file_name, locked,
 };
 use crate::disk::DiskFile;
 use crate::error::SnapshotError;
@@ -31,8 +30,8 @@ pub struct SnapshotReceiver {
     hold: FileRemovalGuard,
     /// Temporary name of the snapshot's own file.
     temporary: String,
-    /// Sealed parts and state files still to be received, the next one last.
-    parts: Vec<ExpectedFile>,
+    /// State files still to be received, the next one last.
+    awaited: Vec<ExpectedFile>,
     /// State files of this member that may serve the snapshot. Once the snapshot's own file is here, all that serve it.
     file_rows: Vec<FileRow>,
     /// File that is being received; `None` once all are complete.
@@ -45,13 +44,11 @@ struct ExpectedFile {
     kind: ExpectedKind,
     begin: u64,
     bytes: u64,
-    checksum: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum ExpectedKind {
     Main,
-    Sealed(u64),
     State(StateFileId),
 }
 
@@ -97,10 +94,9 @@ impl SnapshotReceiver {
         file_rows.iter().for_each(|row| hold.add(row.id.file_name()));
 
         let kind = ExpectedKind::Main;
-        let piece =
-            ExpectedFile { kind, begin: 0, bytes: info.file_bytes, checksum: info.checksum };
-        let (store, now, parts) = (Arc::clone(store), None, Vec::new());
-        let mut receiver = Self { store, info, hold, temporary, parts, file_rows, now };
+        let piece = ExpectedFile { kind, begin: 0, bytes: info.file_bytes };
+        let (store, now, awaited) = (Arc::clone(store), None, Vec::new());
+        let mut receiver = Self { store, info, hold, temporary, awaited, file_rows, now };
         receiver.open_incoming_file(piece)?;
         receiver.finish_incoming_file()?;
         Ok(receiver)
@@ -143,7 +139,7 @@ impl SnapshotReceiver {
         assert!(self.now.is_none(), "a snapshot counts once all of it came");
         let reader = SnapshotReader::open(&self.store, self.info.id, self.temporary.clone());
         let verified = reader.and_then(|reader| {
-            reader.verify_parts(&mut |_| {})?;
+            reader.verify_own_file(&mut |_| {})?;
             if reader.info() == self.info { Ok(reader) } else { Err(self.other_snapshot_error()) }
         });
         if let Err(error @ SnapshotError::Damaged { .. }) = verified {
@@ -156,7 +152,7 @@ impl SnapshotReceiver {
             false => Some(self.write_with_own_list(reader.main)?),
         };
         let name = relisted.as_ref().map_or(&self.temporary, |relisted| &relisted.name);
-        // The names of new sealed parts and state files must be durable before that of the snapshot that uses them.
+        // The names of new state files must be durable before that of the snapshot that lists them.
         self.store.sync_names()?;
         self.store.rename(name, &file_name(self.info.id))?;
         self.store.sync_names()?;
@@ -177,10 +173,10 @@ impl SnapshotReceiver {
         let failed = |source| store.error(&temporary.name, "write", source);
         file.add_file_list(&self.file_rows).map_err(failed)?;
         while let Some((section, body)) = received.next()? {
-            file.add(section.kind, section.part, &body).map_err(failed)?;
-            file.flush(section.kind, section.part).map_err(failed)?;
+            file.add(section.kind, &body).map_err(failed)?;
+            file.flush(section.kind).map_err(failed)?;
         }
-        file.finish(received.end).map_err(failed)?;
+        file.finish(received.end.own_bytes, received.end.state_bytes).map_err(failed)?;
         Ok(temporary)
     }
 
@@ -216,11 +212,8 @@ impl SnapshotReceiver {
                 drop(self.store.remove(&incoming.name));
                 return Err(error);
             }
-            while let Some(piece) = self.parts.pop() {
-                if !self.has_sealed_part(&piece) {
-                    self.open_incoming_file(piece)?;
-                    break;
-                }
+            if let Some(piece) = self.awaited.pop() {
+                self.open_incoming_file(piece)?;
             }
         }
         Ok(())
@@ -231,12 +224,7 @@ impl SnapshotReceiver {
         synced.map_err(|source| self.store.error(&incoming.name, "sync", source))?;
         let IncomingFile { name, piece, .. } = incoming;
         let is_intact = match piece.kind {
-            ExpectedKind::Main => {
-                self.is_file_intact(name, self.store.snapshot_id(self.info.id), piece)?
-            }
-            ExpectedKind::Sealed(part) => {
-                self.is_file_intact(name, self.store.sealed_id(part), piece)?
-            }
+            ExpectedKind::Main => self.is_main_file_intact()?,
             ExpectedKind::State(id) => self.is_state_file_intact(incoming, id),
         };
         if !is_intact {
@@ -244,7 +232,6 @@ impl SnapshotReceiver {
         }
         match piece.kind {
             ExpectedKind::Main => self.plan_other_files(),
-            ExpectedKind::Sealed(part) => self.store.rename(name, &sealed_name(part)),
             ExpectedKind::State(id) => self.store.rename(name, &id.file_name()),
         }
     }
@@ -264,24 +251,11 @@ impl SnapshotReceiver {
         !checksum.contradicts(id)
     }
 
-    /// Lists all sealed parts of the snapshot, and the state files that this member lacks. The parts that it already
-    /// has are skipped later.
+    /// Lists the state files of the snapshot that this member lacks.
     fn plan_other_files(&mut self) -> Result<(), SnapshotError> {
         let id = self.store.snapshot_id(self.info.id);
         let mut main = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
         let mut begin = self.info.file_bytes;
-        let mut seen = BTreeSet::new();
-        for row in read_table(&main)? {
-            let SnapshotPart::Sealed(part) = row.part else { continue };
-            if seen.insert(part) {
-                let (bytes, checksum) = (super::section::sealed_bytes(row.bytes), row.checksum);
-                self.hold.add(sealed_name(part));
-                let kind = ExpectedKind::Sealed(part);
-                self.parts.push(ExpectedFile { kind, begin, bytes, checksum });
-                begin = begin.saturating_add(bytes);
-            }
-        }
-
         let offered = read_file_rows(&mut main)?;
         self.file_rows = substitute_own_files(&offered, &self.file_rows);
         self.file_rows.iter().for_each(|row| self.hold.add(row.id.file_name()));
@@ -291,12 +265,7 @@ impl SnapshotReceiver {
         for FileRow { id, .. } in offered {
             if lacking.remove(&id.name) {
                 let kind = ExpectedKind::State(id);
-                self.parts.push(ExpectedFile {
-                    kind,
-                    begin,
-                    bytes: id.bytes,
-                    checksum: id.checksum,
-                });
+                self.awaited.push(ExpectedFile { kind, begin, bytes: id.bytes });
             }
             begin = begin.saturating_add(id.bytes);
         }
@@ -304,31 +273,18 @@ impl SnapshotReceiver {
         if begin != self.info.bytes || !lacking.is_empty() {
             return Err(self.other_snapshot_error());
         }
-        self.parts.reverse();
+        self.awaited.reverse();
         // Transfers that were given up must not pile up until this one has no room.
-        self.parts.iter().for_each(|piece| self.hold.add(incoming_name(piece, &self.temporary)));
+        self.awaited.iter().for_each(|piece| self.hold.add(incoming_name(piece, &self.temporary)));
         Snapshots { store: Arc::clone(&self.store) }.prune(LogId::default())
     }
 
-    /// Returns `true` if this member already has a sealed part of the snapshot, from an earlier
-    /// snapshot or transfer.
-    fn has_sealed_part(&self, piece: &ExpectedFile) -> bool {
-        let ExpectedKind::Sealed(part) = piece.kind else { return false };
-        // A part that cannot be read is received again, like a damaged one.
-        self.is_file_intact(&sealed_name(part), self.store.sealed_id(part), piece).unwrap_or(false)
-    }
-
-    /// Reads a snapshot file to its end; returns `true` if it is undamaged and the one that the
-    /// leader offered.
-    fn is_file_intact(
-        &self,
-        name: &str,
-        id: FileId,
-        piece: &ExpectedFile,
-    ) -> Result<bool, SnapshotError> {
-        let mut reader = SectionReader::open(&*self.store.disk, name, id)?;
+    /// Reads the snapshot's own file to its end; returns `true` if it is undamaged and the one that the leader offered.
+    fn is_main_file_intact(&self) -> Result<bool, SnapshotError> {
+        let id = self.store.snapshot_id(self.info.id);
+        let mut reader = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
         while reader.next()?.is_some() {}
-        Ok(reader.bytes() == piece.bytes && reader.end.checksum == piece.checksum)
+        Ok(reader.bytes() == self.info.file_bytes && reader.end.checksum == self.info.checksum)
     }
 
     /// Removes the incompletely received snapshot files to free their space.
@@ -361,7 +317,6 @@ fn temporary_name(info: &SnapshotInfo) -> String {
 fn incoming_name(piece: &ExpectedFile, main: &str) -> String {
     match piece.kind {
         ExpectedKind::Main => main.to_owned(),
-        ExpectedKind::Sealed(part) => sealed_name(part).replace(".part", ".recv"),
         ExpectedKind::State(id) => format!("{}.recv", id.file_name()),
     }
 }

@@ -1,16 +1,14 @@
-//! Saves a snapshot as a single file, to be kept elsewhere. The format is the same, with all parts
-//! and state files inside.
+//! Saves a snapshot as a single file, to be kept elsewhere. The format is the same, with all state
+//! files inside.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use raftwright_core::LogId;
 
-use super::section::{
-    FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader, SectionWriter,
-};
-use super::writer::write_part_list;
-use super::{PartRow, SnapshotPart, SnapshotReader, Snapshots};
+use super::section::{FileId, SECTION_BYTES_MAX, SectionReader, SectionWriter};
+use super::writer::write_sections;
+use super::{SnapshotReader, Snapshots};
 use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
 use crate::snapshot::ReadProgress;
@@ -56,19 +54,14 @@ impl Snapshots {
 
     /// Opens a snapshot that was exported as the single file `name`.
     pub fn open_saved(disk: Arc<dyn Disk>, name: &str) -> Result<SnapshotReader, SnapshotError> {
-        let (main, FileId { cluster, numbers, .. }) =
-            SectionReader::open_unidentified(&*disk, name)?;
-        let rows = super::reader::read_table(&main)?;
-        if rows.iter().any(|row| row.part != SnapshotPart::Changing)
-            || main.embedded_bytes == Some(0)
-        {
-            let what = "it shares parts with others: not a saved snapshot, but one of a data \
-                        directory";
+        let (main, FileId { cluster, at, .. }) = SectionReader::open_unidentified(&*disk, name)?;
+        if main.embedded_bytes == Some(0) {
+            let what = "it lists files that it does not contain, so it is not a saved snapshot, but one of a \
+                        data directory";
             return Err(main.damaged(0, what));
         }
         let snapshots = Self::new(disk, cluster);
-        let id = LogId::new(numbers.0, numbers.1);
-        SnapshotReader::open(&snapshots.store, id, name.to_owned())
+        SnapshotReader::open(&snapshots.store, at, name.to_owned())
     }
 }
 
@@ -106,19 +99,16 @@ impl SnapshotReader {
         progress: &mut dyn FnMut(ReadProgress),
         failed: impl Fn(io::Error) -> SnapshotError,
     ) -> Result<(), SnapshotError> {
-        let id = self.info().id;
-        let numbers = (id.index.0, id.term.0);
         // They are opened first, because the server removes them when it has a newer snapshot.
         let state_files = self.state_files()?;
         let embedded: u64 = state_files.iter().map(|listed| listed.file.bytes()).sum();
         let embedded_bytes = (embedded > 0).then_some(embedded);
-        let id =
-            FileId { kind: FileKind::Snapshot, cluster: self.cluster(), numbers, embedded_bytes };
+        let id = FileId { cluster: self.cluster(), at: self.info().id, embedded_bytes };
         let mut contents = self.contents()?;
         let made = remove_file_if_exists(to, temporary);
         let made = made.and_then(|()| SectionWriter::create(to, temporary, id));
         let mut file = made.map_err(&failed)?;
-        let total = embedded + self.part_bytes().sum::<u64>();
+        let total = embedded + self.state_bytes();
         let mut done = 0;
         for listed in &state_files {
             listed.file.read_all(|bytes| {
@@ -127,30 +117,22 @@ impl SnapshotReader {
                 file.embed(bytes).map_err(&failed)
             })?;
         }
-        file.add_file_list(&self.file_rows).map_err(&failed)?;
 
         let own = contents.take_server_bytes();
-        let added = file.add(SectionKind::Own, 0, &own);
-        added.and_then(|()| file.flush(SectionKind::Own, 0)).map_err(&failed)?;
         let mut piece = vec![0; SECTION_BYTES_MAX];
-        let mut rows = Vec::new();
-        for (number, bytes) in (0..).zip(self.part_bytes()) {
-            let mut left = bytes;
-            while left > 0 {
-                let most = usize::try_from(left).unwrap_or(usize::MAX).min(piece.len());
-                let wanted = piece.get_mut(..most).unwrap_or_default();
-                let read = contents.read(wanted).map_err(|error| self.unusable(error))?;
-                let written = file.add(SectionKind::Part, number, &piece[..read]);
-                written.map_err(&failed)?;
-                left -= read as u64;
+        // A failed read is an error of this snapshot, not of the copy.
+        let mut is_unreadable = false;
+        let written = write_sections(file, &self.file_rows, &own, |to| {
+            loop {
+                let read = contents.read(&mut piece).inspect_err(|_| is_unreadable = true)?;
+                if read == 0 {
+                    return Ok(());
+                }
+                to.write_all(&piece[..read])?;
                 done += read as u64;
                 progress(ReadProgress { done, total });
             }
-            file.flush(SectionKind::Part, number).map_err(&failed)?;
-            rows.push(PartRow { part: SnapshotPart::Changing, bytes, checksum: 0 });
-        }
-        // This read verifies the end of the snapshot.
-        contents.read(&mut [0]).map_err(|error| self.unusable(error))?;
-        write_part_list(file, &rows, own.len() as u64).map(drop).map_err(failed)
+        });
+        written.map_err(|error| if is_unreadable { self.unusable(error) } else { failed(error) })
     }
 }

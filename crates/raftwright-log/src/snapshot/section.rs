@@ -1,4 +1,4 @@
-//! Section files: snapshots, and the sealed parts that snapshots share. A header identifies the
+//! The format of a snapshot file. A header identifies the
 //! cluster and the file. Sections of at most 1 MiB follow, each with a checksum. The last section
 //! counts all before it, so that a truncated file is noticed at once.
 
@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raftwright_core::NUMBER_MAX;
+use raftwright_core::{LogId, NUMBER_MAX};
 
 use super::file_list::FileRow;
 use super::state_file::Writing;
@@ -18,34 +18,25 @@ use crate::format::{DISK_FORMAT, le};
 /// Size of the file's header in bytes.
 pub(super) const HEADER_BYTES: usize = 128;
 /// Size of a section's header in bytes.
-pub(super) const SECTION_HEADER_BYTES: usize = 32;
+const SECTION_HEADER_BYTES: usize = 32;
 /// Size limit of a section's body in bytes.
 pub(super) const SECTION_BYTES_MAX: usize = 1024 * 1024;
 /// Size of the last section's body in bytes.
-const END_BODY_BYTES: usize = 40;
+const END_BODY_BYTES: usize = 32;
 const END_BYTES: usize = SECTION_HEADER_BYTES + END_BODY_BYTES;
 
+const MAGIC: [u8; 8] = *b"RAFTSNAP";
 /// Feature of a snapshot that lists state files.
 const LISTS_FILES: u64 = 1;
 const SECTION_MAGIC: u32 = u32::from_le_bytes(*b"RSEC");
-
-/// Kind of a snapshot file. The first bytes of the file identify it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileKind {
-    Snapshot,
-    /// A part that never changes, in a file of its own.
-    Sealed,
-}
 
 /// Kind of the bytes in a section of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SectionKind {
     /// Bytes that the server adds to those of the state machine.
     Own = 1,
-    /// Bytes of a part of the state machine.
-    Part = 2,
-    /// The list of parts.
-    Table = 3,
+    /// Bytes of the state machine.
+    State = 2,
     /// The last section.
     End = 4,
     /// The list of state files. It precedes all other sections.
@@ -55,10 +46,9 @@ pub(super) enum SectionKind {
 /// Identity of a snapshot file, as its header states it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FileId {
-    pub(super) kind: FileKind,
     pub(super) cluster: u128,
-    /// Index and term of the last entry; for a sealed part, its name and zero.
-    pub(super) numbers: (u64, u64),
+    /// Last entry that the snapshot covers.
+    pub(super) at: LogId,
     /// `None` unless the snapshot lists state files. A saved one has this many bytes of them after its header.
     pub(super) embedded_bytes: Option<u64>,
 }
@@ -70,10 +60,8 @@ pub(super) struct EndSection {
     pub(super) sections: u64,
     /// Bytes in the sections of kind `Own`.
     pub(super) own_bytes: u64,
-    /// Number of rows in the list of parts.
-    pub(super) parts: u64,
-    /// Bytes of all parts, in this file and in the sealed ones that it names.
-    pub(super) part_bytes: u64,
+    /// Bytes in the sections of kind `State`.
+    pub(super) state_bytes: u64,
     /// Checksum of the file's header and of all section headers before this one.
     pub(super) checksum: u32,
 }
@@ -82,29 +70,19 @@ pub(super) struct EndSection {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Section {
     pub(super) kind: SectionKind,
-    pub(super) part: u32,
     length: usize,
     body_crc: u32,
     bytes: [u8; SECTION_HEADER_BYTES],
 }
 
-impl FileKind {
-    const fn magic(self) -> [u8; 8] {
-        match self {
-            Self::Snapshot => *b"RAFTSNAP",
-            Self::Sealed => *b"RAFTPART",
-        }
-    }
-}
-
 impl FileId {
     pub(super) fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
-        le::put(&mut bytes, 0, &self.kind.magic());
+        le::put(&mut bytes, 0, &MAGIC);
         le::put(&mut bytes, 8, &DISK_FORMAT.to_le_bytes());
         le::put_u128(&mut bytes, 32, self.cluster);
-        le::put_u64(&mut bytes, 48, self.numbers.0);
-        le::put_u64(&mut bytes, 56, self.numbers.1);
+        le::put_u64(&mut bytes, 48, self.at.index.0);
+        le::put_u64(&mut bytes, 56, self.at.term.0);
         if let Some(embedded_bytes) = self.embedded_bytes {
             le::put_u64(&mut bytes, 16, LISTS_FILES);
             le::put_u64(&mut bytes, 64, embedded_bytes);
@@ -114,14 +92,10 @@ impl FileId {
         bytes
     }
 
-    /// Decodes the header of a snapshot file of this kind.
-    fn decode(
-        kind: FileKind,
-        bytes: &[u8; HEADER_BYTES],
-        of: &SectionReader,
-    ) -> Result<Self, SnapshotError> {
+    /// Decodes the header of a snapshot file.
+    fn decode(bytes: &[u8; HEADER_BYTES], of: &SectionReader) -> Result<Self, SnapshotError> {
         let damaged = |what| Err(of.damaged(0, what));
-        if !bytes.starts_with(&kind.magic()) {
+        if !bytes.starts_with(&MAGIC) {
             return damaged("no snapshot, or its first bytes are damaged");
         }
         if le::u32_at(bytes, 12) != le::crc_without(bytes, 12) {
@@ -136,18 +110,17 @@ impl FileId {
             let version = format!("{major}.{minor} with features {features:#x}");
             return Err(SnapshotError::TooNew { file: of.path.clone(), version });
         }
-        let numbers = (le::u64_at(bytes, 48), le::u64_at(bytes, 56));
+        let at = LogId::new(le::u64_at(bytes, 48), le::u64_at(bytes, 56));
         let embedded_bytes = (features == LISTS_FILES).then(|| le::u64_at(bytes, 64));
-        Ok(Self { kind, cluster: le::u128_at(bytes, 32), numbers, embedded_bytes })
+        Ok(Self { cluster: le::u128_at(bytes, 32), at, embedded_bytes })
     }
 }
 
 impl Section {
-    pub(super) fn encode(kind: SectionKind, part: u32, body: &[u8]) -> [u8; SECTION_HEADER_BYTES] {
+    pub(super) fn encode(kind: SectionKind, body: &[u8]) -> [u8; SECTION_HEADER_BYTES] {
         let mut bytes = [0; SECTION_HEADER_BYTES];
         le::put_u32(&mut bytes, 0, SECTION_MAGIC);
         le::put_u32(&mut bytes, 8, kind as u32);
-        le::put_u32(&mut bytes, 12, part);
         le::put_u64(&mut bytes, 16, body.len() as u64);
         le::put_u32(&mut bytes, 24, crc32c::crc32c(body));
         let crc = le::crc_without(&bytes, 4);
@@ -163,8 +136,7 @@ impl Section {
         }
         let kind = match le::u32_at(bytes, 8) {
             1 => SectionKind::Own,
-            2 => SectionKind::Part,
-            3 => SectionKind::Table,
+            2 => SectionKind::State,
             4 => SectionKind::End,
             5 => SectionKind::Files,
             _ => return Err("a section of a kind that does not exist"),
@@ -172,8 +144,8 @@ impl Section {
         let length = le::u64_at(bytes, 16);
         let length = usize::try_from(length).ok().filter(|length| *length <= SECTION_BYTES_MAX);
         let length = length.ok_or("a section longer than 1 MiB")?;
-        let (part, body_crc) = (le::u32_at(bytes, 12), le::u32_at(bytes, 24));
-        Ok(Self { kind, part, length, body_crc, bytes: *bytes })
+        let body_crc = le::u32_at(bytes, 24);
+        Ok(Self { kind, length, body_crc, bytes: *bytes })
     }
 }
 
@@ -182,18 +154,17 @@ impl EndSection {
         let mut bytes = [0; END_BODY_BYTES];
         le::put_u64(&mut bytes, 0, self.sections);
         le::put_u64(&mut bytes, 8, self.own_bytes);
-        le::put_u64(&mut bytes, 16, self.parts);
-        le::put_u64(&mut bytes, 24, self.part_bytes);
-        le::put_u32(&mut bytes, 32, self.checksum);
+        le::put_u64(&mut bytes, 16, self.state_bytes);
+        le::put_u32(&mut bytes, 24, self.checksum);
         bytes
     }
 
     fn decode(bytes: &[u8; END_BODY_BYTES]) -> Option<Self> {
         let at = |offset| le::u64_at(bytes, offset);
-        let (sections, own_bytes, parts, part_bytes) = (at(0), at(8), at(16), at(24));
-        let highest = [sections, own_bytes, parts, part_bytes].into_iter().max();
-        let checksum = le::u32_at(bytes, 32);
-        let end = Self { sections, own_bytes, parts, part_bytes, checksum };
+        let (sections, own_bytes, state_bytes) = (at(0), at(8), at(16));
+        let highest = [sections, own_bytes, state_bytes].into_iter().max();
+        let checksum = le::u32_at(bytes, 24);
+        let end = Self { sections, own_bytes, state_bytes, checksum };
         (highest < Some(NUMBER_MAX)).then_some(end)
     }
 }
@@ -216,13 +187,13 @@ pub(super) struct SectionReader {
 impl SectionReader {
     /// Opens a snapshot file, and checks its header and its end.
     pub(super) fn open(disk: &dyn Disk, name: &str, id: FileId) -> Result<Self, SnapshotError> {
-        let (reader, found) = Self::begin(disk, name, id.kind)?;
+        let (reader, found) = Self::begin(disk, name)?;
         if found.cluster != id.cluster {
             let (found, ours) = (found.cluster, id.cluster);
             let what = format!("a snapshot of cluster {found:032x}; this is cluster {ours:032x}");
             return Err(SnapshotError::OtherCluster { file: reader.path, what });
         }
-        if found.numbers != id.numbers {
+        if found.at != id.at {
             return Err(reader.damaged(0, "it was made under another name"));
         }
         reader.read_end()
@@ -233,15 +204,15 @@ impl SectionReader {
         disk: &dyn Disk,
         name: &str,
     ) -> Result<(Self, FileId), SnapshotError> {
-        let (reader, id) = Self::begin(disk, name, FileKind::Snapshot)?;
-        let (index, term) = id.numbers;
+        let (reader, id) = Self::begin(disk, name)?;
+        let (index, term) = (id.at.index.0, id.at.term.0);
         if index == 0 || index.max(term) >= NUMBER_MAX {
             return Err(reader.damaged(0, "the snapshot has an impossible index or term"));
         }
         Ok((reader.read_end()?, id))
     }
 
-    fn begin(disk: &dyn Disk, name: &str, kind: FileKind) -> Result<(Self, FileId), SnapshotError> {
+    fn begin(disk: &dyn Disk, name: &str) -> Result<(Self, FileId), SnapshotError> {
         let path = disk.path(name);
         let io = |source| SnapshotError::Io { doing: "read", path: disk.path(name), source };
         let file = disk.open(name).map_err(io)?;
@@ -255,7 +226,7 @@ impl SectionReader {
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header, 0)?;
         reader.checksum = crc32c::crc32c(&header);
-        let id = FileId::decode(kind, &header, &reader)?;
+        let id = FileId::decode(&header, &reader)?;
         reader.embedded_bytes = id.embedded_bytes;
         reader.offset = reader.offset.saturating_add(id.embedded_bytes.unwrap_or(0));
         if reader.offset > reader.end_section_offset() {
@@ -269,7 +240,7 @@ impl SectionReader {
     }
 
     /// Returns the offset of the last section in the snapshot file.
-    pub(super) fn end_section_offset(&self) -> u64 {
+    fn end_section_offset(&self) -> u64 {
         self.bytes - END_BYTES as u64
     }
 
@@ -308,7 +279,7 @@ impl SectionReader {
     }
 
     /// Reads and verifies the section of the snapshot file at the offset `at`.
-    pub(super) fn read_section_at(&self, at: u64) -> Result<(Section, Vec<u8>), SnapshotError> {
+    fn read_section_at(&self, at: u64) -> Result<(Section, Vec<u8>), SnapshotError> {
         let mut head = [0; SECTION_HEADER_BYTES];
         self.read_exact(&mut head, at)?;
         let section = Section::decode(&head).map_err(|what| self.damaged(at, what))?;
@@ -385,12 +356,12 @@ impl SectionWriter {
     pub(super) fn add_file_list(&mut self, rows: &[FileRow]) -> io::Result<()> {
         let mut list = Vec::new();
         rows.iter().for_each(|row| row.encode(&mut list));
-        self.add(SectionKind::Files, 0, &list)?;
-        self.flush(SectionKind::Files, 0)
+        self.add(SectionKind::Files, &list)?;
+        self.flush(SectionKind::Files)
     }
 
-    /// Appends bytes to the sections of this kind and part in the snapshot file.
-    pub(super) fn add(&mut self, kind: SectionKind, part: u32, mut bytes: &[u8]) -> io::Result<()> {
+    /// Appends bytes to the sections of this kind in the snapshot file.
+    pub(super) fn add(&mut self, kind: SectionKind, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.body == 0 {
                 self.file.add(&[0; SECTION_HEADER_BYTES]);
@@ -401,41 +372,33 @@ impl SectionWriter {
             self.body += now.len();
             bytes = later;
             if self.body == SECTION_BYTES_MAX {
-                self.flush(kind, part)?;
+                self.flush(kind)?;
             }
         }
         Ok(())
     }
 
-    /// Ends the sections of this kind and part in the snapshot file.
-    pub(super) fn flush(&mut self, kind: SectionKind, part: u32) -> io::Result<()> {
+    /// Ends the sections of this kind in the snapshot file.
+    pub(super) fn flush(&mut self, kind: SectionKind) -> io::Result<()> {
         let body = std::mem::take(&mut self.body);
         if body == 0 {
             return Ok(());
         }
         let (head, body) =
             self.file.last_mut(SECTION_HEADER_BYTES + body).split_at_mut(SECTION_HEADER_BYTES);
-        head.copy_from_slice(&Section::encode(kind, part, body));
+        head.copy_from_slice(&Section::encode(kind, body));
         self.checksum = crc32c::crc32c_append(self.checksum, head);
         self.sections += 1;
         self.file.write()
     }
 
     /// Writes the last section of a snapshot file and makes the file durable, but not its name.
-    /// Returns the contents of the last section.
-    pub(super) fn finish(mut self, counts: EndSection) -> io::Result<EndSection> {
-        let end = EndSection { sections: self.sections, checksum: self.checksum, ..counts };
+    pub(super) fn finish(mut self, own_bytes: u64, state_bytes: u64) -> io::Result<()> {
+        let Self { sections, checksum, .. } = self;
+        let end = EndSection { sections, own_bytes, state_bytes, checksum };
         let body = end.encode();
-        self.file.add(&Section::encode(SectionKind::End, 0, &body));
+        self.file.add(&Section::encode(SectionKind::End, &body));
         self.file.add(&body);
-        self.file.finish()?;
-        Ok(end)
+        self.file.finish()
     }
-}
-
-/// Returns the size of the file for a sealed part with `part_bytes` bytes of data.
-pub(super) fn sealed_bytes(part_bytes: u64) -> u64 {
-    let sections = part_bytes.div_ceil(SECTION_BYTES_MAX as u64);
-    let heads = sections.saturating_mul(SECTION_HEADER_BYTES as u64);
-    part_bytes.saturating_add(heads).saturating_add((HEADER_BYTES + END_BYTES) as u64)
 }

@@ -1,7 +1,7 @@
 //! State files: files of a state machine that never change, and that it reads at random. A snapshot lists them instead
 //! of containing their data, so a start opens them without loading them.
 //!
-//! Unlike sealed parts, they may differ between members. Each has a random name, `snap/<name>.data`, and keeps that
+//! They may differ between members. Each has a random name, `snap/<name>.data`, and keeps that
 //! name when it is copied to another member.
 
 use std::io::{self, Read};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Kind, ListedFile, Log, NodeState, Options, PeerBoot, RecoveredLog, ShownMark,
-    SnapshotError, SnapshotPart, Snapshots, Space, Span, StateFiles, Write, encode_entry,
+    SnapshotError, Snapshots, Space, Span, StateFiles, Write, encode_entry,
 };
 
 use crate::disk::{Image, Kept, Moment, Recorder};
@@ -526,16 +526,8 @@ fn write_snapshot(
     files: Vec<ListedFile>,
 ) -> Result<(), String> {
     let own: Vec<u8> = hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect();
-    let work = || {
-        let mut writer = snapshots.write_with_files(id, &own, files)?;
-        for part in
-            [SnapshotPart::Changing, SnapshotPart::Sealed(1), SnapshotPart::Sealed(id.index.0)]
-        {
-            writer.part(part, |to| to.write_all(format!("{part:?}").as_bytes()))?;
-        }
-        writer.finish()
-    };
-    work().map(drop).map_err(|error| error.to_string())
+    let written = snapshots.write(id, &own, files, |to| to.write_all(b"the state"));
+    written.map(drop).map_err(|error| error.to_string())
 }
 
 /// Adds a state file whose span goes up to this index, and one without a span.

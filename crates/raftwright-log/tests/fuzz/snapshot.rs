@@ -1,12 +1,11 @@
-//! Fuzz targets for snapshots: a saved snapshot, and a directory with snapshots that share parts.
+//! Fuzz targets for snapshots: a saved snapshot, and a directory with several snapshots.
 
 use std::io::Read;
 use std::sync::Arc;
 
 use raftwright_core::LogId;
 use raftwright_log::{
-    DataDir, MemberIdentity, NewIdentity, NodeState, SnapshotPart, SnapshotReader, Snapshots, Span,
-    Write,
+    DataDir, MemberIdentity, NewIdentity, NodeState, SnapshotReader, Snapshots, Span, Write,
 };
 
 use crate::directory::directory;
@@ -18,25 +17,24 @@ use raftwright_testkit::log::{MemDisk, holder, identity, open_with, small, state
 
 const WORDS: &[&[u8]] = &[
     b"RAFTSNAP",
-    b"RAFTPART",
     b"RSEC",
     b"snap/5-3",
     b"snap/7-4",
-    b"snap/0000000000000007.part",
+    b"snap/0000000000000007.data",
     b"snap/3-1.tmp",
     &[1, 0, 0, 0],
     &[2, 0, 0, 0],
     &[3, 0, 0, 0],
     &[4, 0, 0, 0],
     &[5, 0, 0, 0],
-    &[40, 0, 0, 0, 0, 0, 0, 0],
+    &[32, 0, 0, 0, 0, 0, 0, 0],
     &[0, 0, 0x10, 0, 0, 0, 0, 0],
     &[0xff; 8],
 ];
 
 const STATE_FILE: &[u8] = b"the bytes of a state file";
 
-/// Memory limit: a section is read as a whole, and a table row by row.
+/// Memory limit: a section is read as a whole, and a list of files row by row.
 const FILE: Cap = Cap { base: 64 << 10, each: 24 };
 
 #[test]
@@ -55,8 +53,8 @@ fn saved_snapshot() {
     };
     fuzz(&target, || {
         let mut made = vec![named("nothing", vec![SEAL_ALL])];
-        for (length, sealed) in [(0, 0), (1, 0), (300, 0), (0, 40), (700, 9)] {
-            let (_, file) = written(LogId::new(5, 1), &[length, 0, 3], sealed);
+        for length in [0, 1, 300, 700] {
+            let (_, file) = written(LogId::new(5, 1), length);
             made.push(named("a snapshot", [vec![0], file.clone()].concat()));
             for (what, at, value) in [
                 ("an older version", 8, 2),
@@ -67,18 +65,18 @@ fn saved_snapshot() {
                 ("another index", 48, 6),
                 ("an index beyond all counting", 55, 0x40),
                 ("another term", 56, 9),
-                ("a section of another kind", 128 + 8, 3),
+                ("a section of another kind", 128 + 8, 2),
                 ("a section of no kind", 128 + 8, 9),
-                ("a section of another part", 128 + 12, 1),
+                ("a section with a reserved field", 128 + 12, 1),
                 ("a longer section", 128 + 17, 1),
             ] {
                 let mut file = file.clone();
                 file[at] = value;
                 made.push(named(what, [vec![SEAL_ALL], file].concat()));
             }
-            let end = file.len() - 40;
+            let end = file.len() - 32;
             for (what, at) in
-                [("own bytes", 8), ("parts", 16), ("parts beyond memory", 22), ("bytes", 24)]
+                [("own bytes", 8), ("state bytes", 16), ("state bytes beyond memory", 22)]
             {
                 let mut file = file.clone();
                 file[end + at] = file[end + at].wrapping_add(1);
@@ -123,8 +121,7 @@ fn checkpoint(disk: &MemDisk) -> Snapshots {
     let place = log.snapshots.state_files();
     let files = [Some(Span { sequence: 1, start: 0, end: 9 }), None]
         .map(|span| state_file(&place, span, STATE_FILE).expect("written"));
-    let writer = log.snapshots.write_with_files(LogId::new(3, 2), b"own", files.into());
-    writer.expect("begun").finish().expect("whole");
+    log.snapshots.write(LogId::new(3, 2), b"own", files.into(), |_| Ok(())).expect("written");
     log.snapshots
 }
 
@@ -165,7 +162,7 @@ fn variations(what: &str, good: &Files) -> Vec<Named> {
             let file = files[name].clone();
             files.insert("snap/7-3".into(), file.clone());
             files.insert("snap/18446744073709551615-1".into(), file.clone());
-            files.insert("snap/00000000000000ff.part".into(), file);
+            files.insert("snap/00000000000000ff.data".into(), file);
         });
         strange("with another body", &|files| {
             let file = files.get_mut(name).expect("there");
@@ -194,9 +191,7 @@ fn saved(file: &[u8]) -> Verdict {
     let (cluster, id) = (reader.cluster(), reader.info().id);
     let (snapshots, _dir, _disk) = directory_of(cluster);
     let files = reader.state_files().expect("they were read");
-    let mut writer = snapshots.write_with_files(id, &own, files).expect("begun");
-    writer.part(SnapshotPart::Changing, |to| to.write_all(&state)).expect("written");
-    writer.finish().expect("whole");
+    snapshots.write(id, &own, files, |to| to.write_all(&state)).expect("written");
     let to = MemDisk::default();
     let (saved, faults) =
         snapshots.save(&to, "kept.snap", &mut |_| {}).expect("saved").expect("there is one");
@@ -204,7 +199,7 @@ fn saved(file: &[u8]) -> Verdict {
     let again = Snapshots::open_saved(Arc::new(to), "kept.snap").expect("opened");
     assert_eq!((again.cluster(), again.info().id), (cluster, id));
     assert!(self::read(&again).expect("read") == (own, state), "the contents changed");
-    Ok(format!("a snapshot of {} parts", reader.parts().len().min(3)))
+    Ok(if reader.lists_files() { "a checkpoint" } else { "a snapshot" }.into())
 }
 
 fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
@@ -228,25 +223,17 @@ fn directory_of(cluster: u128) -> (Snapshots, DataDir, MemDisk) {
     (dir.snapshots().expect("a member's"), dir, disk)
 }
 
-/// A snapshot with changing parts of these lengths and a sealed part. Returns its directory and the
-/// saved file.
-fn written(id: LogId, parts: &[usize], sealed: usize) -> (Files, Vec<u8>) {
+/// A snapshot with this many bytes of state. Returns its directory and the saved file.
+fn written(id: LogId, length: usize) -> (Files, Vec<u8>) {
     let (snapshots, _dir, disk) = directory_of(99);
-    write(&snapshots, id, parts, sealed);
+    write(&snapshots, id, length);
     let to = MemDisk::default();
     snapshots.save(&to, "kept.snap", &mut |_| {}).expect("saved");
     (files_of(&disk), to.read("kept.snap"))
 }
 
-fn write(snapshots: &Snapshots, id: LogId, parts: &[usize], sealed: usize) {
-    let mut writer = snapshots.write(id, b"own").expect("begun");
-    for length in parts {
-        let part = vec![7; *length];
-        writer.part(SnapshotPart::Changing, |to| to.write_all(&part)).expect("written");
-    }
-    let part = SnapshotPart::Sealed(7);
-    writer.part(part, |to| to.write_all(&vec![8; sealed])).expect("written");
-    writer.finish().expect("whole");
+fn write(snapshots: &Snapshots, id: LogId, length: usize) {
+    snapshots.write(id, b"own", Vec::new(), |to| to.write_all(&vec![7; length])).expect("written");
 }
 
 /// A log that was reset to a snapshot and continued, and another snapshot after it.
@@ -257,10 +244,10 @@ fn installed() -> Files {
     log.writer.write(&[vote(2, Some(1)), entries(1, 3, 2, 20)]).expect("written");
     let snapshots = dir.snapshots().expect("a member's");
     let id = LogId::new(5, 3);
-    write(&snapshots, id, &[30, 0], 50);
+    write(&snapshots, id, 30);
     let reset = Write { reset: Some(id), ..entries(6, 3, 4, 20) };
     log.writer.write(&[vote(4, None), reset]).expect("written");
-    write(&snapshots, LogId::new(7, 4), &[40, 0], 50);
+    write(&snapshots, LogId::new(7, 4), 40);
     drop((dir, log));
     disk.take_away("LOCK");
     files_of(&disk)
@@ -269,7 +256,7 @@ fn installed() -> Files {
 /// Correcting the checksums of a valid snapshot does not change it.
 #[test]
 fn correcting_checksums_does_not_change_a_valid_snapshot() {
-    let (_, file) = written(LogId::new(5, 1), &[300, 0], 40);
+    let (_, file) = written(LogId::new(5, 1), 300);
     let mut sealed = file.clone();
     seal_sections(SEAL_ALL, &mut sealed);
     assert!(sealed == file, "the checksums were valid before");

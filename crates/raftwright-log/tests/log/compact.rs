@@ -2,18 +2,13 @@
 //! snapshot.
 
 use raftwright_core::{Index, LogId};
-use raftwright_log::{
-    DataDir, Log, OpenError, ReadError, RecoveredLog, SnapshotPart, Space, Write, WriteError,
-};
+use raftwright_log::{DataDir, Log, OpenError, ReadError, RecoveredLog, Space, Write, WriteError};
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, format, open, read_all};
 
 fn snapshot(dir: &DataDir, index: u64, term: u64) -> LogId {
     let id = LogId::new(index, term);
-    let mut writer = dir.snapshots().unwrap().write(id, b"own").unwrap();
-    writer.part(SnapshotPart::Changing, |to| to.write_all(&[7; 100])).unwrap();
-    writer.part(SnapshotPart::Sealed(1), |to| to.write_all(&[8; 100])).unwrap();
-    writer.finish().unwrap();
+    dir.snapshots().unwrap().write(id, b"own", Vec::new(), |to| to.write_all(&[7; 200])).unwrap();
     id
 }
 
@@ -263,10 +258,6 @@ fn a_gap_between_snapshot_and_log_is_damage() {
     assert!(damage(&disk).contains("no snapshot goes so far: there is none"));
     disk.put("snap/18-1", whole);
     assert_eq!(recovered(&disk).snapshot, Some(id));
-
-    // Both snapshots need the shared part.
-    disk.take_away("snap/0000000000000001.part");
-    assert!(damage(&disk).contains("a part of a snapshot is missing"));
 }
 
 /// Opening the log does not read whole snapshots. A reader finds out which of them is valid.

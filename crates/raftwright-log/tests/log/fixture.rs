@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Kind, Log, NodeState, OpenError, Options, PeerBoot, RealDisk, Shown, SnapshotPart,
-    Write, encode_entry, inspect,
+    DataDir, Kind, Log, NodeState, OpenError, Options, PeerBoot, RealDisk, Shown, Write,
+    encode_entry, inspect,
 };
 use raftwright_testkit::log::format::{self, PAGE};
 use raftwright_testkit::log::model::{entries, vote};
@@ -108,14 +108,11 @@ fn recycled(disk: &MemDisk) {
     writer.write(&[entries(7, 1, 3, 60)]).unwrap();
 }
 
-/// A snapshot of this entry, with a changing part, a shared part, and an empty part.
+/// A snapshot of this entry.
 fn snapshot(dir: &DataDir, id: LogId) {
-    let mut writer = dir.snapshots().unwrap().write(id, b"sessions and members").unwrap();
-    let state = format!("state as of {id}");
-    writer.part(SnapshotPart::Changing, |to| to.write_all(state.as_bytes())).unwrap();
-    writer.part(SnapshotPart::Sealed(0xa1), |to| to.write_all(&[5; 3000])).unwrap();
-    writer.part(SnapshotPart::Changing, |_| Ok(())).unwrap();
-    writer.finish().unwrap();
+    let state = [format!("state as of {id}").as_bytes(), &[5; 3000]].concat();
+    let snapshots = dir.snapshots().unwrap();
+    snapshots.write(id, b"sessions and members", Vec::new(), |to| to.write_all(&state)).unwrap();
 }
 
 /// Two snapshots, and a log that begins before the older one. Another snapshot is unfinished.

@@ -32,7 +32,7 @@ impl Fixture {
             log.writer.write(&[Write { commit_hint, ..entries(index, 1, 1, size) }]).unwrap();
             if is_reused && index % 10 == 0 {
                 let id = LogId::new(index, 1);
-                log.snapshots.write(id, b"").unwrap().finish().unwrap();
+                log.snapshots.write(id, b"", Vec::new(), |_| Ok(())).unwrap();
                 log.writer.compact(id, 0);
             }
         }

@@ -18,7 +18,7 @@ fn seeds(count: u64) -> Vec<u64> {
 
 fn snapshot(dir: &DataDir, id: LogId) -> SnapshotInfo {
     let snapshots = dir.snapshots().unwrap();
-    let written = snapshots.write(id, b"own").unwrap().finish().unwrap();
+    let written = snapshots.write(id, b"own", Vec::new(), |_| Ok(())).unwrap();
     assert_eq!(written.id, id);
     written
 }

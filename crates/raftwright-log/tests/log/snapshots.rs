@@ -1,31 +1,32 @@
-//! Tests of snapshot files: writing, sharing of parts, reading, transfer, damage and removal.
+//! Tests of snapshot files: writing, reading, transfer, damage and removal.
 
 use std::io::Read;
 
 use raftwright_core::LogId;
 use raftwright_log::{
-    DataDir, InspectedSnapshot, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader,
+    DataDir, InspectedSnapshot, ReadProgress, SnapshotError, SnapshotInfo, SnapshotReader,
     Snapshots,
 };
-use raftwright_testkit::log::{Crash, MemDisk, Random, open};
+use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
 
 const OWN: &[u8] = b"sessions and members";
 const MIB: usize = 1 << 20;
 
-/// The data of a state machine: parts with their contents.
-type State = Vec<(SnapshotPart, Vec<u8>)>;
+/// The data of a state machine: its bytes in the snapshot, and the contents of the state files that it lists.
+struct State {
+    bytes: Vec<u8>,
+    files: Vec<Vec<u8>>,
+}
 
 fn bytes(length: usize, seed: u64) -> Vec<u8> {
     let mut random = Random(seed);
     (0..length).map(|_| random.next_u64().to_le_bytes()[0]).collect()
 }
 
-fn sealed(name: u64, length: usize) -> (SnapshotPart, Vec<u8>) {
-    (SnapshotPart::Sealed(name), bytes(length, name))
-}
-
-fn changing(length: usize, seed: u64) -> (SnapshotPart, Vec<u8>) {
-    (SnapshotPart::Changing, bytes(length, seed))
+/// Returns a state with this many bytes, and with files of these lengths.
+fn state(length: usize, files: &[usize]) -> State {
+    let random = |length: &usize| bytes(*length, *length as u64 + 1);
+    State { bytes: random(&length), files: files.iter().map(random).collect() }
 }
 
 fn new() -> (MemDisk, DataDir, Snapshots) {
@@ -43,21 +44,12 @@ fn again(disk: &MemDisk) -> (DataDir, Snapshots) {
     (dir, snapshots)
 }
 
-/// Writes a snapshot. Returns the parts that were requested.
-fn write(
-    snapshots: &Snapshots,
-    id: LogId,
-    state: &State,
-) -> Result<(SnapshotInfo, Vec<usize>), SnapshotError> {
-    let mut asked = Vec::new();
-    let mut writer = snapshots.write(id, OWN)?;
-    for (number, (part, bytes)) in state.iter().enumerate() {
-        writer.part(*part, |to| {
-            asked.push(number);
-            bytes.chunks(1000).try_for_each(|chunk| to.write_all(chunk))
-        })?;
-    }
-    Ok((writer.finish()?, asked))
+fn write(snapshots: &Snapshots, id: LogId, state: &State) -> Result<SnapshotInfo, SnapshotError> {
+    let dir = snapshots.state_files();
+    let files = state.files.iter().map(|bytes| state_file(&dir, None, bytes).unwrap()).collect();
+    snapshots.write(id, OWN, files, |to| {
+        state.bytes.chunks(1000).try_for_each(|chunk| to.write_all(chunk))
+    })
 }
 
 fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
@@ -68,11 +60,17 @@ fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
 }
 
 fn check(snapshots: &Snapshots, id: LogId, state: &State) {
-    let snapshot = snapshots.open(id).unwrap();
+    check_contents(&snapshots.open(id).unwrap(), state);
+}
+
+fn check_contents(snapshot: &SnapshotReader, state: &State) {
     snapshot.verify().unwrap();
-    let all: Vec<u8> = state.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
-    let (own, found) = read(&snapshot).unwrap();
-    assert!(own == OWN && found == all, "the contents of {id} changed");
+    let (own, found) = read(snapshot).unwrap();
+    assert!(own == OWN && found == state.bytes, "the contents changed");
+    assert_eq!(snapshot.state_bytes(), found.len() as u64);
+    let listed = snapshot.state_files().unwrap();
+    let found = listed.iter().map(|it| it.file.read(0, it.file.bytes() as usize).unwrap());
+    assert!(found.eq(state.files.iter().cloned()), "the state files changed");
 }
 
 fn files(disk: &MemDisk) -> Vec<String> {
@@ -83,12 +81,12 @@ fn files(disk: &MemDisk) -> Vec<String> {
 #[test]
 fn a_snapshot_is_read_as_written() {
     let (_disk, _dir, snapshots) = new();
-    let states: [State; 5] = [
-        vec![],
-        vec![changing(0, 1)],
-        vec![changing(10, 1), sealed(7, 0), changing(0, 2), sealed(8, 3000)],
-        vec![sealed(9, MIB), changing(MIB, 3), changing(MIB + 1, 4)],
-        vec![changing(1, 5), sealed(u64::MAX, 3 * MIB + 17), sealed(9, MIB), changing(2 * MIB, 6)],
+    let states = [
+        state(0, &[]),
+        state(10, &[1, 3000]),
+        state(MIB, &[]),
+        state(MIB + 1, &[MIB]),
+        state(3 * MIB + 17, &[3 * MIB + 17]),
     ];
     for (index, state) in (1..).zip(&states) {
         write(&snapshots, LogId::new(index, 2), state).unwrap();
@@ -99,93 +97,23 @@ fn a_snapshot_is_read_as_written() {
 }
 
 #[test]
-fn sealed_parts_are_shared_until_their_last_snapshot_is_removed() {
+fn two_snapshots_remain_and_those_that_are_open() {
     let (disk, _dir, snapshots) = new();
-    let states: [State; 3] = [
-        vec![sealed(1, 500), sealed(2, 500), changing(5, 1)],
-        vec![sealed(1, 500), sealed(2, 500), sealed(3, 500), changing(6, 2)],
-        vec![sealed(3, 500), sealed(4, 500), changing(7, 3)],
-    ];
-    let asked: Vec<Vec<usize>> = (1..)
-        .zip(&states)
-        .map(|(index, state)| {
-            let (info, asked) = write(&snapshots, LogId::new(index, 1), state).unwrap();
-            snapshots.prune(info.id).unwrap();
-            asked
-        })
-        .collect();
-    assert_eq!(asked, [vec![0, 1, 2], vec![2, 3], vec![1, 2]]);
-    let part = |name| format!("{name:016x}.part");
-    let mut expected = vec!["2-1".into(), "3-1".into()];
-    expected.extend((1..=4).map(part));
-    let sorted = |mut names: Vec<String>| {
-        names.sort();
-        names
+    let next = |index| {
+        let info = write(&snapshots, LogId::new(index, 1), &state(500, &[])).unwrap();
+        snapshots.prune(info.id).unwrap();
     };
-    assert_eq!(sorted(files(&disk)), sorted(expected), "two snapshots and their parts remain");
+    (1..=3).for_each(next);
+    assert_eq!(files(&disk), ["2-1", "3-1"]);
     let open = snapshots.open(LogId::new(2, 1)).unwrap();
-    let (info, _) = write(&snapshots, LogId::new(9, 1), &vec![sealed(4, 500)]).unwrap();
-    snapshots.prune(info.id).unwrap();
-    assert_eq!(read(&open).unwrap().1.len(), 1506, "an open snapshot can still be read");
-    write(&snapshots, LogId::new(1, 1), &vec![sealed(1, 500)]).unwrap();
-    snapshots.prune(info.id).unwrap();
-    assert!(
-        !files(&disk).contains(&"1-1".to_owned()),
-        "an open snapshot does not protect older ones"
-    );
+    next(9);
+    assert_eq!(read(&open).unwrap().1.len(), 500, "an open snapshot can still be read");
+    write(&snapshots, LogId::new(1, 1), &state(500, &[])).unwrap();
+    snapshots.prune(LogId::new(9, 1)).unwrap();
+    assert_eq!(files(&disk), ["2-1", "3-1", "9-1"], "an open snapshot protects no older one");
     drop(open);
-    snapshots.prune(info.id).unwrap();
-    let expected = vec!["3-1".into(), "9-1".into(), part(3), part(4)];
-    assert_eq!(sorted(files(&disk)), sorted(expected));
-}
-
-/// If a start finds the newest snapshot damaged, it uses an older one. New snapshots must not share
-/// the damaged part: after a compaction they are the only copy.
-#[test]
-fn a_damaged_or_unreadable_part_is_written_again() {
-    let harms: [fn(&MemDisk, &str); 2] = [
-        |disk, name| disk.damage(name, |bytes| bytes[5000] ^= 1),
-        |disk, name| disk.lose_sector(name, 5000),
-    ];
-    for harm in harms {
-        let (disk, dir, snapshots) = new();
-        let states =
-            [4, 5, 6].map(|index| vec![sealed(1, 9000), sealed(2, 9000), changing(index, 1)]);
-        let id = |place: usize| LogId::new(place as u64, 1);
-        write(&snapshots, id(1), &states[0]).unwrap();
-        write(&snapshots, id(2), &states[1]).unwrap();
-        drop((dir, snapshots));
-        harm(&disk, "snap/0000000000000002.part");
-        let (_dir, snapshots) = again(&disk);
-        let (_, asked) = write(&snapshots, id(3), &states[2]).unwrap();
-        assert_eq!(asked, [1, 2], "the undamaged part is shared");
-        for (place, state) in (1..).zip(&states) {
-            check(&snapshots, id(place), state);
-        }
-    }
-}
-
-/// Reading a large state for every snapshot would take too long.
-#[test]
-fn a_part_is_verified_once_and_again_after_damage() {
-    let (disk, dir, snapshots) = new();
-    let state = vec![sealed(1, 9000), sealed(2, 9000)];
-    let next =
-        |snapshots: &Snapshots, index| write(snapshots, LogId::new(index, 1), &state).unwrap().1;
-    let lose = |name: u64| disk.lose_sector(&format!("snap/{name:016x}.part"), 5000);
-    next(&snapshots, 1);
-    lose(1);
-    assert_eq!(next(&snapshots, 2), [0; 0], "parts written by this process are not read");
-    snapshots.require_full_part_checks();
-    assert_eq!(next(&snapshots, 3), [0]);
-    drop((dir, snapshots));
-    let (_dir, snapshots) = again(&disk);
-    check(&snapshots, LogId::new(3, 1), &state);
-    lose(2);
-    assert_eq!(next(&snapshots, 4), [0; 0], "parts that the start has read are not read again");
-    snapshots.require_full_part_checks();
-    assert_eq!(next(&snapshots, 5), [1]);
-    check(&snapshots, LogId::new(2, 1), &state);
+    snapshots.prune(LogId::new(9, 1)).unwrap();
+    assert_eq!(files(&disk), ["3-1", "9-1"]);
 }
 
 /// Pruning must keep everything that a newer or a received snapshot needs.
@@ -193,33 +121,30 @@ fn a_part_is_verified_once_and_again_after_damage() {
 fn pruning_keeps_newer_damaged_and_unfinished_snapshots() {
     let (disk, _dir, snapshots) = new();
     for index in 1..=4 {
-        write(&snapshots, LogId::new(index, 1), &vec![sealed(index, 10)]).unwrap();
+        write(&snapshots, LogId::new(index, 1), &state(10, &[])).unwrap();
     }
-    let mut making = snapshots.write(LogId::new(3, 2), OWN).unwrap();
-    making.part(SnapshotPart::Sealed(1), |_| Ok(())).unwrap();
-    disk.damage("snap/2-1", |bytes| bytes[200] ^= 1);
-    snapshots.prune(LogId::new(3, 1)).unwrap();
-    assert_eq!(snapshots.list().unwrap().len(), 4, "2-1 may be damaged, so 1-1 is kept");
-    making.finish().unwrap();
+    disk.damage("snap/2-1", |bytes| *bytes.last_mut().unwrap() ^= 1);
+    let prune_meanwhile = |_: &mut dyn std::io::Write| {
+        snapshots.prune(LogId::new(3, 1)).unwrap();
+        assert_eq!(snapshots.list().unwrap().len(), 4, "2-1 may be damaged, so 1-1 is kept");
+        Ok(())
+    };
+    snapshots.write(LogId::new(3, 2), OWN, Vec::new(), prune_meanwhile).unwrap();
     disk.take_away("snap/2-1");
     disk.take_away("snap/1-1");
     disk.put("snap/notes", vec![1]);
     disk.put("snap/7-7-00000000.recv", vec![1]);
     snapshots.prune(LogId::new(3, 2)).unwrap();
-    let parts = [1, 3, 4].map(|name: u64| format!("{name:016x}.part"));
-    let mut expected: Vec<String> = ["3-1", "3-2", "4-1", "notes"].map(str::to_owned).to_vec();
-    expected.extend(parts);
-    expected.sort();
-    assert_eq!(files(&disk), expected);
+    assert_eq!(files(&disk), ["3-1", "3-2", "4-1", "notes"]);
 }
 
-/// Without its parts the snapshot would be lost, and the log no longer contains its entries.
+/// Without its state files the snapshot would be lost, and the log no longer contains its entries.
 #[test]
-fn pruning_keeps_the_parts_of_a_snapshot_that_cannot_be_read() {
+fn pruning_keeps_the_files_of_a_snapshot_that_cannot_be_read() {
     let (disk, _dir, snapshots) = new();
-    let state = |index| vec![sealed(index, 10), changing(5, index)];
+    let state = state(5, &[10]);
     for index in 1..=3 {
-        write(&snapshots, LogId::new(index, 1), &state(index)).unwrap();
+        write(&snapshots, LogId::new(index, 1), &state).unwrap();
     }
     let newest = LogId::new(3, 1);
     let flip_a_bit = || disk.damage("snap/3-1", |bytes| bytes[20] ^= 1);
@@ -227,14 +152,14 @@ fn pruning_keeps_the_parts_of_a_snapshot_that_cannot_be_read() {
     assert!(snapshots.open(newest).is_err());
     snapshots.prune(newest).unwrap();
     flip_a_bit();
-    check(&snapshots, newest, &state(3));
+    check(&snapshots, newest, &state);
 }
 
 /// Every changed byte and every wrong length is detected.
 #[test]
 fn every_damaged_byte_is_detected() {
     let (disk, _dir, snapshots) = new();
-    let (id, state) = (LogId::new(5, 2), vec![sealed(1, 60), changing(40, 1), sealed(2, 0)]);
+    let (id, state) = (LogId::new(5, 2), state(40, &[60]));
     write(&snapshots, id, &state).unwrap();
     let found = || -> Result<(), String> {
         let snapshot = snapshots.open(id).map_err(|error| error.to_string())?;
@@ -255,7 +180,8 @@ fn every_damaged_byte_is_detected() {
             }
         }
         disk.put(&name, [&whole[..], &[0]].concat());
-        assert!(found().is_err(), "{name}: additional bytes");
+        // Nothing reads a state file beyond its listed size.
+        assert!(found().is_err() || name.ends_with(".data"), "{name}: additional bytes");
         disk.put(&name, whole.clone());
         disk.take_away(&name);
         assert!(found().is_err(), "{name}: missing");
@@ -270,7 +196,7 @@ fn every_damaged_byte_is_detected() {
 fn the_error_names_a_newer_format_or_another_cluster() {
     let (disk, _dir, snapshots) = new();
     let id = LogId::new(5, 2);
-    write(&snapshots, id, &vec![changing(40, 1)]).unwrap();
+    write(&snapshots, id, &state(40, &[])).unwrap();
     let whole = disk.read("snap/5-2");
     let change = |at: usize, value: u8| {
         let mut bytes = whole.clone();
@@ -292,7 +218,7 @@ fn the_error_names_a_newer_format_or_another_cluster() {
 #[test]
 fn a_full_disk_leaves_no_temporary_file() {
     let (disk, _dir, snapshots) = new();
-    let state = vec![changing(2000, 1), sealed(1, 3000), changing(100, 2)];
+    let state = state(5100, &[]);
     let mut refused = 0;
     for free in (0..7000).step_by(50) {
         let id = LogId::new(free + 1, 1);
@@ -340,12 +266,13 @@ fn a_snapshot_arrives_over_broken_connections_and_restarts() {
         let mut random = Random(seed);
         let (_, _from_dir, source) = new();
         let (mut disk, dir, target) = new();
-        let state = vec![changing(3000, 1), sealed(1, 5000), sealed(2, 700), changing(9, 2)];
+        let state = state(3009, &[5000, 700]);
         let id = LogId::new(5, 2);
         write(&source, id, &state).unwrap();
-        // The receiver already has one of the parts.
-        write(&target, LogId::new(2, 1), &vec![sealed(1, 5000)]).unwrap();
         let from = source.open(id).unwrap();
+        // The receiver already has one of the files.
+        let shared = from.state_files().unwrap()[..1].to_vec();
+        target.write(LogId::new(2, 1), OWN, shared, |_| Ok(())).unwrap();
         let mut here = Some((dir, target));
         let (mut sent, mut crashes) = (0, 0);
         loop {
@@ -382,7 +309,7 @@ fn a_snapshot_arrives_over_broken_connections_and_restarts() {
 #[test]
 fn a_snapshot_damaged_during_the_transfer_is_refused() {
     let (_, _from_dir, source) = new();
-    let state = vec![changing(300, 1), sealed(1, 200)];
+    let state = state(300, &[200]);
     let id = LogId::new(5, 2);
     write(&source, id, &state).unwrap();
     let from = source.open(id).unwrap();
@@ -417,7 +344,7 @@ fn a_snapshot_damaged_during_the_transfer_is_refused() {
 fn a_receiver_on_a_full_disk_removes_its_files() {
     let (_, _from_dir, source) = new();
     let id = LogId::new(5, 2);
-    write(&source, id, &vec![changing(3000, 1), sealed(1, 5000)]).unwrap();
+    write(&source, id, &state(3000, &[5000])).unwrap();
     let from = source.open(id).unwrap();
     let (disk, _dir, target) = new();
     disk.set_free(Some(4000));
@@ -432,7 +359,7 @@ fn a_receiver_on_a_full_disk_removes_its_files() {
 #[test]
 fn data_lost_by_a_failed_sync_is_received_again() {
     let (_, _from_dir, source) = new();
-    let (id, state) = (LogId::new(5, 2), vec![changing(3000, 1), sealed(1, 5000), sealed(2, 70)]);
+    let (id, state) = (LogId::new(5, 2), state(3000, &[5000, 70]));
     write(&source, id, &state).unwrap();
     let from = source.open(id).unwrap();
     let mut failures = 0;
@@ -452,16 +379,20 @@ fn data_lost_by_a_failed_sync_is_received_again() {
     assert_eq!(failures, 3, "each file is synced once");
 }
 
-/// A part of an earlier snapshot cannot be read, so it is sent with the others.
+/// A file of an earlier snapshot cannot be read, so it is sent with the others.
 #[test]
-fn an_unreadable_part_is_received_again() {
+fn an_unreadable_file_is_received_again() {
     let (_, _from_dir, source) = new();
-    let (id, state) = (LogId::new(5, 2), vec![sealed(1, 5000), sealed(2, 700)]);
+    let (id, state) = (LogId::new(5, 2), state(10, &[5000, 700]));
     write(&source, id, &state).unwrap();
+    let from = source.open(id).unwrap();
     let (disk, _dir, target) = new();
-    write(&target, LogId::new(2, 1), &state).unwrap();
-    disk.lose_sector("snap/0000000000000001.part", 3000);
-    send(&source.open(id).unwrap(), &target, &mut Random(1), u64::MAX).unwrap();
+    let shared = from.state_files().unwrap();
+    let name = format!("snap/{:016x}.data", shared[0].file.name());
+    target.write(LogId::new(2, 1), OWN, shared, |_| Ok(())).unwrap();
+    disk.lose_sector(&name, 3000);
+    target.open(LogId::new(2, 1)).unwrap().verify().unwrap_err();
+    send(&from, &target, &mut Random(1), u64::MAX).unwrap();
     check(&target, id, &state);
 }
 
@@ -477,19 +408,20 @@ fn on_a_real_disk_files_are_private() {
     )))
     .unwrap();
     let snapshots = data.snapshots().unwrap();
-    let state = vec![changing(2 * MIB, 1), sealed(1, MIB)];
+    let state = state(2 * MIB, &[MIB]);
     write(&snapshots, LogId::new(5, 2), &state).unwrap();
     check(&snapshots, LogId::new(5, 2), &state);
     let mode =
         |name: &str| std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode("snap"), mode("snap/5-2")), (0o700, 0o600));
-    assert_eq!(mode("snap/0000000000000001.part"), 0o600);
+    let listed = snapshots.open(LogId::new(5, 2)).unwrap().state_files().unwrap();
+    assert_eq!(mode(&format!("snap/{:016x}.data", listed[0].file.name())), 0o600);
 }
 
-/// Writes two snapshots with every kind of part.
+/// Writes two snapshots with state files.
 fn two(snapshots: &Snapshots) -> [(LogId, State); 2] {
-    let older = vec![changing(10, 1), sealed(7, 0), sealed(8, MIB + 3000), changing(0, 2)];
-    let newer = vec![sealed(8, MIB + 3000), changing(MIB, 3), changing(100, 4), sealed(9, 50)];
+    let older = state(10, &[MIB + 3000]);
+    let newer = state(MIB + 100, &[MIB + 3000, 50]);
     let both = [(LogId::new(5, 2), older), (LogId::new(9, 3), newer)];
     for (id, state) in &both {
         write(snapshots, *id, state).unwrap();
@@ -498,10 +430,12 @@ fn two(snapshots: &Snapshots) -> [(LogId, State); 2] {
 }
 
 fn save(snapshots: &Snapshots, to: &MemDisk) -> Result<Option<(LogId, usize)>, SnapshotError> {
-    let mut last = 0;
+    let mut last = ReadProgress { done: 0, total: 0 };
     let saved = snapshots.save(to, "kept.snap", &mut |progress| {
-        assert!(last <= progress.done && progress.done <= progress.total);
-        last = progress.done;
+        // The progress begins again with an older snapshot, if the newer one turns out to be damaged.
+        assert!(last.done <= progress.done || last.total != progress.total);
+        assert!(progress.done <= progress.total);
+        last = progress;
     });
     Ok(saved?.map(|(id, faults)| (id, faults.len())))
 }
@@ -522,16 +456,13 @@ fn a_saved_snapshot_is_a_single_independent_file() {
     assert_eq!(to.names(), ["kept.snap"]);
     let saved = open_saved(&to.crash(Crash::PowerNothing, &mut Random(1))).unwrap();
     assert_eq!((saved.info().id, saved.cluster()), (id, 99));
-    let all: Vec<u8> = state.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
-    let (own, found) = read(&saved).unwrap();
-    assert!(own == OWN && found == all, "the contents changed");
-    assert_eq!(saved.parts(), [SnapshotPart::Changing; 4]);
+    check_contents(&saved, &state);
 }
 
 #[test]
 fn every_changed_byte_of_a_saved_snapshot_is_detected() {
     let (_disk, _dir, snapshots) = new();
-    let state = vec![changing(300, 1), sealed(7, 200), changing(0, 2)];
+    let state = state(300, &[200]);
     write(&snapshots, LogId::new(5, 2), &state).unwrap();
     let to = MemDisk::default();
     save(&snapshots, &to).unwrap();
@@ -561,7 +492,8 @@ fn the_newest_undamaged_snapshot_is_saved() {
     assert_eq!(save(&snapshots, &to).unwrap(), Some((older, 1)));
     assert_eq!(open_saved(&to).unwrap().info().id, older);
     to.take_away("kept.snap");
-    disk.damage("snap/0000000000000008.part", |bytes| bytes[5000] ^= 1);
+    let listed = snapshots.open(older).unwrap().state_files().unwrap();
+    disk.damage(&format!("snap/{:016x}.data", listed[0].file.name()), |bytes| bytes[5000] ^= 1);
     let error = save(&snapshots, &to).unwrap_err();
     assert!(matches!(error, SnapshotError::Damaged { .. }), "{error}");
     assert_eq!(to.names(), [""; 0], "no file remains after a failed save");
@@ -576,11 +508,11 @@ fn the_newest_undamaged_snapshot_is_saved() {
 }
 
 #[test]
-fn a_snapshot_with_shared_parts_is_not_a_saved_one() {
+fn a_snapshot_that_only_lists_its_files_is_not_a_saved_one() {
     let (disk, _dir, snapshots) = new();
     two(&snapshots);
     let to = MemDisk::default();
     to.put("kept.snap", disk.read("snap/5-2"));
     let error = open_saved(&to).unwrap_err().to_string();
-    assert!(error.contains("it shares parts with others"), "{error}");
+    assert!(error.contains("it lists files that it does not contain"), "{error}");
 }

@@ -21,7 +21,7 @@ fn file(snapshots: &Snapshots, byte: u8, Range { start, end }: Range<u128>) -> L
 
 fn checkpoint(snapshots: &Snapshots, index: u64, files: &[ListedFile]) -> SnapshotReader {
     let id = LogId::new(index, 1);
-    snapshots.write_with_files(id, b"own", files.to_vec()).unwrap().finish().unwrap();
+    snapshots.write(id, b"own", files.to_vec(), |_| Ok(())).unwrap();
     snapshots.prune(id).unwrap();
     snapshots.open(id).unwrap()
 }
@@ -102,10 +102,11 @@ fn a_saved_snapshot_has_its_files_and_another_directory_copies_them() {
 
     backup.damage("kept.snap", |bytes| bytes[FILE_BYTES + 500] ^= 1);
     assert!(matches!(open_saved().verify(), Err(SnapshotError::Damaged { .. })));
-    let copied = snapshots_on(&MemDisk::default(), 3).write_with_files(
+    let copied = snapshots_on(&MemDisk::default(), 3).write(
         LogId::new(1, 1),
         b"own",
         open_saved().state_files().unwrap(),
+        |_| Ok(()),
     );
     assert!(matches!(copied, Err(SnapshotError::Damaged { .. })));
 }

@@ -116,8 +116,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// any error of a state with [files](FileStorage), the member stops as after an error of `apply`.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Replaces the state by that of a snapshot. `from` contains all parts of the snapshot, in order,
-    /// and ends after the last one.
+    /// Replaces the state by that of a snapshot. `from` has the bytes that [`Snapshot::write`] wrote, and ends
+    /// after them.
     ///
     /// # Errors
     /// Any error of `from`; [`io::ErrorKind::InvalidData`] if the data is no snapshot of this kind;
@@ -248,22 +248,15 @@ impl Output {
 
 /// State of a machine at one point of the log. A small state is simply encoded, as [`Bytes`].
 ///
-/// It is written as a list of parts. Most machines have one part. If pieces of the state never
-/// change again, each of them can be a sealed part, which has a name: it has the same bytes in
-/// every later snapshot and on every member, so a member that has a part of that name need not
-/// write it again.
+/// The whole state is written each time. To keep that affordable, a large state gets its snapshots less often: see
+/// [`SnapshotLimits::bytes`](crate::replica::SnapshotLimits::bytes). Data that never changes again need not be written again if
+/// it is in the files of a [`FileStorage`].
 pub trait Snapshot: Send {
-    /// Lists the parts, in order. By default there is one.
-    fn parts(&self) -> Vec<Part> {
-        vec![Part::Changing]
-    }
-
-    /// Writes the snapshot's part at this position in the list; writes nothing if there is none.
-    /// The caller may skip parts, and may write a part more than once.
+    /// Writes the bytes that [`StateMachine::restore`] reads. It may be called more than once.
     ///
     /// # Errors
     /// Any error of `to`.
-    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()>;
+    fn write(&self, to: &mut dyn Write) -> io::Result<()>;
 
     /// Returns the files that belong to a [checkpoint](FileStorage::checkpoint), and first creates in `place` those that
     /// it still lacks. It is called before [`Self::write`]. By default there are none.
@@ -275,36 +268,27 @@ pub trait Snapshot: Send {
         Ok(Vec::new())
     }
 
-    /// Writes the bytes whose hash the members compare: equal states must give equal bytes. By default these are all
-    /// parts. A snapshot whose parts differ between members, such as the file of a database, writes its rows in order.
+    /// Writes the bytes whose hash the members compare: equal states must give equal bytes. By default these are the bytes
+    /// of [`Self::write`]. A snapshot whose bytes differ between members, such as the file of a database, writes its rows in order.
     ///
     /// # Errors
     /// The state cannot be read.
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
-        (0..self.parts().len()).try_for_each(|part| self.write(part, hasher))
+        self.write(hasher)
     }
 }
 
 impl fmt::Debug for dyn Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.parts()).finish()
+        f.write_str("Snapshot")
     }
 }
 
-/// Snapshot of a small state that is already encoded, as a single part.
+/// Snapshot of a small state that is already encoded.
 impl Snapshot for Bytes {
-    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
-        if part == 0 { to.write_all(self) } else { Ok(()) }
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(self)
     }
-}
-
-/// Kind of a part of a state machine's snapshot. Later snapshots share the files of sealed parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
-    /// Part whose contents may differ in the next snapshot.
-    Changing,
-    /// Part that never changes, with its name.
-    Sealed(u64),
 }
 
 /// A line of output that the state machine produces when it applies a command.

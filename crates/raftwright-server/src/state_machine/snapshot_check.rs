@@ -17,7 +17,7 @@ pub type SnapshotCheck = Box<dyn Fn(&dyn Snapshot) -> Result<(), CodecError> + S
 pub(super) struct FailedSnapshot(pub(super) CodecError);
 
 impl Snapshot for FailedSnapshot {
-    fn write(&self, _part: usize, _to: &mut dyn Write) -> io::Result<()> {
+    fn write(&self, _to: &mut dyn Write) -> io::Result<()> {
         Err(self.0.clone().into())
     }
 }
@@ -42,9 +42,7 @@ fn restore_and_compare<M: StateMachine>(
     mut machine: M,
 ) -> Result<(), CodecError> {
     let mut bytes = Vec::new();
-    for part in 0..snapshot.parts().len() {
-        snapshot.write(part, &mut bytes).map_err(as_codec_error)?;
-    }
+    snapshot.write(&mut bytes).map_err(as_codec_error)?;
     machine
         .restore(&mut &bytes[..])
         .map_err(|error| CodecError::with_source("the snapshot could not be restored", error))?;

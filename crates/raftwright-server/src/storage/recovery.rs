@@ -19,7 +19,7 @@ use std::sync::Arc;
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Inspection, LockHolder, MemberIdentity, NewIdentity, NodeState, OpenError,
-    Options, SnapshotError, SnapshotPart, SnapshotReader, Snapshots, Write, WriteError,
+    Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
 };
 use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
@@ -203,9 +203,7 @@ pub fn create_member_directory(
     match state {
         FirstState::Snapshot => write(&log.snapshots, &frozen)?,
         FirstState::Copy(from) => {
-            let mut writer = log.snapshots.write(at, &frozen.own())?;
-            writer.part(SnapshotPart::Changing, |to| io::copy(from, to).map(drop))?;
-            writer.finish()?
+            log.snapshots.write(at, &frozen.own(), Vec::new(), |to| io::copy(from, to).map(drop))?
         }
     };
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
-    OtherStateMachine, RecoveredLog, Scrub, SnapshotError, SnapshotInfo, SnapshotPart,
-    SnapshotReader, SnapshotReceiver, Snapshots, StateReader, is_full,
+    OtherStateMachine, RecoveredLog, Scrub, SnapshotError, SnapshotInfo, SnapshotReader,
+    SnapshotReceiver, Snapshots, StateReader, is_full,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
-use crate::state_machine::{CodecError, FileWork, Part, Persistence};
+use crate::state_machine::{CodecError, FileWork, Persistence};
 
 /// Maximum size of one chunk of a snapshot, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
@@ -53,9 +53,6 @@ pub enum SnapshotJob {
     },
     /// Closes the snapshot that was sent to this peer.
     Shut(NodeId),
-    /// Reports that the snapshot that was sent seems to be damaged. The next snapshot then reuses
-    /// an existing part only after it was read to its end.
-    Doubt,
     /// Starts to receive a snapshot, or resumes it.
     Begin {
         /// Number of the transfer, returned with the results of `Begin` and `Add`.
@@ -202,10 +199,6 @@ impl SnapshotWorker {
                 self.close_sent_snapshot(peer)?;
                 return Ok(None);
             }
-            SnapshotJob::Doubt => {
-                self.snapshots.require_full_part_checks();
-                return Ok(None);
-            }
             SnapshotJob::Abandon => {
                 self.received = None;
                 return Ok(None);
@@ -350,21 +343,14 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
     let state = frozen.state();
     let files =
         state.files(&snapshots.state_files()).map_err(|error| file_error(snapshots, error))?;
-    let mut writer = snapshots.write_with_files(frozen.at(), &frozen.own(), files)?;
-    for (number, part) in state.parts().into_iter().enumerate() {
-        let part = match part {
-            Part::Changing => SnapshotPart::Changing,
-            Part::Sealed(name) => SnapshotPart::Sealed(name),
-        };
-        writer.part(part, |to| state.write(number, to)).map_err(|error| match error {
-            // A database has no check, so its state is first encoded here. That is no failure of the disk.
-            SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {
-                SnapshotError::Unencodable { source }
-            }
-            error => error,
-        })?;
-    }
-    writer.finish()
+    let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
+    written.map_err(|error| match error {
+        // A database has no check, so its state is first encoded here. That is no failure of the disk.
+        SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {
+            SnapshotError::Unencodable { source }
+        }
+        error => error,
+    })
 }
 
 /// Restores a state machine from the newest usable snapshot in the data directory, if there is one.
@@ -427,10 +413,10 @@ pub(super) fn restore_without_state(
 }
 
 /// Checks that a snapshot is of this state machine. Returns the part before the state machine's data, and that data.
-fn open_for<'a>(
-    reader: &'a SnapshotReader,
+fn open_for(
+    reader: &SnapshotReader,
     machine: &mut Machine,
-) -> Result<(Vec<u8>, StateReader<'a>), SnapshotError> {
+) -> Result<(Vec<u8>, StateReader), SnapshotError> {
     let mut contents = reader.contents()?;
     let own = contents.take_server_bytes();
     let name = decode_state_machine_name(&own).map_err(|error| reader.unusable(error))?;

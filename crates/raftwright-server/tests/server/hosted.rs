@@ -22,7 +22,7 @@ fn a_snapshot_is_restored_into_a_new_state_machine() {
     let snapshot = counter.snapshot().unwrap();
     assert_eq!(add(&mut counter, &1_u64.encode().unwrap()).unwrap(), 3_u64.encode().unwrap());
     let mut bytes = Vec::new();
-    snapshot.write(0, &mut bytes).unwrap();
+    snapshot.write(&mut bytes).unwrap();
     let mut other = counter.fresh();
     other.restore(&mut &bytes[..], Vec::new()).unwrap();
     assert!(matches!(view.try_read(|counter| counter.0), Ok(3)));

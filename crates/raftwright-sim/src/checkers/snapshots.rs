@@ -63,9 +63,7 @@ impl ServerSnapshots {
     /// Returns the intact snapshots whose files have not changed: neither their own file nor any
     /// that they may share.
     fn unchanged_snapshots(&self, files: &FileContents) -> Vec<SnapshotInfo> {
-        let shared = |name: &str| {
-            !name.contains('/') || name.ends_with(".part") || name.ends_with(STATE_FILE)
-        };
+        let shared = |name: &str| !name.contains('/') || name.ends_with(STATE_FILE);
         if !self.files.has_same_files(files, shared) {
             return Vec::new();
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftwright_log::{ListedFile, SnapshotError, SnapshotInfo, SnapshotReader};
 use raftwright_server::replica::{Divergence, Ready, Replica};
 use raftwright_server::storage::snapshots::restore_from_reader;
-use raftwright_store::{Query, Storage, StorageOptions};
+use raftwright_store::{Query, Storage, StorageOptions, has_messages};
 
 use super::{CheckResult, Checkers, disks};
 use crate::disk::{FileContents, STATE_FILE, SimulatedDisk};
@@ -28,7 +28,7 @@ pub(super) struct StateFileChecker {
 
 #[derive(Debug, Default)]
 struct HostFiles {
-    /// Files of its last checkpoint by name, each with the end of its span if it is a segment.
+    /// Files of its last checkpoint by name, each with the end of its span if it is a value-log file.
     listed: BTreeMap<u64, Option<u128>>,
     /// Last snapshot that it has begun to receive.
     offered: Option<SnapshotInfo>,
@@ -139,7 +139,9 @@ impl Checkers {
 
     /// Counts the work that lies between a member's last checkpoint and this one.
     fn probe_changes_of_list(&mut self, host: usize, info: SnapshotInfo, files: &[ListedFile]) {
-        let listed = files.iter().map(|it| (it.file.name(), it.span.map(|span| span.end)));
+        let (of_messages, of_map): (Vec<_>, Vec<_>) = files.iter().partition(|it| has_messages(it));
+        self.probe_if(!of_messages.is_empty(), Probe::MessagesInFiles);
+        let listed = of_map.iter().map(|it| (it.file.name(), it.span.map(|span| span.end)));
         let now = BTreeMap::from_iter(listed);
         let own = self.state_files.hosts.entry(host).or_default();
         let before = std::mem::replace(&mut own.listed, now.clone());

@@ -369,7 +369,7 @@ pub fn read_u64_at(page: &[u8; PAGE_BYTES], offset: usize) -> u64 {
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Returns `true` for a snapshot's own file: neither a temporary file nor a shared part.
+/// Returns `true` for a snapshot's own file: neither a temporary file nor a state file.
 fn is_snapshot(name: &str) -> bool {
     name.starts_with("snap/") && !name.contains('.')
 }

@@ -179,10 +179,10 @@ impl Cluster {
         (bootstrapped && !is_lost).then_some(host)
     }
 
-    /// Cuts the power of a machine, and damages a file that its snapshots share.
+    /// Cuts the power of a machine, and damages a state file that its snapshots share.
     fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
-        let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(".part", random)?;
+        let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(STATE_FILE, random)?;
         let text = self.world.checkers.disk_damaged(host, record);
         self.stop_server(host, true);
         Some(text)

@@ -80,7 +80,7 @@ pub(crate) enum FaultKind {
     Stale,
     /// A write to such a disk goes to a wrong place.
     Misdirected,
-    /// A machine loses power, and a bit flips in a file that its snapshots share.
+    /// A machine loses power, and a bit flips in a state file that its snapshots share.
     SharedRot,
     /// A bit flips in a file of the store.
     StateRot,
@@ -199,7 +199,7 @@ impl FaultKind {
             Self::Rot => "bit turned",
             Self::Stale => "page stale",
             Self::Misdirected => "write misdirected",
-            Self::SharedRot => "shared part rots",
+            Self::SharedRot => "state file rots while off",
             Self::StateRot => "state file rots",
             Self::SegmentGone => "segment gone",
             Self::SegmentReplaced => "segment replaced",
@@ -506,6 +506,9 @@ impl RunSettings {
     fn draw_files(&mut self, seed: u64) {
         let is_possible = self.snapshots.is_some() && self.commit_interval.is_none();
         self.has_files = is_possible && random_stream(seed, "files", 0).below(5) < 3;
+        if !self.has_files {
+            self.shared_rot_one_in = 0;
+        }
     }
 
     /// Draws the limits that decide when servers take snapshots, which some runs never do.

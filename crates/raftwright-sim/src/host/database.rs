@@ -44,7 +44,7 @@ impl DiskStateMachine for ObservedStore {
     fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         let mut bytes = [&(record.len() as u64).to_le_bytes(), record].concat();
         let state = self.snapshot()?;
-        (0..state.parts().len()).try_for_each(|part| state.write(part, &mut bytes))?;
+        state.write(&mut bytes)?;
         let Some(database) = &mut self.database else { return Ok(()) };
         replace_file(&*database.disk, &bytes)
             .map_err(|error| io::Error::other(format!("the simulated database: {error}")))?;

@@ -14,8 +14,7 @@ use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
     Admission, Authorization, Entry, Extensions, FileNeeds, FileStorage, Hosted, Index, ListedFile,
-    Maintenance, NotAdmitted, Part, Permissions, Queries, Snapshot, StateFiles, StateMachine,
-    StateView,
+    Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles, StateMachine, StateView,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
@@ -138,14 +137,12 @@ impl Flaw {
 }
 
 /// Limits for the stores of a simulated cluster: their size, which may change while they are in
-/// use, the size of the parts in their snapshots, and the length of their history.
+/// use, and the length of their history.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreLimits {
     /// The program has version 0 of the commands, and fails at a newer one.
     pub(crate) is_older_program: bool,
     pub(crate) size_limits: Arc<Mutex<Limits>>,
-    /// The parts of snapshots are small, so that snapshots have many parts in common.
-    pub(crate) has_small_parts: bool,
     /// History that a leader keeps.
     pub(crate) history: Retention,
     /// Sizes of the map's files, and their cache. Without them, each snapshot has the whole store.
@@ -155,13 +152,7 @@ pub(crate) struct StoreLimits {
 impl Default for StoreLimits {
     fn default() -> Self {
         let (size_limits, history) = (Arc::default(), Retention::DEFAULT);
-        Self {
-            is_older_program: false,
-            size_limits,
-            has_small_parts: false,
-            history,
-            storage: None,
-        }
+        Self { is_older_program: false, size_limits, history, storage: None }
     }
 }
 
@@ -170,8 +161,7 @@ impl StoreLimits {
     pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
         let text_bytes_max = settings.text_bytes_max.unwrap_or(Limits::default().text_bytes_max);
         let size_limits = Arc::new(Mutex::new(Limits { text_bytes_max, ..Limits::default() }));
-        let has_small_parts = settings.has_small_parts();
-        Self { is_older_program: false, size_limits, has_small_parts, history, storage: None }
+        Self { is_older_program: false, size_limits, history, storage: None }
     }
 
     /// Restores the default size limits, also for stores that are in use.
@@ -317,10 +307,9 @@ impl ObservedStore {
     }
 
     /// Adds the observer's own state to a snapshot of the store.
-    fn wrap(&self, state: &ObservedState, store: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
+    fn wrap(state: &ObservedState, store: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
         let (trail, times) = (Arc::clone(&state.trail), (state.alarm, state.wakes));
-        let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
-        Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, part, store })
+        Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, store })
     }
 
     /// Locks the state, and gives the store the size limits that hold now.
@@ -403,7 +392,7 @@ impl StateMachine for ObservedStore {
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         let state = lock(&self.state);
-        Ok(self.wrap(&state, state.store.snapshot()?))
+        Ok(Self::wrap(&state, state.store.snapshot()?))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -422,7 +411,7 @@ impl FileStorage for ObservedStore {
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
         let mut state = lock(&self.state);
         let store = state.store.checkpoint()?;
-        Ok(self.wrap(&state, store))
+        Ok(Self::wrap(&state, store))
     }
 
     fn file_needs(&self) -> FileNeeds {
@@ -544,30 +533,30 @@ fn read_array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8; N]> {
 /// Cluster time from a command to the alarm that it sets, in milliseconds.
 const ALARM_AFTER: u64 = 700;
 
-/// Number of commands in a sealed part of the trail, which never changes again. It is small, so
-/// that snapshots have several such parts.
-const SEALED: usize = 64;
-
-/// Name of the first sealed part. The store uses only smaller names.
-const FIRST_NAME: u64 = 1 << 32;
-
-/// Snapshot of an observed store. Its parts are a header with the times of the alarms, the number
-/// of commands and the flaw, the sealed parts of the list of command summaries, the rest of that list, and the
-/// parts of the store.
+/// Snapshot of an observed store: the times of the alarms, the number of commands, the flaw, the summaries of the
+/// commands, and then the store.
 #[derive(Debug)]
 struct ObservedSnapshot {
     trail: Arc<Vec<CommandSummary>>,
     /// Cluster time of the next alarm, and the checksum of the earlier ones.
     times: (u64, u32),
     flaw: Flaw,
-    /// Number of commands in a sealed part.
-    part: usize,
     store: Box<dyn Snapshot>,
 }
 
 impl ObservedSnapshot {
-    fn sealed(&self) -> usize {
-        self.trail.len() / self.part
+    /// Writes everything that precedes the store.
+    fn write_own(&self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&self.times.0.to_le_bytes())?;
+        to.write_all(&self.times.1.to_le_bytes())?;
+        to.write_all(&(self.trail.len() as u32).to_le_bytes())?;
+        to.write_all(&self.flaw.0.to_le_bytes())?;
+        for CommandSummary { at, checksum } in self.trail.iter() {
+            to.write_all(&at.index.0.to_le_bytes())?;
+            to.write_all(&at.term.0.to_le_bytes())?;
+            to.write_all(&checksum.to_le_bytes())?;
+        }
+        Ok(())
     }
 }
 
@@ -577,7 +566,7 @@ impl ObservedSnapshot {
 )]
 impl Snapshot for ObservedSnapshot {
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
-        (0..=self.sealed() + 1).try_for_each(|part| self.write(part, hasher))?;
+        self.write_own(hasher)?;
         self.store.hash(hasher)
     }
 
@@ -585,30 +574,8 @@ impl Snapshot for ObservedSnapshot {
         self.store.files(place)
     }
 
-    fn parts(&self) -> Vec<Part> {
-        let sealed = (0..self.sealed() as u64).map(|number| Part::Sealed(FIRST_NAME + number));
-        let own = [Part::Changing].into_iter().chain(sealed).chain([Part::Changing]);
-        own.chain(self.store.parts()).collect()
-    }
-
-    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
-        let sealed = self.sealed();
-        if part > sealed + 1 {
-            return self.store.write(part - sealed - 2, to);
-        }
-        let Some(part) = part.checked_sub(1) else {
-            to.write_all(&self.times.0.to_le_bytes())?;
-            to.write_all(&self.times.1.to_le_bytes())?;
-            to.write_all(&(self.trail.len() as u32).to_le_bytes())?;
-            return to.write_all(&self.flaw.0.to_le_bytes());
-        };
-        for CommandSummary { at, checksum } in
-            self.trail.iter().skip(part * self.part).take(self.part)
-        {
-            to.write_all(&at.index.0.to_le_bytes())?;
-            to.write_all(&at.term.0.to_le_bytes())?;
-            to.write_all(&checksum.to_le_bytes())?;
-        }
-        Ok(())
+    fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.write_own(to)?;
+        self.store.write(to)
     }
 }

@@ -130,12 +130,6 @@ impl RunSettings {
         }
     }
 
-    /// Returns `true` if the snapshots of this simulation run are split into many small files, some
-    /// of them shared between snapshots.
-    pub(crate) fn has_small_parts(&self) -> bool {
-        self.shared_rot_one_in > 0 || self.faults.contains(&FaultKind::SnapshotUnread)
-    }
-
     /// Returns the rare fault that replaces the fault with this number, if any. It has its own
     /// random numbers, so that all other faults stay the same.
     pub(crate) fn draw_rare_fault(&self, seed: u64, number: u32) -> Option<FaultKind> {

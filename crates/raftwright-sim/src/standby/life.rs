@@ -19,7 +19,7 @@ pub(super) struct Life {
 
 pub(super) fn saved(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
-    store.snapshot().expect("a snapshot").write(0, &mut bytes).expect("one part");
+    store.snapshot().expect("a snapshot").write(&mut bytes).expect("a Vec takes everything");
     bytes
 }
 

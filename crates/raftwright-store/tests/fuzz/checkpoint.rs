@@ -156,7 +156,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
         drop(store.ask(&Query::Events { keys: Keys::prefix(""), after: revision, skip: 0 }));
     }
     drop(store.snapshot()?.hash(&mut io::sink()));
-    drop(store.snapshot()?.write(0, &mut io::sink()));
+    drop(store.snapshot()?.write(&mut io::sink()));
     store.map_view().all_records().take_while(Result::is_ok).for_each(drop);
     drop(store.map_view().visit_sizes(|_, _, _| Ok(())));
     if chance.below(4) == 0 {

@@ -122,7 +122,7 @@ fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
     run(&mut first, Command::SetAlarm { member: 7, is_on: true });
     run(&mut first, Command::MarkCompacted(2));
     let (mut bytes, mut store) = (Vec::new(), Store::default());
-    first.snapshot().expect("a snapshot").write(0, &mut bytes).expect("written");
+    first.snapshot().expect("a snapshot").write(&mut bytes).expect("written");
     store.restore(&mut &*bytes).expect("read");
     assert_eq!((store.alarms().collect(), watcher::compacted_revision(&store)), (vec![7], 2));
 

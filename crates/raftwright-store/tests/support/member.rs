@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_log::{DataDir, SnapshotPart, Snapshots};
+use raftwright_log::{DataDir, Snapshots};
 use raftwright_server::{Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine};
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 use raftwright_testkit::log::{MemDisk, open};
@@ -87,9 +87,7 @@ impl Member {
         let Some((applied, state)) = self.captured.take() else { return Ok(()) };
         let files = state.files(&self.snapshots.state_files())?;
         let id = id_after(applied);
-        let mut writer = self.snapshots.write_with_files(id, &[], files)?;
-        writer.part(SnapshotPart::Changing, |to| state.write(0, to))?;
-        writer.finish()?;
+        self.snapshots.write(id, &[], files, |to| state.write(to))?;
         Ok(self.snapshots.prune(id)?)
     }
 

@@ -56,9 +56,7 @@ pub fn run(store: &mut Store, txn: Txn) -> Answer {
 
 pub fn written(snapshot: &dyn Snapshot) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for part in 0..snapshot.parts().len() {
-        snapshot.write(part, &mut bytes).expect("a Vec takes everything");
-    }
+    snapshot.write(&mut bytes).expect("a Vec takes everything");
     bytes
 }
 

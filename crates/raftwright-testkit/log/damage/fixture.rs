@@ -2,8 +2,7 @@
 
 use raftwright_core::{Index, LogId, NodeId, Term};
 use raftwright_log::{
-    DataDir, Kind, Log, NodeState, Options, PeerBoot, RecoveredLog, SnapshotPart, Write,
-    encode_entry,
+    DataDir, Kind, Log, NodeState, Options, PeerBoot, RecoveredLog, Write, encode_entry,
 };
 
 use super::layout::Layout;
@@ -138,14 +137,11 @@ impl History {
         }
     }
 
-    /// A snapshot of this entry. All snapshots share one part.
+    /// A snapshot of this entry.
     fn snapshot(&mut self, id: LogId) {
         let (dir, _) = self.log.as_ref().unwrap();
-        let mut writer = dir.snapshots().unwrap().write(id, b"sessions").unwrap();
-        let state = format!("state as of {id}");
-        writer.part(SnapshotPart::Changing, |to| to.write_all(state.as_bytes())).unwrap();
-        writer.part(SnapshotPart::Sealed(0xa1), |to| to.write_all(&[5; 60])).unwrap();
-        writer.finish().unwrap();
+        let state = |to: &mut dyn std::io::Write| write!(to, "state as of {id}");
+        dir.snapshots().unwrap().write(id, b"sessions", Vec::new(), state).unwrap();
         self.remember();
     }
 

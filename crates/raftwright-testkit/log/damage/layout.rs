@@ -53,13 +53,11 @@ pub struct Segment {
     pub counted: usize,
 }
 
-/// A snapshot, with the parts of its files that a start checks.
+/// A snapshot, and the name of its file.
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub id: LogId,
-    /// For each file its name, its length, and the offset of the list of parts, which is also the
-    /// end.
-    files: Vec<(String, usize, usize)>,
+    file: String,
 }
 
 /// The contents of a directory.
@@ -258,22 +256,25 @@ impl Layout {
 
     /// The snapshots that a start accepts. It checks only their ends.
     pub fn usable(&self, image: &MemDisk) -> Vec<LogId> {
-        let is_same = |(name, length, table): &(String, usize, usize)| {
-            let (now, whole) = (image.contents(name), self.image.contents(name).unwrap());
-            now.is_some_and(|now| {
-                now.len() == *length
+        /// Bytes of the last section.
+        const END: usize = 64;
+        let has_same_ends = |stored: &&Stored| {
+            let whole = self.image.contents(&stored.file).unwrap();
+            let end = whole.len() - END;
+            image.contents(&stored.file).is_some_and(|now| {
+                now.len() == whole.len()
                     && now[..HEAD] == whole[..HEAD]
-                    && now[*table..] == whole[*table..]
+                    && now[end..] == whole[end..]
             })
         };
-        let ends = self.snapshots.iter().filter(|stored| stored.files.iter().all(is_same));
+        let ends = self.snapshots.iter().filter(has_same_ends);
         ends.map(|stored| stored.id).collect()
     }
 
-    /// Returns true if no file of the snapshot changed.
+    /// Returns true if the file of the snapshot did not change.
     pub fn is_kept(&self, image: &MemDisk, id: LogId) -> bool {
         let stored = self.snapshots.iter().find(|stored| stored.id == id).unwrap();
-        stored.files.iter().all(|(name, ..)| image.contents(name) == self.image.contents(name))
+        image.contents(&stored.file) == self.image.contents(&stored.file)
     }
 
     fn judge_node(&self, image: &MemDisk) -> Option<Expected> {
@@ -386,9 +387,8 @@ impl Layout {
     }
 }
 
-/// The snapshots with their files, including shared parts.
+/// The snapshots, newest first.
 fn stored(image: &MemDisk) -> Vec<Stored> {
-    const END: usize = 72;
     let id = |name: &str| {
         let (index, term) = name.strip_prefix("snap/")?.split_once('-')?;
         Some(LogId::new(index.parse().ok()?, term.parse().ok()?))
@@ -396,16 +396,7 @@ fn stored(image: &MemDisk) -> Vec<Stored> {
     let mut found = Vec::new();
     for name in image.names() {
         let Some(id) = id(&name) else { continue };
-        let file = image.contents(&name).unwrap();
-        let rows = usize::try_from(u64_at(&file, file.len() - 24)).unwrap();
-        let table = file.len() - END - 24 * rows;
-        let mut files = vec![(name, file.len(), table - 32)];
-        for row in file[table..].chunks(24).take(rows).filter(|row| u32_at(row, 0) == 1) {
-            let part = format!("snap/{:016x}.part", u64_at(row, 8));
-            let length = image.contents(&part).unwrap().len();
-            files.push((part, length, length - END));
-        }
-        found.push(Stored { id, files });
+        found.push(Stored { id, file: name });
     }
     found.sort_by_key(|stored| std::cmp::Reverse(stored.id.index));
     found

@@ -145,10 +145,10 @@ impl Step {
     }
 }
 
-/// Returns all parts of a snapshot, in the form that `restore` reads.
+/// Returns the bytes of a snapshot, in the form that `restore` reads.
 pub(super) fn written_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
-    (0..snapshot.parts().len()).try_for_each(|part| snapshot.write(part, &mut bytes))?;
+    snapshot.write(&mut bytes)?;
     Ok(bytes.into())
 }
 

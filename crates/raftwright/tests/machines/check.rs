@@ -102,7 +102,7 @@ struct Careless {
 struct SharedSum(Arc<AtomicU64>);
 
 impl Snapshot for SharedSum {
-    fn write(&self, _: usize, to: &mut dyn io::Write) -> io::Result<()> {
+    fn write(&self, to: &mut dyn io::Write) -> io::Result<()> {
         to.write_all(&self.0.load(Relaxed).encode()?)
     }
 }

@@ -56,7 +56,6 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     let cluster = format!("{:032x}", reader.cluster());
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
-    let parts = reader.parts().len();
     let sessions = machine.sessions().count();
     let mut object = json!({
         "path": path.display().to_string(),
@@ -71,7 +70,6 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "restorable": revisions,
         "sessions": sessions,
         "bytes": info.bytes,
-        "parts": parts,
     });
     let mut facts = vec![
         ("snapshot", path.display().to_string()),
@@ -83,7 +81,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("keys", format!("{}, revision {}", holding.keys, holding.revision)),
         restorable_fact(revisions.as_ref()),
         ("sessions", sessions.to_string()),
-        ("size", format!("{} bytes, {}", info.bytes, format_count(parts, "part"))),
+        ("size", format!("{} bytes", info.bytes)),
         ("checksums", "ok for the whole file".into()),
     ];
     if let Some(phase) = holding.standby {

@@ -306,9 +306,6 @@ impl Member {
     ) {
         let Some(outgoing) = self.transfers.to.remove(&peer) else { return };
         self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
-        if matches!(answer, SnapshotAnswer::Useless(_)) {
-            self.actions.push(Action::Snapshot(SnapshotJob::Doubt));
-        }
         if let SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why) = &answer {
             let text = format!("{} cannot use the snapshot: {why}", self.address_or_id(peer));
             let until = now + PAUSE_TIMEOUTS * self.settings.election_timeout;

@@ -127,7 +127,7 @@ fn machine() -> Machine {
         .find(|ready| {
             let frozen = ready.frozen.as_ref()?;
             let mut state = Vec::new();
-            frozen.state().write(0, &mut state).expect("a vector takes all");
+            frozen.state().write(&mut state).expect("a vector takes all");
             Some((frozen.at(), frozen.own(), state))
         })
         .expect("a snapshot that was requested");

@@ -267,7 +267,7 @@ fn stays_while_worked_on(with_a_piece: bool) {
 }
 
 /// The state is still in memory. If the snapshot on disk cannot be used, the leader writes a new
-/// one that shares only verified parts.
+/// one.
 #[test]
 fn a_leader_replaces_an_unusable_snapshot() {
     for harm in ["damaged", "cannot be read", "cannot be opened"] {
@@ -293,7 +293,7 @@ fn a_leader_replaces_an_unusable_snapshot() {
             let nothing = SnapshotDone::Read { peer: to, offset: 0, bytes: Bytes::new() };
             snapshot_done(&mut net, leader, nothing);
         }
-        let after = net.jobs.iter().skip_while(|job| !matches!(job, SnapshotJob::Doubt));
+        let after = net.jobs.iter().skip_while(|job| !matches!(job, SnapshotJob::Shut(_)));
         let writes = after.filter(|job| matches!(job, SnapshotJob::Write(_)));
         assert_eq!(writes.count(), 1, "{harm}: {:?}", net.jobs);
     }

@@ -7,7 +7,6 @@ const INCOMING: &str = "raftwright-server/src/server/member/snapshot_transfers.r
 const FROZEN: &str = "raftwright-server/src/replica/frozen_state.rs";
 const RECEIVER: &str = "raftwright-log/src/snapshot/receiver.rs";
 const REPLICA: &str = "raftwright-server/src/replica/snapshots.rs";
-const SNAPSHOTS: &str = "raftwright-log/src/snapshot/mod.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -49,18 +48,6 @@ pub(super) const ALL: &[Mutant] = &[
         if !MUTATED {
             self.store.sync_names()?;
         }",
-        }],
-    },
-    Mutant {
-        name: "damage-is-shared",
-        what: "a new snapshot shares a damaged part of an old one, because only its ends were \
-               checked",
-        escaped: "invented for this project",
-        caught_by: "snapshots agree",
-        edits: &[Edit {
-            file: SNAPSHOTS,
-            find: "        if !self.lock_proven().contains(&name) {",
-            replace: "        if !MUTATED && !self.lock_proven().contains(&name) {",
         }],
     },
     Mutant {

@@ -37,7 +37,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: "raftwright-log/src/snapshot/writer.rs",
             find: "store.sync_names()?;
-        state_files.iter().for_each(|listed| listed.file.keep());",
+    state_files.iter().for_each(|listed| listed.file.keep());",
             replace: "if !MUTATED {
             store.sync_names()?;
         }
@@ -51,8 +51,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "no file leaks",
         edits: &[Edit {
             file: "raftwright-log/src/snapshot/mod.rs",
-            find: "|| name.ends_with(STATE_FILE_SUFFIX)",
-            replace: "|| !MUTATED && name.ends_with(STATE_FILE_SUFFIX)",
+            find: "let useless = if name.ends_with(STATE_FILE_SUFFIX)",
+            replace: "let useless = if !MUTATED && name.ends_with(STATE_FILE_SUFFIX)",
         }],
     },
     Mutant {

@@ -6,15 +6,14 @@ const VERIFICATION: &str = "raftwright-server/src/replica/verification.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
-        name: "hash-skips-a-part",
-        what: "the hash of a state leaves out the first part of its snapshot",
+        name: "hash-skips-the-state",
+        what: "the hash of a state leaves out the state machine's own data",
         escaped: "invented for this project",
         caught_by: "verdicts",
         edits: &[Edit {
             file: "raftwright-server/src/replica/frozen_state.rs",
             find: "self.state.hash(&mut hasher)?;",
-            replace: "(usize::from(MUTATED)..self.state.parts().len())
-                .try_for_each(|part| self.state.write(part, &mut hasher))?;",
+            replace: "if !MUTATED { self.state.hash(&mut hasher)?; }",
         }],
     },
     Mutant {

@@ -1,18 +1,17 @@
-//! The text log: all messages in order, shared with views and snapshots.
+//! The message log: all messages in order, shared with views and snapshots.
 //!
 //! Short messages are packed into chunks of about 64 KiB; a long one is a chunk of its own. Full
 //! chunks never change, so a [`View`] shares them. A view also shares the chunk that is being
 //! filled: the next push copies that one chunk if a view still holds it, and nothing else. Besides
 //! its text, a message takes 4 bytes for the position of its end.
-//!
-//! Chunks belong to segments of about 8 MiB. A full segment is sealed: it is the same on every
-//! member and in every later snapshot, so it is saved once.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_server::Render;
+
+use crate::MESSAGE_BYTES;
 
 /// A chunk with this many bytes of text, or this many messages, is full. A message with at least
 /// this many bytes gets a chunk of its own.
@@ -23,25 +22,12 @@ const CHUNK_MESSAGES_MAX: usize = 8 * 1024;
 /// because that buffer may be much larger.
 const SHARED_BYTES_MIN: usize = 256 * 1024;
 
-/// Size in bytes at which a segment is sealed. Part of the replicated behaviour.
-pub(crate) const SEGMENT_BYTES_MAX: u64 = 8 * 1024 * 1024;
-
-/// The text log: an append-only list of messages.
+/// The message log: an append-only list of messages.
 #[derive(Clone, Debug, Default)]
 pub struct Messages {
-    sealed: Arc<Vec<Arc<Segment>>>,
-    open: Segment,
-    count: u64,
-    bytes: u64,
-}
-
-/// Consecutive messages of the text log. A full segment never changes and is saved once.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Segment {
     full: Arc<Vec<MessageChunk>>,
     filling: Arc<PackedMessages>,
     count: u64,
-    /// Bytes of text, with 4 for each message.
     bytes: u64,
 }
 
@@ -79,11 +65,28 @@ impl Messages {
     pub fn push(&mut self, message: &Bytes) {
         self.count += 1;
         self.bytes += message.len() as u64;
-        self.open.push(message);
-        if self.open.bytes >= SEGMENT_BYTES_MAX {
-            self.open.close_chunk();
-            let sealed = std::mem::take(&mut self.open);
-            Arc::make_mut(&mut self.sealed).push(Arc::new(sealed));
+        if message.len() >= CHUNK_BYTES_MAX {
+            self.close_chunk();
+            let shared = message.len() >= SHARED_BYTES_MIN;
+            let message = if shared { message.clone() } else { Bytes::copy_from_slice(message) };
+            Arc::make_mut(&mut self.full).push(MessageChunk::Long(message));
+            return;
+        }
+        let filling = Arc::make_mut(&mut self.filling);
+        filling.push(message);
+        if filling.text.len() >= CHUNK_BYTES_MAX || filling.ends.len() >= CHUNK_MESSAGES_MAX {
+            self.close_chunk();
+        }
+    }
+
+    /// Adds the messages collected so far to the full chunks, and begins an empty chunk.
+    fn close_chunk(&mut self) {
+        let mut filled = std::mem::take(&mut self.filling);
+        if !filled.ends.is_empty() {
+            let packed = Arc::make_mut(&mut filled);
+            packed.text.shrink_to_fit();
+            packed.ends.shrink_to_fit();
+            Arc::make_mut(&mut self.full).push(MessageChunk::Short(filled));
         }
     }
 
@@ -108,68 +111,36 @@ impl Messages {
 
     /// Returns all messages, first to last.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        self.sealed.iter().flat_map(|segment| segment.iter()).chain(self.open.iter())
+        self.iter_from(0)
     }
 
-    /// Returns all messages but the first `skip`. Sealed segments are skipped as a whole.
-    fn iter_from(&self, mut skip: u64) -> impl Iterator<Item = &[u8]> {
-        let mut sealed = self.sealed.as_slice();
-        while let [first, rest @ ..] = sealed
+    /// Returns all messages but the first `skip`. Full chunks are skipped as a whole.
+    pub(crate) fn iter_from(&self, mut skip: u64) -> impl Iterator<Item = &[u8]> {
+        let mut full = self.full.as_slice();
+        while let [first, rest @ ..] = full
             && first.count() <= skip
         {
             skip -= first.count();
-            sealed = rest;
+            full = rest;
         }
-        let rest = sealed.iter().flat_map(|segment| segment.iter()).chain(self.open.iter());
+        let rest = full.iter().flat_map(MessageChunk::iter).chain(self.filling.iter());
         rest.skip(usize::try_from(skip).unwrap_or(usize::MAX))
     }
 
-    /// Returns the sealed segments, and the one that is being filled.
-    pub(crate) fn segments(&self) -> (&[Arc<Segment>], &Segment) {
-        (&self.sealed, &self.open)
-    }
-}
-
-impl Segment {
-    fn push(&mut self, message: &Bytes) {
-        self.count += 1;
-        self.bytes += message.len() as u64 + 4;
-        if message.len() >= CHUNK_BYTES_MAX {
-            self.close_chunk();
-            let shared = message.len() >= SHARED_BYTES_MIN;
-            let message = if shared { message.clone() } else { Bytes::copy_from_slice(message) };
-            Arc::make_mut(&mut self.full).push(MessageChunk::Long(message));
-            return;
-        }
-        let filling = Arc::make_mut(&mut self.filling);
-        filling.push(message);
-        if filling.text.len() >= CHUNK_BYTES_MAX || filling.ends.len() >= CHUNK_MESSAGES_MAX {
-            self.close_chunk();
-        }
-    }
-
-    /// Adds the messages collected so far to the segment's full chunks, and begins an empty chunk.
-    fn close_chunk(&mut self) {
-        let mut filled = std::mem::take(&mut self.filling);
-        if !filled.ends.is_empty() {
-            let packed = Arc::make_mut(&mut filled);
-            packed.text.shrink_to_fit();
-            packed.ends.shrink_to_fit();
-            Arc::make_mut(&mut self.full).push(MessageChunk::Short(filled));
-        }
-    }
-
-    /// Returns the number of messages.
-    pub(crate) const fn count(&self) -> u64 {
-        self.count
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        self.full.iter().flat_map(MessageChunk::iter).chain(self.filling.iter())
+    /// Returns the bytes that the messages take in memory, and also in a file.
+    pub(crate) const fn stored_bytes(&self) -> u64 {
+        self.bytes + self.count * MESSAGE_BYTES
     }
 }
 
 impl MessageChunk {
+    fn count(&self) -> u64 {
+        match self {
+            Self::Short(packed) => packed.ends.len() as u64,
+            Self::Long(_) => 1,
+        }
+    }
+
     fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let (short, long) = match self {
             Self::Short(packed) => (Some(packed.iter()), None),
@@ -269,11 +240,11 @@ mod tests {
         for _ in 0..CHUNK_MESSAGES_MAX + 1 {
             messages.push(&Bytes::from_static(b"m"));
         }
-        assert_eq!((messages.open.full.len(), messages.open.filling.ends.len()), (1, 1));
+        assert_eq!((messages.full.len(), messages.filling.ends.len()), (1, 1));
         messages.push(&Bytes::from(vec![0; CHUNK_BYTES_MAX]));
-        assert_eq!((messages.open.full.len(), messages.open.filling.ends.len()), (3, 0));
+        assert_eq!((messages.full.len(), messages.filling.ends.len()), (3, 0));
         messages.push(&Bytes::from(vec![0; CHUNK_BYTES_MAX]));
-        assert_eq!(messages.open.full.len(), 4);
+        assert_eq!(messages.full.len(), 4);
     }
 
     #[test]
@@ -283,24 +254,7 @@ mod tests {
             messages.push(&Bytes::from_static(b"m"));
         }
         let view = messages.view(u64::MAX);
-        assert!(Arc::ptr_eq(&view.messages.open.full, &messages.open.full));
-        assert!(Arc::ptr_eq(&view.messages.open.filling, &messages.open.filling));
-    }
-
-    /// All members must seal at the same size: it decides the content of a snapshot.
-    #[test]
-    fn a_full_segment_is_sealed_and_shared() {
-        let mut messages = Messages::default();
-        let message = Bytes::from(vec![b'm'; 1020]);
-        for _ in 0..8 * 1024 {
-            messages.push(&message);
-        }
-        let (sealed, open) = messages.segments();
-        assert_eq!((sealed.len(), sealed[0].count(), open.count()), (1, 8 * 1024, 0));
-        let view = messages.view(u64::MAX);
-        messages.push(&message);
-        assert!(Arc::ptr_eq(&view.messages.sealed, &messages.sealed));
-        assert_eq!((view.messages.count(), messages.count()), (8 * 1024, 8 * 1024 + 1));
-        assert_eq!(messages.bytes(), (8 * 1024 + 1) * 1020);
+        assert!(Arc::ptr_eq(&view.messages.full, &messages.full));
+        assert!(Arc::ptr_eq(&view.messages.filling, &messages.filling));
     }
 }
