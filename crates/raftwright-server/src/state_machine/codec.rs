@@ -164,8 +164,13 @@ const NO_RESPONSE: &[u8] = b"\xff\0raftwright: no response\0\xff";
 pub(super) fn encode_response(response: &impl Codec) -> Bytes {
     match response.encode() {
         Ok(bytes) => bytes,
-        Err(error) => [NO_RESPONSE, error.message.as_bytes()].concat().into(),
+        Err(error) => no_response(&error.message),
     }
+}
+
+/// Returns bytes that [`decode_response`] reports as an error with this reason.
+pub(super) fn no_response(reason: &str) -> Bytes {
+    [NO_RESPONSE, reason.as_bytes()].concat().into()
 }
 
 /// Returns what the client sessions store of an encoded response. They are replicated state, so they must not contain

@@ -8,7 +8,7 @@ use raftwright_log::{ListedFile, StateFiles};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
-use super::codec::encode_response;
+use super::codec::{encode_response, no_response};
 use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine};
 
 /// Lets the leader refuse commands for lack of room, and weigh costly ones. Without this trait, all commands are
@@ -206,7 +206,10 @@ impl<M: StateMachine> Extensions<M> {
         permits: |permissions, _| permissions.allow(Access::Write, &Scope::all_keys()),
         permits_now: |_, _, _| true,
         permits_query: |permissions, _| permissions.allow(Access::Read, &Scope::all_keys()),
-        query: |_, _| None,
+        query: |_, _| {
+            let reason = "it answers no queries; implement `Queries`, and add `with_queries()` to its `EXTENSIONS`";
+            Some(Answering::Done(no_response(reason)))
+        },
         version: |_, applied| applied.0,
         has_changes: |_, _, _| true,
         leader_proposal: |_, _| None,

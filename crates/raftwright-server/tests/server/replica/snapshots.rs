@@ -11,7 +11,8 @@ use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
-    Entry, Extensions, FileNeeds, FileStorage, Hosted, Snapshot, StateMachine,
+    DynStateMachine, Entry, Extensions, FileNeeds, FileStorage, Hosted, Snapshot, StateMachine,
+    decode_response,
 };
 
 use super::fixture::{
@@ -337,6 +338,13 @@ fn the_log_keeps_no_spares_for_a_state_whose_files_were_all_deleted() {
         fixture.snapshot();
         assert_eq!(fixture.compaction().map(|done| done.spare_bytes), Some(0));
     }
+}
+
+#[test]
+fn a_query_fails_with_advice_if_queries_are_not_turned_on() {
+    let answer = Hosted::new(InFiles::default).begin_query(b"how many?").finish();
+    let error = decode_response::<Bytes>(&answer).expect_err("no answer");
+    assert!(error.to_string().contains("add `with_queries()` to its `EXTENSIONS`"), "{error}");
 }
 
 #[test]
