@@ -43,13 +43,20 @@ class Line:
 
 
 def main_lines(results, *clients):
-    return [Line(ROWS[name].title, result["runs"], key)
-            for name, result in results.items() if ROWS[name].client in clients for key in ROWS[name].figures]
+    return [
+        Line(ROWS[name].title, result["runs"], key)
+        for name, result in results.items()
+        if ROWS[name].client in clients
+        for key in ROWS[name].figures
+    ]
 
 
 def light_lines(results):
-    return [Line(ROWS[name].title, result["runs"], "light_p99_us")
-            for name, result in results.items() if "light" in ROWS[name].flags]
+    return [
+        Line(ROWS[name].title, result["runs"], "light_p99_us")
+        for name, result in results.items()
+        if "light" in ROWS[name].flags
+    ]
 
 
 def equal_lines(results):
@@ -65,8 +72,10 @@ def equal_lines(results):
 
 def sections(results):
     return {
-        "etcd's Go client": main_lines(results, "go"), "The light client": light_lines(results),
-        "A lean client": main_lines(results, "lean", "own"), "Latency at equal load": equal_lines(results),
+        "etcd's Go client": main_lines(results, "go"),
+        "The light client": light_lines(results),
+        "A lean client": main_lines(results, "lean", "own"),
+        "Latency at equal load": equal_lines(results),
     }
 
 
@@ -76,7 +85,9 @@ def all_lines(results):
 
 def comparison(results, lines):
     systems = next(iter(results.values()))["runs"]
-    return table(["load", *systems, "times better"], [[line.title, *map(number, line.values), line.verdict] for line in lines])
+    return table(
+        ["load", *systems, "times better"], [[line.title, *map(number, line.values), line.verdict] for line in lines]
+    )
 
 
 def summary(results):
@@ -84,9 +95,14 @@ def summary(results):
 
 
 def errors(results):
-    return [f"- {ROWS[name].title}, {system}: {run['errors']:,}, the first: `{run['first_error']}`"
-            for name, result in results.items() for phase in ("runs", "equal")
-            for system, runs in result[phase].items() for run in runs if "errors" in run]
+    return [
+        f"- {ROWS[name].title}, {system}: {run['errors']:,}, the first: `{run['first_error']}`"
+        for name, result in results.items()
+        for phase in ("runs", "equal")
+        for system, runs in result[phase].items()
+        for run in runs
+        if "errors" in run
+    ]
 
 
 def progress(found):
@@ -99,7 +115,9 @@ def circumstances(results):
     rows = {}
     for name, result in results.items():
         pairs = max(map(len, result["runs"].values()))
-        rows.setdefault(ABOUT.format(**result["machine"]), {}).setdefault((pairs, result["seconds"]), []).append(f"`{name}`")
+        rows.setdefault(ABOUT.format(**result["machine"]), {}).setdefault((pairs, result["seconds"]), []).append(
+            f"`{name}`"
+        )
     parts = []
     for about, kinds in rows.items():
         items = [f"- {pairs} × {seconds:g} s: {', '.join(names)}" for (pairs, seconds), names in kinds.items()]
@@ -113,7 +131,9 @@ def readme_table(results):
     lines = main_lines(results, "go")
     kinds = {"worst for the light client": light_lines, "worst at equal load": equal_lines, "worst of all": all_lines}
     for label, kind in kinds.items():
-        worst = min((line for line in kind(results) if line.ratio is not None), key=lambda line: line.ratio, default=None)
+        worst = min(
+            (line for line in kind(results) if line.ratio is not None), key=lambda line: line.ratio, default=None
+        )
         if worst and not any(line.title.endswith(worst.title) for line in lines):
             worst.title = f"**{label}**: {worst.title}"
             lines.append(worst)
@@ -139,14 +159,16 @@ members and their clients share the cores and the disk of [one machine](#runs)."
 
 ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}."""
 
-METHOD = """`raft etcd` and `etcd` get the same flags: addresses, and a quota of 4 GiB. They run in alternating pairs, with fresh data
-for each group of rows. All figures are medians, and "times better" is the ratio of the two columns. If a call to raft
-fails in any run, the row counts as missed. Processor time and bytes are those of all three servers, for one call.
+METHOD = """`raft etcd` and `etcd` get the same flags: addresses, and a quota of 4 GiB. They run in alternating
+pairs, with fresh data for each group of rows. All figures are medians, and "times better" is the ratio of the two
+columns. If a call to raft fails in any run, the row counts as missed. Processor time and bytes are those of all
+three servers, for one call.
 
 **etcd's Go client** has all three endpoints, and 256 callers that share 2,048 keys with values of 1 KiB. Lists have 64
 callers, and return 500 of 512 keys.
 
-- The **light client** is a second one in the same process, with 50 gets a second. In a short run, its p99 is one of its few slowest calls.
+- The **light client** is a second one in the same process, with 50 gets a second. In a short run, its p99 is one of
+  its few slowest calls.
 - **Kubernetes' mix** has gets and compare-and-swaps in equal parts, 3 watchers, and values of 10 KiB. At 500 calls a
   second, they have 4 KiB.
 - For **syncs of 5 ms**, each `fsync` and `fdatasync` waits that long before it begins.
@@ -158,22 +180,22 @@ callers, and return 500 of 512 keys.
 At **equal load**, both systems are offered 70 % of the slower one's rate: at random times by the Go client, and at even
 intervals by the lean one. A latency counts from the time at which the call was due.
 
-The **lean client** leaves most of the cores to the servers.
-It keeps 32 calls open on each of 8 connections to the leader. There are 10,000 keys below `/registry/pods/`,
-with values of 1 KiB, or 2,000 with 10 KiB. The client checks every answer. It sends its headers as grpc-go does, but without a deadline.
-Processor time is that of all threads, in the program and in the kernel. It is read when no call is open, before and
-after the load, and divided by the number of calls.
+The **lean client** leaves most of the cores to the servers. It keeps 32 calls open on each of 8 connections to the
+leader. There are 10,000 keys below `/registry/pods/`, with values of 1 KiB, or 2,000 with 10 KiB. The client checks
+every answer. It sends its headers as grpc-go does, but without a deadline. Processor time is that of all threads, in
+the program and in the kernel. It is read when no call is open, before and after the load, and divided by the number
+of calls.
 
 - A **compare-and-swap** is the update of Kubernetes: if the key's last change has the known revision then put it, else
   get it. All of them succeed.
-- For a **watch event**, puts run as above, and 3 watchers of the prefix receive each change with its previous value. The
-  whole processor time, including that of the puts, is divided by the delivered events, which are three for each put.
-  The p99 is that of the puts. With 1,000 watchers, a lone client writes.
+- For a **watch event**, puts run as above, and 3 watchers of the prefix receive each change with its previous value.
+  The whole processor time, including that of the puts, is divided by the delivered events, which are three for each
+  put. The p99 is that of the puts. With 1,000 watchers, a lone client writes.
 - A **list** is linearizable, and returns all 500 keys of a prefix with their values. With values of 10 KiB, each
   connection has 3 lists open.
 - **TLS** is version 1.3 between the client and the server, with certificates on both sides. HTTP then gets another
   port, so that etcd uses its faster server for gRPC.
-- The **own protocol** is spoken only by the command `raft` and the Rust library. Its load is `raft bench`, on `raft server`;
-  [Performance](../internals/performance.md) has more of it.
+- The **own protocol** is spoken only by the command `raft` and the Rust library. Its load is `raft bench`, on
+  `raft server`; [Performance](../internals/performance.md) has more of it.
 - After the **kill**, the other members of raft see the connections close. If a machine is lost, they wait for the
   election timeout, as those of etcd do in both cases."""

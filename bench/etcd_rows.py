@@ -8,7 +8,11 @@ LIGHT = {"light": 50}
 MIX = {**LIGHT, "value-size": 10 << 10, "watchers": 3}
 STEADY = {"value-size": 4 << 10, "watchers": 3, "rate": 500}
 WORKS = {
-    "get": "linearizable get", "list": "list of 500 keys", "put": "put", "cas": "compare-and-swap", "watch": "watch event",
+    "get": "linearizable get",
+    "list": "list of 500 keys",
+    "put": "put",
+    "cas": "compare-and-swap",
+    "watch": "watch event",
 }
 
 
@@ -39,7 +43,10 @@ def go_rows():
         yield f"{group}-mix", Row(f"Kubernetes' mix beside a light client{how}", group, "go", "mix", MIX)
     title = "the mix at 500 calls a second"
     yield "steady-idle", Row(title, "steady", "go", "mix", STEADY, 4, ("server_us",))
-    yield "steady-busy", Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 4, ("p50_us",), has_busy_cores=True)
+    yield (
+        "steady-busy",
+        Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 4, ("p50_us",), has_busy_cores=True),
+    )
     yield "bytes", Row(f"{title}, long run", "bytes", "go", "mix", STEADY, 600, ("disk_bytes",))
 
 
@@ -49,7 +56,10 @@ def lean_rows():
         yield f"lone-{work}", Row(f"{work} of a lone client", "plain", "lean", work, LONE, 1, ("p50_us", "p99_us"))
     for work, what in WORKS.items():
         yield work, Row(what, "plain", "lean", work, {}, 1, figures)
-    yield "watchers", Row("watch event, 1,000 watchers", "plain", "lean", "watch", {**LONE, "watchers": 1000}, 1, figures)
+    yield (
+        "watchers",
+        Row("watch event, 1,000 watchers", "plain", "lean", "watch", {**LONE, "watchers": 1000}, 1, figures),
+    )
     yield "kill", Row("`kill -9` of the leader", "plain", "lean", "kill", figures=("pause_us",))
     for group, how, flags in (("tls", "TLS", {}), ("10k", "10 KiB", LARGE), ("follower", "at a follower", {})):
         for work, what in WORKS.items():

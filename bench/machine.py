@@ -60,9 +60,7 @@ def stop(processes, number=signal.SIGKILL):
 def run(command, seconds=120, **options):
     """A command until its end: its standard output."""
     command = [str(word) for word in command]
-    done = subprocess.run(
-        command, capture_output=True, text=True, timeout=seconds, check=False, **options
-    )
+    done = subprocess.run(command, capture_output=True, text=True, timeout=seconds, check=False, **options)
     if done.returncode != 0:
         raise Failed(f"{Path(command[0]).name}: {(done.stderr or done.stdout).strip()[-2000:]}")
     return done.stdout
@@ -164,8 +162,10 @@ def thread_worked(process, name):
 def memory(process):
     """Resident MiB: all, without pages of files, and the most so far."""
     status = Path(f"/proc/{process.pid}/status").read_text()
+
     def mib(name):
         return int(re.search(rf"^{name}:\s+(\d+) kB", status, re.M).group(1)) / 1024
+
     return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon"), "peak_mib": mib("VmHWM")}
 
 
@@ -203,9 +203,12 @@ def description():
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     memory = re.search(r"MemTotal:\s*(\d+)", Path("/proc/meminfo").read_text())
     return {
-        "cores": os.cpu_count(), "processor": cpu[1] if cpu else platform.machine(),
-        "gib": round(int(memory[1]) / (1 << 20)), "system": f"Linux {platform.release()}",
-        "filesystem": filesystem(TARGET), "date": time.strftime("%Y-%m-%d"),
+        "cores": os.cpu_count(),
+        "processor": cpu[1] if cpu else platform.machine(),
+        "gib": round(int(memory[1]) / (1 << 20)),
+        "system": f"Linux {platform.release()}",
+        "filesystem": filesystem(TARGET),
+        "date": time.strftime("%Y-%m-%d"),
     }
 
 
@@ -230,6 +233,7 @@ def clean_up():
 
 def prepare():
     """Makes a signal an ordinary end, and allows as many connections as there may be."""
+
     def end(number, _frame):
         sys.exit(128 + number)
 

@@ -12,9 +12,7 @@ def made(folder, verb, *words, target=machine.TARGET):
     profile = "production" if folder == machine.ROOT else "release"
     command = ["cargo", verb, "--locked", "--profile", profile, *words, "--message-format", "json"]
     environment = {**os.environ, "CARGO_TARGET_DIR": str(target)}
-    done = subprocess.run(
-        command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False
-    )
+    done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode != 0:
         raise machine.Failed(f"{' '.join(command)} failed")
     messages = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]

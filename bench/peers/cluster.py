@@ -14,7 +14,7 @@ class Cluster:
         self.programs = programs
         self.home = machine.directory()
         self.ports = machine.free_ports(3 * self.size)
-        self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[:self.size]]
+        self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[: self.size]]
         self.servers = []
 
     def start(self, at, command):

@@ -28,11 +28,26 @@ def certificates():
     home = machine.directory()
     new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     machine.run([*new, "-subj", "/CN=issuer", "-out", "ca.pem", "-keyout", "ca.key"], cwd=home)
-    machine.run([
-        *new, "-subj", f"/CN={USER}", "-out", "cert.pem", "-keyout", "cert.key",
-        "-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE",
-        "-addext", f"subjectAltName=DNS:{USER},IP:127.0.0.1",
-    ], cwd=home)
+    machine.run(
+        [
+            *new,
+            "-subj",
+            f"/CN={USER}",
+            "-out",
+            "cert.pem",
+            "-keyout",
+            "cert.key",
+            "-CA",
+            "ca.pem",
+            "-CAkey",
+            "ca.key",
+            "-addext",
+            "basicConstraints=CA:FALSE",
+            "-addext",
+            f"subjectAltName=DNS:{USER},IP:127.0.0.1",
+        ],
+        cwd=home,
+    )
     return {"cacert": home / "ca.pem", "cert": home / "cert.pem", "key": home / "cert.key"}
 
 
@@ -42,8 +57,8 @@ class Api(Cluster):
     def __init__(self, programs, tls):
         super().__init__(programs)
         self.tls = tls
-        self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size:2 * self.size]]
-        self.spare_addresses = [f"127.0.0.1:{port}" for port in self.ports[2 * self.size:]]
+        self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size : 2 * self.size]]
+        self.spare_addresses = [f"127.0.0.1:{port}" for port in self.ports[2 * self.size :]]
 
     def generate(self, work, at, flags):
         """Runs the load generator against one member."""
@@ -105,17 +120,36 @@ class Etcd(Api):
         peers = [f"http://{address}" for address in self.advertised()]
         client = f"{'https' if self.tls else 'http'}://{self.addresses[at]}"
         command = [
-            *program, "--name", f"n{at}", "--data-dir", self.home / str(at), "--quota-backend-bytes", self.quota,
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", f"http://{self.endpoints[at]}", "--initial-advertise-peer-urls", peers[at],
-            "--initial-cluster", ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
+            *program,
+            "--name",
+            f"n{at}",
+            "--data-dir",
+            self.home / str(at),
+            "--quota-backend-bytes",
+            self.quota,
+            "--listen-client-urls",
+            client,
+            "--advertise-client-urls",
+            client,
+            "--listen-peer-urls",
+            f"http://{self.endpoints[at]}",
+            "--initial-advertise-peer-urls",
+            peers[at],
+            "--initial-cluster",
+            ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
         ]
         if self.tls:
             command += [
-                "--cert-file", self.tls["cert"], "--key-file", self.tls["key"],
-                "--client-cert-auth", "--trusted-ca-file", self.tls["cacert"],
+                "--cert-file",
+                self.tls["cert"],
+                "--key-file",
+                self.tls["key"],
+                "--client-cert-auth",
+                "--trusted-ca-file",
+                self.tls["cacert"],
                 # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
-                "--listen-client-http-urls", f"https://{self.spare_addresses[at]}",
+                "--listen-client-http-urls",
+                f"https://{self.spare_addresses[at]}",
             ]
         return command
 
@@ -150,8 +184,10 @@ class FarApart(Etcd):
         return self.spare_addresses
 
     def __enter__(self):
-        self.relays = [machine.start([self.programs.slow, "link", "10ms", *ends], self.home / "relays.log")
-                       for ends in zip(self.advertised(), self.endpoints, strict=True)]
+        self.relays = [
+            machine.start([self.programs.slow, "link", "10ms", *ends], self.home / "relays.log")
+            for ends in zip(self.advertised(), self.endpoints, strict=True)
+        ]
         return super().__enter__()
 
     def __exit__(self, *_):

@@ -11,23 +11,38 @@ class Ours(Cluster):
 
     def command(self, at):
         return [
-            self.programs.raft, "server", "--cluster", ",".join(self.endpoints),
-            "--listen", self.endpoints[at], "--data-dir", self.home / str(at),
+            self.programs.raft,
+            "server",
+            "--cluster",
+            ",".join(self.endpoints),
+            "--listen",
+            self.endpoints[at],
+            "--data-dir",
+            self.home / str(at),
         ]
 
     def load(self, work, warm_up, seconds):
         """The command that asks them."""
         return [
-            self.programs.raft, "bench", work, "-o", "json",
-            "--endpoints", ",".join(self.endpoints), "--timeout", "20s",
-            "--warm-up", f"{int(warm_up * 1000)}ms", "--duration", f"{int(seconds * 1000)}ms",
+            self.programs.raft,
+            "bench",
+            work,
+            "-o",
+            "json",
+            "--endpoints",
+            ",".join(self.endpoints),
+            "--timeout",
+            "20s",
+            "--warm-up",
+            f"{int(warm_up * 1000)}ms",
+            "--duration",
+            f"{int(seconds * 1000)}ms",
         ]
 
     def leader(self):
         try:
             found = machine.run_json(
-                [self.programs.raft, "member", "list", "-o", "json",
-                 "--endpoints", ",".join(self.endpoints)]
+                [self.programs.raft, "member", "list", "-o", "json", "--endpoints", ",".join(self.endpoints)]
             )
         except (machine.Failed, ValueError):
             return None

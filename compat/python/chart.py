@@ -16,7 +16,19 @@ import urllib.request
 
 from harness import podman
 from harness.podman import until_success
-from harness.servers import ROOT, TARGET, WORK, Cluster, Parser, install_conda, install_debian, isolate, run, succeeds, wait_for
+from harness.servers import (
+    ROOT,
+    TARGET,
+    WORK,
+    Cluster,
+    Parser,
+    install_conda,
+    install_debian,
+    isolate,
+    run,
+    succeeds,
+    wait_for,
+)
 
 FOLDER = WORK / "chart"
 PAGE = "docs/operate/kubernetes.md"
@@ -66,12 +78,24 @@ def address(pod):
 def start_control_plane(store):
     run("openssl", "genrsa", "-out", FOLDER / "accounts.key")
     (FOLDER / "tokens").write_text("token,admin,admin,system:masters\n")
-    start("kube-apiserver", f"--etcd-servers={store.urls[0]}", "--cert-dir=.", "--token-auth-file=tokens",
-          f"--advertise-address={GATEWAY}", "--service-cluster-ip-range=198.19.0.0/24", "--service-account-issuer=raft",
-          "--service-account-key-file=accounts.key", "--service-account-signing-key-file=accounts.key")
+    start(
+        "kube-apiserver",
+        f"--etcd-servers={store.urls[0]}",
+        "--cert-dir=.",
+        "--token-auth-file=tokens",
+        f"--advertise-address={GATEWAY}",
+        "--service-cluster-ip-range=198.19.0.0/24",
+        "--service-account-issuer=raft",
+        "--service-account-key-file=accounts.key",
+        "--service-account-signing-key-file=accounts.key",
+    )
     os.environ["KUBECONFIG"] = str(FOLDER / "kubeconfig")
-    for setting in ("set-cluster c --server https://127.0.0.1:6443 --insecure-skip-tls-verify", "set-credentials u --token token",
-                    "set-context c --cluster c --user u", "use-context c"):
+    for setting in (
+        "set-cluster c --server https://127.0.0.1:6443 --insecure-skip-tls-verify",
+        "set-credentials u --token token",
+        "set-context c --cluster c --user u",
+        "use-context c",
+    ):
         run("kubectl", "config", *setting.split())
     until_success("kubectl", "get", "namespace", "default")
     start("kube-controller-manager", "--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
@@ -84,11 +108,36 @@ def start_network():
     run("podman", "network", "create", "--disable-dns", "--subnet", SUBNET, "pods")
     run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
     records = [f"--host-record=raft-{pod}.raft.{DOMAIN},{address(f'raft-{pod}')}" for pod in range(5)]
-    start("dnsmasq", "--no-daemon", "--no-resolv", "--no-hosts", "--conf-file=", "--local=/#/", *records,
-          f"--host-record=raft-client.{DOMAIN},{address('raft-1')}")
+    start(
+        "dnsmasq",
+        "--no-daemon",
+        "--no-resolv",
+        "--no-hosts",
+        "--conf-file=",
+        "--local=/#/",
+        *records,
+        f"--host-record=raft-client.{DOMAIN},{address('raft-1')}",
+    )
     (FOLDER / "s3").mkdir()
-    start("weed", "server", "-s3", f"-ip={GATEWAY}", "-master.telemetry=false", "-volume.max=100", "-dir=s3", env=os.environ | S3)
-    bucket = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer", "-X", "PUT", f"{S3['AWS_ENDPOINT_URL']}/backups"
+    start(
+        "weed",
+        "server",
+        "-s3",
+        f"-ip={GATEWAY}",
+        "-master.telemetry=false",
+        "-volume.max=100",
+        "-dir=s3",
+        env=os.environ | S3,
+    )
+    bucket = (
+        "--aws-sigv4",
+        "aws:amz:us-east-1:s3",
+        "--user",
+        "raft:beer",
+        "-X",
+        "PUT",
+        f"{S3['AWS_ENDPOINT_URL']}/backups",
+    )
     until_success("curl", "--fail", *bucket)
 
 
@@ -146,17 +195,47 @@ class Kubelet(threading.Thread):
 
     def start_container(self, pod, folders):
         name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
-        variables = {key: value for source in container.get("envFrom", []) for key, value in secret(source["secretRef"]["name"]).items()}
+        variables = {
+            key: value
+            for source in container.get("envFrom", [])
+            for key, value in secret(source["secretRef"]["name"]).items()
+        }
         variables |= {variable["name"]: variable.get("value", name) for variable in container["env"]}
         user, limits = pod["spec"]["securityContext"], container["securityContext"]
         assert limits["readOnlyRootFilesystem"] and limits["capabilities"] == {"drop": ["ALL"]}
-        options = ["--name", name, "--hostname", name, "--network", "pods", "--ip", address(name), "--dns", GATEWAY,
-                   "--dns-search", DOMAIN, "--dns-option", "ndots:5", "--user", f"{user['runAsUser']}:{user['runAsGroup']}",
-                   "--read-only", "--read-only-tmpfs=false", "--cap-drop", "ALL", "--security-opt", "no-new-privileges"]
+        options = [
+            "--name",
+            name,
+            "--hostname",
+            name,
+            "--network",
+            "pods",
+            "--ip",
+            address(name),
+            "--dns",
+            GATEWAY,
+            "--dns-search",
+            DOMAIN,
+            "--dns-option",
+            "ndots:5",
+            "--user",
+            f"{user['runAsUser']}:{user['runAsGroup']}",
+            "--read-only",
+            "--read-only-tmpfs=false",
+            "--cap-drop",
+            "ALL",
+            "--security-opt",
+            "no-new-privileges",
+        ]
         options += [f"--env={key}={value}" for key, value in variables.items()]
-        options += [f"--volume={folders[mount['name']]}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
-                    for mount in container["volumeMounts"]]
-        words = [re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in container["command"] + container["args"]]
+        options += [
+            f"--volume={folders[mount['name']]}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
+            for mount in container["volumeMounts"]
+        ]
+        words = [
+            re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word)
+            for word in container["command"] + container["args"]
+        ]
         run("podman", "run", "--detach", *options, container["image"], *words)
 
     def report(self, uid, pod):
@@ -172,17 +251,23 @@ class Kubelet(threading.Thread):
             request = container[probe]["httpGet"]
             (port,) = [port["containerPort"] for port in container["ports"] if port["name"] == request["port"]]
             try:
-                return urllib.request.urlopen(f"http://{address(name)}:{port}{request['path']}", timeout=5).status == 200
+                return (
+                    urllib.request.urlopen(f"http://{address(name)}:{port}{request['path']}", timeout=5).status == 200
+                )
             except OSError:
                 return False
 
         if not state["Running"] or passes("startupProbe") and passes("livenessProbe"):
             self.alive.add(uid)
-        status = {"phase": "Running" if state["Running"] else "Succeeded",
-                  "conditions": [{"type": "Ready", "status": str(passes("readinessProbe"))}]}
+        status = {
+            "phase": "Running" if state["Running"] else "Succeeded",
+            "conditions": [{"type": "Ready", "status": str(passes("readinessProbe"))}],
+        }
         # The pod may have been deleted meanwhile.
         patch = json.dumps({"metadata": {"uid": uid}, "status": status})
-        if self.reported.get(uid) != status and succeeds("kubectl", "patch", "pod", name, "--subresource=status", "-p", patch):
+        if self.reported.get(uid) != status and succeeds(
+            "kubectl", "patch", "pod", name, "--subresource=status", "-p", patch
+        ):
             self.reported[uid] = status
 
 
@@ -194,11 +279,16 @@ def follow(heading, kubelet, image):
     wanted = get("statefulset", "raft")["spec"]["replicas"]
     wait_for("ready pods", lambda: get("statefulset", "raft")["status"].get("readyReplicas") == wanted, interval=0.5)
     (FOLDER / "ca.crt").write_text(secret("raft-tls")["ca.crt"])
-    client = (f"podman run --rm --network pods --dns {GATEWAY} --dns-search {DOMAIN} --volume {FOLDER}/ca.crt:/ca.crt {image} "
-              "etcdctl --endpoints https://raft-client:2379 --cacert /ca.crt --dial-timeout 1m --command-timeout 1m").split()
+    client = (
+        f"podman run --rm --network pods --dns {GATEWAY} --dns-search {DOMAIN} "
+        f"--volume {FOLDER}/ca.crt:/ca.crt {image} "
+        "etcdctl --endpoints https://raft-client:2379 --cacert /ca.crt --dial-timeout 1m --command-timeout 1m"
+    ).split()
     assert not succeeds(*client, "get", "beer"), "a client needs no login"
     assert run(*client, "--user", "admin:PASSWORD", "get", "beer").split() == ["beer", "cold"]
-    voters = [row for row in run(*client, "--user", "admin:PASSWORD", "member", "list").splitlines() if row.endswith("false")]
+    voters = [
+        row for row in run(*client, "--user", "admin:PASSWORD", "member", "list").splitlines() if row.endswith("false")
+    ]
     assert len(voters) == wanted, voters
 
 
@@ -211,16 +301,36 @@ def main():
     os.environ |= {f"HELM_{kind}_HOME": str(FOLDER / "helm") for kind in ("CACHE", "CONFIG", "DATA")}
     (FOLDER / "packaging").symlink_to(ROOT / "packaging")
     (FOLDER / "s3.env").write_text("".join(f"{key}={value}\n" for key, value in S3.items()))
-    everything = ("monitoring.enabled=true,restore.enabled=true,backup.target=s3://a/b,backup.keySecretName=key,secretName=own,"
-                  "tls.secretName=own,tls.clientCertificates=true,storage.className=fast,env.RAFT_QUOTA=1GiB")
+    everything = (
+        "monitoring.enabled=true,restore.enabled=true,backup.target=s3://a/b,backup.keySecretName=key,secretName=own,"
+        "tls.secretName=own,tls.clientCertificates=true,storage.className=fast,env.RAFT_QUOTA=1GiB"
+    )
     run("helm", "lint", "--strict", ROOT / "packaging/chart")
     run("helm", "lint", "--strict", ROOT / "packaging/chart", "--set", everything)
 
     start_network()
     with Cluster("raft", FOLDER / "store.log", size=1) as store:
         start_control_plane(store)
-        rendered = run("helm", "template", "other", ROOT / "packaging/chart", "--set", everything, "--set", "monitoring.enabled=false")
-        run("kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", "-", input=rendered)
+        rendered = run(
+            "helm",
+            "template",
+            "other",
+            ROOT / "packaging/chart",
+            "--set",
+            everything,
+            "--set",
+            "monitoring.enabled=false",
+        )
+        run(
+            "kubectl",
+            "apply",
+            "--dry-run=server",
+            "--validate=strict",
+            "--warnings-as-errors",
+            "-f",
+            "-",
+            input=rendered,
+        )
         kubelet = Kubelet()
         kubelet.start()
         follow("Install", kubelet, image)

@@ -28,8 +28,16 @@ TIME_LIMIT = 1800
 def execute(command, folder, log, **variables):
     """Runs tests, which may fail. Returns their output."""
     with log.open("w") as output:
-        subprocess.run(command, cwd=folder, env=os.environ | variables, timeout=TIME_LIMIT,
-                       stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=False)
+        subprocess.run(
+            command,
+            cwd=folder,
+            env=os.environ | variables,
+            timeout=TIME_LIMIT,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            check=False,
+        )
     return log.read_text(errors="replace")
 
 
@@ -61,8 +69,14 @@ class Python:
         report.unlink(missing_ok=True)
         pytest = [HOME / "venv/bin/python", "-m", "pytest", "-o", "addopts=", "--timeout=120", f"--junitxml={report}"]
         # The tests read the output of etcdctl 3.4, which Debian has, and use commands that later versions lack.
-        execute([*pytest, *self.tests.split()], folder / "source", log, PATH=f"/usr/bin:{os.environ['PATH']}",
-                PYTHONPATH=str(folder / "packages"), **self.variables)
+        execute(
+            [*pytest, *self.tests.split()],
+            folder / "source",
+            log,
+            PATH=f"/usr/bin:{os.environ['PATH']}",
+            PYTHONPATH=str(folder / "packages"),
+            **self.variables,
+        )
         results = {}
         for case in xml.parse(report).iter("testcase"):
             tags = {child.tag for child in case}
@@ -85,14 +99,25 @@ class Rust:
     def build(self, folder):
         (folder / "Cargo.toml").write_text(
             '[workspace]\n[package]\nname = "download"\nedition = "2021"\n[lib]\npath = "lib.rs"\n'
-            f'[dependencies]\n{self.name} = "={self.version}"\n')
+            f'[dependencies]\n{self.name} = "={self.version}"\n'
+        )
         packages = json.loads(run("cargo", "metadata", "--format-version=1", cwd=folder))["packages"]
         manifest = next(package["manifest_path"] for package in packages if package["name"] == self.name)
         source = shutil.copytree(os.path.dirname(manifest), folder / "source")
         with (source / "Cargo.toml").open("a") as manifest:
             manifest.write("\n[workspace]\n[profile.dev]\ndebug = false\n")
-        built = run("cargo", "test", "--locked", "--no-run", "--test=client", "--test=namespace",
-                    "--message-format=json", "--target-dir", folder / "target", cwd=source)
+        built = run(
+            "cargo",
+            "test",
+            "--locked",
+            "--no-run",
+            "--test=client",
+            "--test=namespace",
+            "--message-format=json",
+            "--target-dir",
+            folder / "target",
+            cwd=source,
+        )
         for message in map(json.loads, built.splitlines()):
             if message.get("executable"):
                 shutil.copy(message["executable"], folder / message["target"]["name"])
@@ -145,16 +170,43 @@ URL = "http://127.0.0.1:2379"
 
 # Each suite with the number of tests that must pass with etcd. Fewer mean that the suite itself does not work.
 SUITES = [
-    (Python("etcd3==0.12.0", "protobuf==3.20.3 tenacity==6.1.0 hypothesis==5.49.0 mock==5.2.0", "tests",
-            PYTHON_ETCD_HTTP_URL=URL), 79),
-    (Python("aetcd==1.0.0", "pytest-asyncio==1.3.0 pytest-mock==3.15.1", "tests/integration --with-cluster",
-            TEST_ETCD_HTTP_URL=URL), 61),
+    (
+        Python(
+            "etcd3==0.12.0",
+            "protobuf==3.20.3 tenacity==6.1.0 hypothesis==5.49.0 mock==5.2.0",
+            "tests",
+            PYTHON_ETCD_HTTP_URL=URL,
+        ),
+        79,
+    ),
+    (
+        Python(
+            "aetcd==1.0.0",
+            "pytest-asyncio==1.3.0 pytest-mock==3.15.1",
+            "tests/integration --with-cluster",
+            TEST_ETCD_HTTP_URL=URL,
+        ),
+        61,
+    ),
     (Python("etcd3gw==2.7.0", "oslotest==5.0.1", "etcd3gw/tests"), 39),
-    (Python("etcd-sdk-python==0.0.7", "protobuf==5.29.5 tenacity==9.1.2 hypothesis==6.140.2 mock==5.2.0", "tests",
-            ETCDCTL_ENDPOINTS=URL), 82),
-    (Python("tooz==9.1.0",
+    (
+        Python(
+            "etcd-sdk-python==0.0.7",
+            "protobuf==5.29.5 tenacity==9.1.2 hypothesis==6.140.2 mock==5.2.0",
+            "tests",
+            ETCDCTL_ENDPOINTS=URL,
+        ),
+        82,
+    ),
+    (
+        Python(
+            "tooz==9.1.0",
             "etcd3gw==2.7.0 testtools==2.7.2 fixtures==4.2.6 sysv-ipc==1.2.0 pymemcache==4.0.0 redis==6.4.0",
-            "tooz/tests/test_coordination.py tooz/tests/test_partitioner.py", TOOZ_TEST_URL=f"etcd3+{URL}"), 80),
+            "tooz/tests/test_coordination.py tooz/tests/test_partitioner.py",
+            TOOZ_TEST_URL=f"etcd3+{URL}",
+        ),
+        80,
+    ),
     (Rust(), 23),
     (Go(), 17),
     (Node(), 12),

@@ -7,7 +7,19 @@ Needs Debian, Python 3.11 and micromamba. Installs the rest.
 import json
 import subprocess
 
-from harness.servers import WORK, Cluster, Parser, Steps, example, install_conda, install_debian, isolate, run, succeeds, wait_for
+from harness.servers import (
+    WORK,
+    Cluster,
+    Parser,
+    Steps,
+    example,
+    install_conda,
+    install_debian,
+    isolate,
+    run,
+    succeeds,
+    wait_for,
+)
 
 HOME = WORK / "coredns"
 DIG = ["dig", "-p", "1053", "@127.0.0.1", "+timeout=30"]

@@ -18,8 +18,12 @@ from harness.setups import KOPS_READER, SETUPS
 
 # Bitnami's script waits for one of these lines. After any but the first, it deletes the data.
 STILL_A_MEMBER = "established TCP streaming connection with remote peer"
-NO_MEMBER = ("the member has been permanently removed from the cluster", "ignored streaming request; ID mismatch",
-             '"error":"cluster ID mismatch"', '"level":"fatal"')
+NO_MEMBER = (
+    "the member has been permanently removed from the cluster",
+    "ignored streaming request; ID mismatch",
+    '"error":"cluster ID mismatch"',
+    '"level":"fatal"',
+)
 
 # etcd refuses to change its members until they have been connected for five seconds.
 TOO_EARLY = "etcdserver: unhealthy cluster"
@@ -79,7 +83,7 @@ class Deployment:
     # The steps
 
     def start(self):
-        self.found(self.hosts[:self.setup.founders])
+        self.found(self.hosts[: self.setup.founders])
         self.join_the_others()
         if self.setup.login:
             self.first.etcdctl("user", "add", f"root:{PASSWORD}")
@@ -204,6 +208,7 @@ class Deployment:
 
     def log_shows_member(self, host):
         """Starts and stops a server, and concludes from its log what Bitnami's script would."""
+
         def has_line():
             has_ended = host.process.poll() is not None
             is_found = any(line in host.output() for line in (STILL_A_MEMBER, *NO_MEMBER))
@@ -218,8 +223,9 @@ class Deployment:
 
     def join(self, host):
         learner = ["--learner"] if self.setup.joins_as_learner else []
-        added = self.first.etcdctl("member", "add", host.name, f"--peer-urls={host.peer_url}", *learner,
-                                   waits_while=TOO_EARLY)
+        added = self.first.etcdctl(
+            "member", "add", host.name, f"--peer-urls={host.peer_url}", *learner, waits_while=TOO_EARLY
+        )
         if self.setup.join_file:
             (host.data / self.setup.join_file).write_text(added)
             host.shell(f"chown {self.setup.user} {host.data / self.setup.join_file}")
@@ -232,14 +238,17 @@ class Deployment:
         self.expect_keys([host])
 
     def join_the_others(self):
-        for host in self.hosts[len(self.members):]:
+        for host in self.hosts[len(self.members) :]:
             self.join(host)
 
     def remove(self, host):
         """Finds a member by its name and its peer URL, and removes it."""
         members = self.list_members()
-        ids = [member["ID"] for member in members
-               if member.get("name") == host.name and member["peerURLs"] == [host.peer_url]]
+        ids = [
+            member["ID"]
+            for member in members
+            if member.get("name") == host.name and member["peerURLs"] == [host.peer_url]
+        ]
         if not ids:
             raise Failure(f"{host.name}={host.peer_url} is not in the list of members: {members}")
         self.first.etcdctl("member", "remove", f"{ids[0]:x}", waits_while=TOO_EARLY)

@@ -17,7 +17,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import repeat
 
-from harness.servers import TIMEOUT, ROOT, WORK, Cluster, Parser, Steps, isolate, run, wait_for
+from harness.servers import ROOT, TIMEOUT, WORK, Cluster, Parser, Steps, isolate, run, wait_for
 
 LOGS = WORK / "etcdctl/logs"
 
@@ -25,8 +25,8 @@ LOGS = WORK / "etcdctl/logs"
 LEFT_OUT = {
     r"(completion|help|options)( --.*)?": "it does not connect to a server",
     r"--(discovery-srv|discovery-srv-name|insecure-discovery)": "it finds servers in the DNS",
-    r"--(cacert|cert|key|insecure-skip-tls-verify)|make-mirror --dest-(cacert|cert|key)":
-        "the servers of this check have no certificates",
+    r"--(cacert|cert|key|insecure-skip-tls-verify)": "the servers of this check have no certificates",
+    r"make-mirror --dest-(cacert|cert|key)": "the servers of this check have no certificates",
     r"downgrade \w+": "there is no older version of etcd to go back to",
     r"--auth-jwt-token": "neither server is set up for JSON Web Tokens",
     r"make-mirror --dest-(user|password)": "the servers have no users at that time",
@@ -47,21 +47,30 @@ VARIABLE = [
 
 # The same for single commands.
 VARIABLE_IN = {
-    "endpoint status": [(r"(true|false), false, \d+, \d+, \d+", "LEADER, false, TERM, INDEX, INDEX"),
-                        (r", \d, VERSION", ", ID, VERSION"), (r"\d+%", "UNUSED")],
+    "endpoint status": [
+        (r"(true|false), false, \d+, \d+, \d+", "LEADER, false, TERM, INDEX, INDEX"),
+        (r", \d, VERSION", ", ID, VERSION"),
+        (r"\d+%", "UNUSED"),
+    ],
     "get a --max-recv-bytes": [(r"\(\d+ vs", "(SIZE vs")],
     "auth status": [(r"Revision: \d+", "Revision: N")],
     "endpoint hashkv": [(r", \d+", ", HASH")],
     "lease timetolive": [(r'(?i)("ttl" ?: ?)\d+', r"\1N")],
     # The order of the members follows their ids.
-    "member": [(r"pifpaf\d|fourth(?==)|(?<![\w.]):\d+", "NAME"), (r"(?m)^\d,", "ID,"), (r"Member +\w+", "Member ID"),
-               (r"cluster +ID", "cluster ID")],
+    "member": [
+        (r"pifpaf\d|fourth(?==)|(?<![\w.]):\d+", "NAME"),
+        (r"(?m)^\d,", "ID,"),
+        (r"Member +\w+", "Member ID"),
+        (r"cluster +ID", "cluster ID"),
+    ],
     "move-leader": [(r"\b\d\b", "ID")],
     # The progress bar does not end its line, so any message can follow it.
     "check": [(r"\d+ / \d+ \[[-_>]*\] [\d.]+% \S+ p/s *", ""), (r"(?m)^\s*\n", "")],
     # The verdict and the number of writes depend on the machine. Lines about errors stay.
-    "check perf": [(r"(?m)^(PASS|FAIL|.*(Throughput|Slowest|Stddev).*|exit [01])\n", ""),
-                   (r"revision \d+", "revision N")],
+    "check perf": [
+        (r"(?m)^(PASS|FAIL|.*(Throughput|Slowest|Stddev).*|exit [01])\n", ""),
+        (r"revision \d+", "revision N"),
+    ],
 }
 
 
@@ -107,8 +116,16 @@ def read_cases():
 def start(cluster, line, endpoint=None, **options):
     """Starts etcdctl. It is killed if it takes too long."""
     command = ["etcdctl", f"--endpoints={endpoint or cluster.urls[0]}", *shlex.split(line)]
-    process = subprocess.Popen(command, cwd=cluster.data.name, text=True, errors="replace", stdin=subprocess.PIPE,
-                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options)
+    process = subprocess.Popen(
+        command,
+        cwd=cluster.data.name,
+        text=True,
+        errors="replace",
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        **options,
+    )
     timer = threading.Timer(3 * TIMEOUT, process.kill)
     timer.daemon = True
     timer.start()
@@ -117,13 +134,19 @@ def start(cluster, line, endpoint=None, **options):
 
 def ids_of(cluster):
     """Returns the values for the names in braces."""
+
     def id_of(member):
         return f"{int(cluster.ask(member, '/v3/maintenance/status', {})['header']['member_id']):x}"
 
     leader = cluster.leader()
     follower = (leader + 1) % 3
-    return {"leader": id_of(leader), "follower": id_of(follower), "leader_url": cluster.urls[leader],
-            "follower_url": cluster.urls[follower], "follower_peer": f"http://127.0.0.1:{cluster.ports[follower] + 1}"}
+    return {
+        "leader": id_of(leader),
+        "follower": id_of(follower),
+        "leader_url": cluster.urls[leader],
+        "follower_url": cluster.urls[follower],
+        "follower_peer": f"http://127.0.0.1:{cluster.ports[follower] + 1}",
+    }
 
 
 def answer(cluster, line, settings):
@@ -149,7 +172,7 @@ def compare(clusters, cases):
     expected = unexpected = 0
     for cluster in clusters:
         # etcdctl cannot choose the id of a lease.
-        cluster.ask(0, "/v3/lease/grant", {"ID": 0xbee5, "TTL": 3000})
+        cluster.ask(0, "/v3/lease/grant", {"ID": 0xBEE5, "TTL": 3000})
     with (LOGS / "answers.log").open("w") as log, ThreadPoolExecutor() as pool:
         for line, settings in cases:
             theirs, ours = pool.map(answer, clusters, repeat(line), repeat(settings))
@@ -176,13 +199,17 @@ def kill_the_holder(cluster, name, first, second, ttl, expect):
     next_key = waiter.stdout.readline().strip()
     waited = time.monotonic() - killed
     # The client renews its lease after a third of the time.
-    expect(f"{cluster.kind}: `{second}` follows a killed holder after {waited:.1f} s, with a lease of {ttl} s",
-           (run(*queue).split(), next_key != key, ttl / 2 < waited < ttl + 5), ([next_key], True, True))
+    expect(
+        f"{cluster.kind}: `{second}` follows a killed holder after {waited:.1f} s, with a lease of {ttl} s",
+        (run(*queue).split(), next_key != key, ttl / 2 < waited < ttl + 5),
+        ([next_key], True, True),
+    )
     waiter.terminate()
 
 
 def mirror(source, destination, options, prefixes, expect):
     """Copies keys while they change. The copy must have the same keys and values in the end."""
+
     def encode(text):
         return base64.b64encode(text.encode()).decode()
 
@@ -191,7 +218,7 @@ def mirror(source, destination, options, prefixes, expect):
 
     def content(cluster, prefix):
         found = json.loads(run("etcdctl", "--endpoints", cluster.urls[1], "get", "--prefix", prefix, "-w", "json"))
-        return [(base64.b64decode(kv["key"])[len(prefix):], kv["value"]) for kv in found.get("kvs", [])]
+        return [(base64.b64decode(kv["key"])[len(prefix) :], kv["value"]) for kv in found.get("kvs", [])]
 
     def change():
         """Changes two keys and deletes a third one. Returns `True` once the first copy is complete."""
@@ -216,8 +243,11 @@ def mirror(source, destination, options, prefixes, expect):
         change()
     wanted = content(source, prefixes[0])
     wait_for("the last change", lambda: content(destination, prefixes[1])[-1] == wanted[-1])
-    expect(f"`{options}` from {source.kind} to {destination.kind}: {len(wanted)} keys, {changes} writes meanwhile",
-           content(destination, prefixes[1]), wanted)
+    expect(
+        f"`{options}` from {source.kind} to {destination.kind}: {len(wanted)} keys, {changes} writes meanwhile",
+        content(destination, prefixes[1]),
+        wanted,
+    )
     process.kill()
 
 
@@ -235,14 +265,18 @@ def main():
     cases, expect = read_cases(), Steps(LOGS).expect
     wanted, missing = find_missing(cases + list(MIRRORS.items()))
     forgotten = [name for name in missing if not any(re.fullmatch(pattern, name) for pattern in LEFT_OUT)]
-    expect(f"{len(wanted) - len(missing)} of {len(wanted)} commands and options are run; LEFT_OUT has the others",
-           sorted(forgotten), [])
+    expect(
+        f"{len(wanted) - len(missing)} of {len(wanted)} commands and options are run; LEFT_OUT has the others",
+        sorted(forgotten),
+        [],
+    )
     with Cluster("etcd", LOGS / "etcd.log") as etcd, Cluster("raft", LOGS / "raft.log", port=3379) as raft:
         expected, unexpected = compare([etcd, raft], cases)
         turns = [("work", "lock work --ttl 12", "lock work", 12), ("vote", "elect vote one", "elect vote two", 60)]
         with ThreadPoolExecutor(4) as pool:
-            checks = [pool.submit(kill_the_holder, cluster, *turn, expect)
-                      for cluster in (etcd, raft) for turn in turns]
+            checks = [
+                pool.submit(kill_the_holder, cluster, *turn, expect) for cluster in (etcd, raft) for turn in turns
+            ]
             for check in checks:
                 check.result()
         for options, prefixes in MIRRORS.items():

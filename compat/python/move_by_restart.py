@@ -53,6 +53,7 @@ class Moving(Cluster):
 
     def serves_as(self, kind):
         """Starts all members with a program. Returns True when all serve, and False when all have ended."""
+
         def outcome():
             running = self.running()
             healthy = [member for member in running if self.is_healthy(member)]
@@ -67,10 +68,12 @@ class Moving(Cluster):
 
     def contents(self):
         """Returns the revision, and all keys with their values and revisions. All members must agree."""
-        answers = [self.ask(member, "/v3/kv/range", {"key": encode("\0"), "range_end": encode("\0")})
-                   for member in MEMBERS]
-        contents = [(int(answer["header"]["revision"]), {kv["key"]: kv for kv in answer.get("kvs", [])})
-                    for answer in answers]
+        answers = [
+            self.ask(member, "/v3/kv/range", {"key": encode("\0"), "range_end": encode("\0")}) for member in MEMBERS
+        ]
+        contents = [
+            (int(answer["header"]["revision"]), {kv["key"]: kv for kv in answer.get("kvs", [])}) for answer in answers
+        ]
         expect(all(other == contents[0] for other in contents), f"the members of {self.kind} differ")
         return contents[0]
 
@@ -95,8 +98,10 @@ def write(port, writer, acknowledged):
 def stop_under_load(cluster, how):
     """Returns the acknowledged writes."""
     acknowledged, count = {}, random.randrange(200, 1000)
-    writers = [threading.Thread(target=write, args=(cluster.ports[writer % len(MEMBERS)], writer, acknowledged))
-               for writer in range(WRITERS)]
+    writers = [
+        threading.Thread(target=write, args=(cluster.ports[writer % len(MEMBERS)], writer, acknowledged))
+        for writer in range(WRITERS)
+    ]
     for writer in writers:
         writer.start()
     wait_for(f"{count} writes", lambda: len(acknowledged) >= count, interval=0.01)
@@ -111,7 +116,7 @@ def apply_remedy(cluster):
     """Checks a refusal, and follows it. Returns the contents of etcd."""
     for member in MEMBERS:
         log = cluster.log_of(member)
-        expect(REMEDY in log.read_text().lower(), f"raft has ended without the words \"{REMEDY}\" in {log.name}")
+        expect(REMEDY in log.read_text().lower(), f'raft has ended without the words "{REMEDY}" in {log.name}')
     for copy in filter(Path.is_file, (HOME / "copy").rglob("*")):
         file = HOME / "data" / copy.relative_to(HOME / "copy")
         expect(file.is_file() and filecmp.cmp(file, copy, shallow=False), f"raft has refused, but changed {file}")
@@ -138,8 +143,10 @@ def move(cluster, how):
     revision, keys = moved = cluster.contents()
     for key, written in acknowledged.items():
         found = keys.get(key, {})
-        expect((found.get("value"), found.get("mod_revision")) == (key, written),
-               f"the write of {key} at revision {written} was acknowledged, but raft has {found}")
+        expect(
+            (found.get("value"), found.get("mod_revision")) == (key, written),
+            f"the write of {key} at revision {written} was acknowledged, but raft has {found}",
+        )
     put = cluster.ask(0, "/v3/kv/put", {"key": encode("moved")})
     expect(int(put["header"]["revision"]) == revision + 1, f"a write after revision {revision} got {put}")
     latest = cluster.contents()

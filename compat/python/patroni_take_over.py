@@ -47,9 +47,22 @@ class RestoredEtcd(Cluster):
     def start(self, member):
         server = self.server(member)
         # Patroni refuses a cluster whose id it knows if its term is lower. The token changes the id.
-        run("etcdutl", "snapshot", "restore", self.snapshot, "--name", server["Name"], "--data-dir", server["DataDir"],
-            "--initial-cluster", ",".join(server["InitialCluster"]), "--initial-advertise-peer-urls", server["PeerURL"],
-            "--initial-cluster-token", self.snapshot.name)
+        run(
+            "etcdutl",
+            "snapshot",
+            "restore",
+            self.snapshot,
+            "--name",
+            server["Name"],
+            "--data-dir",
+            server["DataDir"],
+            "--initial-cluster",
+            ",".join(server["InitialCluster"]),
+            "--initial-advertise-peer-urls",
+            server["PeerURL"],
+            "--initial-cluster-token",
+            self.snapshot.name,
+        )
         return super().start(member)
 
 
@@ -61,7 +74,9 @@ def install_patroni():
 
 
 def etcdctl(*words):
-    return run("etcdctl", "--user", f"root:{PASSWORD}", f"--dial-timeout={TIMEOUT}s", f"--command-timeout={TIMEOUT}s", *words)
+    return run(
+        "etcdctl", "--user", f"root:{PASSWORD}", f"--dial-timeout={TIMEOUT}s", f"--command-timeout={TIMEOUT}s", *words
+    )
 
 
 def read_keys():
@@ -72,9 +87,15 @@ def read_keys():
 
 
 def require_passwords():
-    for command in [f"user add root:{PASSWORD}", "user grant-role root root",
-                    "role add patroni", "role grant-permission patroni readwrite /service/ --prefix=true",
-                    f"user add patroni:{PASSWORD}", "user grant-role patroni patroni", "auth enable"]:
+    for command in [
+        f"user add root:{PASSWORD}",
+        "user grant-role root root",
+        "role add patroni",
+        "role grant-permission patroni readwrite /service/ --prefix=true",
+        f"user add patroni:{PASSWORD}",
+        "user grant-role patroni patroni",
+        "auth enable",
+    ]:
         run("etcdctl", f"--command-timeout={TIMEOUT}s", *command.split())
 
 
@@ -82,8 +103,12 @@ def set_variables(etcd, directory):
     """Sets the variables for the standby's servers and for the commands."""
     (directory / "password").touch(0o600)
     (directory / "password").write_text(PASSWORD)
-    os.environ.update(RAFT_SOURCE=",".join(etcd.urls), RAFT_SOURCE_USER="root",
-                      RAFT_SOURCE_PASSWORD_FILE=str(directory / "password"), RAFT_SECRET_FILE=str(directory / "secret"))
+    os.environ.update(
+        RAFT_SOURCE=",".join(etcd.urls),
+        RAFT_SOURCE_USER="root",
+        RAFT_SOURCE_PASSWORD_FILE=str(directory / "password"),
+        RAFT_SECRET_FILE=str(directory / "secret"),
+    )
     run(RAFT, "auth", "secret")
 
 
@@ -103,13 +128,15 @@ class Observer:
             facts |= {
                 f"the key of {database.name}": (member.get("create_revision"), member.get("lease")),
                 f"the exit code of Patroni {database.name}": database.patroni.poll(),
-                f"the start and role of PostgreSQL {database.name}":
-                    database.query("select pg_postmaster_start_time() || ', standby: ' || pg_is_in_recovery()"),
+                f"the start and role of PostgreSQL {database.name}": database.query(
+                    "select pg_postmaster_start_time() || ', standby: ' || pg_is_in_recovery()"
+                ),
             }
         return facts
 
     def wait_for_both(self):
         """Waits until each Patroni has written to the store. The primary writes `status` only after a renewal."""
+
         def have_written():
             keys = read_keys()[1]
             if self.standby.writes:

@@ -18,7 +18,9 @@ NATIVE = platform.machine()
 def install():
     install_debian("qemu-user", "dpkg-dev", "binutils", "python3-venv")
     shutil.rmtree(FOLDER, ignore_errors=True)
-    subprocess.run([ROOT / "packaging/build-release", FOLDER], check=True, env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)})
+    subprocess.run(
+        [ROOT / "packaging/build-release", FOLDER], check=True, env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)}
+    )
 
 
 def unpack(processor):

@@ -21,9 +21,18 @@ HEADER = 128
 SECTOR, SECTOR_DATA = 512, 504
 INDEX_MAX = (1 << 62) - 1
 ENTRIES, HARD_STATE, TRUNCATE, PEERS, ATTEST, SEAL, KINDS = 1, 2, 4, 8, 16, 32, 63
-ENTRY_KINDS = {0: "no-op", 1: "membership", 2: "command", 3: "session",
-               4: "format", 6: "time", 7: "command", 8: "admin",
-               13: "command", 14: "refused"}
+ENTRY_KINDS = {
+    0: "no-op",
+    1: "membership",
+    2: "command",
+    3: "session",
+    4: "format",
+    6: "time",
+    7: "command",
+    8: "admin",
+    13: "command",
+    14: "refused",
+}
 
 
 def read_node(path):
@@ -49,7 +58,7 @@ def read_shown(path, cluster):
     data = path.read_bytes() if path.exists() else b""
     marks = []
     for offset in (0, PAGE):
-        copy = data[offset:offset + 64]
+        copy = data[offset : offset + 64]
         if len(copy) < 64 or copy[:8] != b"RAFTSHOW" or number(copy, 8, 2) != 1:
             continue
         if number(copy, 60, 4) == crc32c(copy[:60]) and number(copy, 16, 16) in (0, cluster):
@@ -66,14 +75,31 @@ def header_copy(path, page, offset):
         return "damaged"
     if number(page, 8, 2) != 3 or number(page, 16, 8) > 1:
         raise Refused(f"{path}: the header has another format")
-    names = {"cluster": (32, 16), "incarnation": (48, 16), "order": (64, 8), "salt": (72, 8),
-             "size": (80, 8), "name": (88, 4), "used": (92, 4), "base": (96, 8),
-             "chain": (104, 4), "durable": (112, 8), "before": (120, 8), "epoch": (128, 8),
-             "term": (144, 8), "vote": (152, 8), "voted": (160, 1), "last": (184, 8),
-             "last_term": (192, 8), "hint": (200, 8), "start": (168, 8),
-             "start_term": (176, 8), "first": (224, 8)}
+    names = {
+        "cluster": (32, 16),
+        "incarnation": (48, 16),
+        "order": (64, 8),
+        "salt": (72, 8),
+        "size": (80, 8),
+        "name": (88, 4),
+        "used": (92, 4),
+        "base": (96, 8),
+        "chain": (104, 4),
+        "durable": (112, 8),
+        "before": (120, 8),
+        "epoch": (128, 8),
+        "term": (144, 8),
+        "vote": (152, 8),
+        "voted": (160, 1),
+        "last": (184, 8),
+        "last_term": (192, 8),
+        "hint": (200, 8),
+        "start": (168, 8),
+        "start_term": (176, 8),
+        "first": (224, 8),
+    }
     header = {name: number(page, *where) for name, where in names.items()}
-    header["peers"] = read_peers(page[256:256 + 40 * page[216]])
+    header["peers"] = read_peers(page[256 : 256 + 40 * page[216]])
     return header
 
 
@@ -87,7 +113,7 @@ def read_segment(path, node):
     if not 1 << 15 <= len(data) <= 1 << 32 or len(data).bit_count() != 1:
         raise Refused(f"{path}: was cut or grew")
     first = header_copy(path, data[:PAGE], 0)
-    second = header_copy(path, data[PAGE:2 * PAGE], PAGE)
+    second = header_copy(path, data[PAGE : 2 * PAGE], PAGE)
     if second == "damaged" and not isinstance(first, dict):
         raise Refused(f"{path}: the header is damaged")
     valid = [copy for copy in (first, second) if isinstance(copy, dict)]
@@ -109,7 +135,7 @@ def header_crc(head, at):
 
 def block_header(segment, at):
     """The intact header of a block at an offset, of any use of the segment."""
-    head = segment["data"][at:at + HEADER]
+    head = segment["data"][at : at + HEADER]
     intact = head[:4] == b"RBLK" and number(head, 8, 4) == header_crc(head, at)
     return head if intact else None
 
@@ -126,15 +152,26 @@ def read_block(segment, at):
         raise Refused(f"{segment['path']}: offset {at}: too new")
     end = at + -(-(HEADER + length) // (SECTOR_DATA * PAGE // SECTOR)) * PAGE
     pages = segment["data"][at:end]
-    joined = b"".join(pages[sector:sector + SECTOR_DATA] for sector in range(0, len(pages), SECTOR))
-    body = joined[HEADER:HEADER + length]
-    return {"kinds": kinds, "crc": number(head, 8, 4), "chain": number(head, 12, 4),
-            "number": number(head, 32, 8), "synced": number(head, 40, 8),
-            "first": number(head, 56, 8), "count": number(head, 64, 4), "body": body,
-            "whole": len(body) == length and crc32c(body) == number(head, 72, 4),
-            "hint": number(head, 80, 8), "term": number(head, 88, 8),
-            "vote": number(head, 96, 8), "voted": head[104],
-            "truncate": number(head, 112, 8), "at": at, "end": end}
+    joined = b"".join(pages[sector : sector + SECTOR_DATA] for sector in range(0, len(pages), SECTOR))
+    body = joined[HEADER : HEADER + length]
+    return {
+        "kinds": kinds,
+        "crc": number(head, 8, 4),
+        "chain": number(head, 12, 4),
+        "number": number(head, 32, 8),
+        "synced": number(head, 40, 8),
+        "first": number(head, 56, 8),
+        "count": number(head, 64, 4),
+        "body": body,
+        "whole": len(body) == length and crc32c(body) == number(head, 72, 4),
+        "hint": number(head, 80, 8),
+        "term": number(head, 88, 8),
+        "vote": number(head, 96, 8),
+        "voted": head[104],
+        "truncate": number(head, 112, 8),
+        "at": at,
+        "end": end,
+    }
 
 
 def pages_after(segment, at):
@@ -144,7 +181,7 @@ def pages_after(segment, at):
 
 def resembles_block(segment, at):
     """Whether the bytes at an offset are a damaged header of this use of the segment."""
-    head = segment["data"][at:at + HEADER]
+    head = segment["data"][at : at + HEADER]
     resembles = head[:4] == b"RBLK" and number(head, 16, 8) == segment["order"]
     resembles |= number(head, 24, 8) == segment["salt"]
     return resembles and not block_header(segment, at)
@@ -152,7 +189,7 @@ def resembles_block(segment, at):
 
 def judge_sector(segment, at):
     """Whether a sector is "written", "unwritten" or "unknown"."""
-    sector = segment["data"][at:at + SECTOR]
+    sector = segment["data"][at : at + SECTOR]
     if not any(sector):
         return "unwritten"
     if number(sector, SECTOR - 4, 4) != crc32c(sector[:-4]) ^ at:
@@ -209,7 +246,7 @@ def judge_end(segment, at, wanted, found):
         raise Refused(f"{where} was durable and is damaged")
     if found and found["whole"]:
         raise Refused(f"{where} is expected, and another one stands there")
-    page = segment["data"][at:at + PAGE]
+    page = segment["data"][at : at + PAGE]
     return bool(behind or resembles_block(segment, at) or any(page) and not segment["used"])
 
 
@@ -250,8 +287,8 @@ def replay(segments):
 def read_entries(block):
     at, body = 0, block["body"]
     for place in range(block["count"]):
-        head = body[at:at + 32]
-        payload = body[at + 32:at + 32 + number(head, 0, 4)]
+        head = body[at : at + 32]
+        payload = body[at + 32 : at + 32 + number(head, 0, 4)]
         if number(head, 4, 4) != crc32c(head[:4] + head[8:]) or number(head, 24, 4) != crc32c(payload):
             raise Refused(f"block {block['number']}: entry {place} is damaged")
         yield number(head, 8, 8), number(head, 16, 8), head[28], payload

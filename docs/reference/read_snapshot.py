@@ -32,7 +32,7 @@ def crc32c(data):
 
 
 def number(data, offset, size):
-    return int.from_bytes(data[offset:offset + size], "little")
+    return int.from_bytes(data[offset : offset + size], "little")
 
 
 def sections(data, node, *numbers):
@@ -40,12 +40,11 @@ def sections(data, node, *numbers):
     header, kind, found = data[:HEADER], 0, []
     right = header[:10] == b"RAFTSNAP\3\0" and not number(header, 16, 8) & ~LISTS_FILES
     right = right and number(header, 12, 4) == crc32c(header[:12] + header[16:])
-    right = right and header[32:64] == struct.pack(
-        "<QQQQ", *divmod(int(node["cluster"], 16), 1 << 64)[::-1], *numbers)
+    right = right and header[32:64] == struct.pack("<QQQQ", *divmod(int(node["cluster"], 16), 1 << 64)[::-1], *numbers)
     at, heads = HEADER, header
     while right and kind != END:
-        head = data[at:at + 32]
-        kind, body = number(head, 8, 4), data[at + 32:at + 32 + number(head, 16, 8)]
+        head = data[at : at + 32]
+        kind, body = number(head, 8, 4), data[at + 32 : at + 32 + number(head, 16, 8)]
         right = number(head, 4, 4) == crc32c(head[:4] + head[8:]) and len(head) == 32
         right = right and number(head, 24, 4) == crc32c(body) and len(body) == number(head, 16, 8)
         found.append((kind, body))
@@ -61,7 +60,7 @@ def state_files_sound(directory, rows):
         data = path.read_bytes() if path.exists() else b""
         if not data or (len(data), crc32c(data)) != (number(rows, 8, 8), number(rows, 16, 4)):
             return False
-        rows = rows[68 + number(rows, 64, 4):]
+        rows = rows[68 + number(rows, 64, 4) :]
     return not rows
 
 

@@ -56,21 +56,30 @@ class Database:
             return dict.fromkeys(["listen", "connect_address"], f"127.0.0.1:{port}")
 
         return {
-            "scope": "demo", "name": self.name, "restapi": listen(self.port + 2),
+            "scope": "demo",
+            "name": self.name,
+            "restapi": listen(self.port + 2),
             "etcd3": self.etcd,
             "bootstrap": {
-                "dcs": {"ttl": TTL, "loop_wait": LOOP_WAIT, "retry_timeout": RETRY_TIMEOUT,
-                        "postgresql": {"use_pg_rewind": True}},
+                "dcs": {
+                    "ttl": TTL,
+                    "loop_wait": LOOP_WAIT,
+                    "retry_timeout": RETRY_TIMEOUT,
+                    "postgresql": {"use_pg_rewind": True},
+                },
                 "initdb": ["data-checksums"],
                 "pg_hba": [f"host {what} all 127.0.0.1/32 trust" for what in ("all", "replication")],
             },
             "postgresql": {
-                **listen(self.port), "bin_dir": "/usr/lib/postgresql/15/bin",
+                **listen(self.port),
+                "bin_dir": "/usr/lib/postgresql/15/bin",
                 "data_dir": f"{self.directory}/{self.name}",
                 "pgpass": f"{self.directory}/{self.name}.pass",
                 "remove_data_directory_on_rewind_failure": True,
-                "authentication": {"superuser": {"username": "postgres", "password": "a"},
-                                   "replication": {"username": "copy", "password": "a"}},
+                "authentication": {
+                    "superuser": {"username": "postgres", "password": "a"},
+                    "replication": {"username": "copy", "password": "a"},
+                },
                 "parameters": {"unix_socket_directories": str(self.directory), "shared_buffers": "16MB"},
             },
         }
@@ -78,11 +87,22 @@ class Database:
     def start(self):
         # A check may put another Patroni there, which then comes before Debian's.
         packages = self.directory / "packages"
-        variables = {"PATH": f"{packages}/bin:{os.environ['PATH']}", "PYTHONPATH": str(packages), "HOME": str(self.directory)}
+        variables = {
+            "PATH": f"{packages}/bin:{os.environ['PATH']}",
+            "PYTHONPATH": str(packages),
+            "HOME": str(self.directory),
+        }
         with open(self.directory / f"{self.name}.log", "ab") as log:
             self.patroni = subprocess.Popen(
-                ["patroni", f"{self.name}.yml"], user="postgres", group="postgres",
-                cwd=self.directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+                ["patroni", f"{self.name}.yml"],
+                user="postgres",
+                group="postgres",
+                cwd=self.directory,
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
     def kill(self):
         if self.patroni:

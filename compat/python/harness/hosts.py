@@ -46,13 +46,17 @@ def shell(folder, command):
 
 
 def certify(folder, name, key, subject, options):
-    shell(folder, f"openssl req -x509 -newkey {key} -nodes -subj /CN={subject} -keyout {name}.key -out {name}.crt "
-                  f"{options} && chmod 644 {name}.key")
+    shell(
+        folder,
+        f"openssl req -x509 -newkey {key} -nodes -subj /CN={subject} -keyout {name}.key -out {name}.crt "
+        f"{options} && chmod 644 {name}.key",
+    )
 
 
 def signed_by(ca):
-    return (f"-CA {ca}.crt -CAkey {ca}.key -addext basicConstraints=CA:FALSE "
-            "-addext extendedKeyUsage=serverAuth,clientAuth")
+    return (
+        f"-CA {ca}.crt -CAkey {ca}.key -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth"
+    )
 
 
 def create_hosts(setup, subnet):
@@ -106,16 +110,26 @@ class Host:
         return self.folder.name
 
     def values(self):
-        return {"dir": self.folder, "data": self.data, "name": self.name, "peer_url": self.peer_url,
-                "address": self.address, "host": self.dns_name, "pki": self.pki}
+        return {
+            "dir": self.folder,
+            "data": self.data,
+            "name": self.name,
+            "peer_url": self.peer_url,
+            "address": self.address,
+            "host": self.dns_name,
+            "pki": self.pki,
+        }
 
     def connect(self, bridge):
-        shell(TOP, f"""set -e
+        shell(
+            TOP,
+            f"""set -e
             ip netns add {self.network}
             ip link add {self.network} up master {bridge} type veth peer name eth0 netns {self.network}
             ip -n {self.network} address add {self.address}/24 dev eth0
             ip -n {self.network} link set eth0 up
-            ip -n {self.network} link set lo up""")
+            ip -n {self.network} link set lo up""",
+        )
         if self.setup.domain:
             shell(TOP, f"echo {self.address} {self.dns_name} >>hosts")
         self.folder.mkdir()
@@ -158,8 +172,14 @@ class Host:
         with self.log.open("a") as log:
             print(f"== start with {initial}", file=log, flush=True)
             self.log_start = log.tell()
-            self.process = subprocess.Popen(self.inside(*command), env=variables | {"PATH": os.environ["PATH"]},
-                                            cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                self.inside(*command),
+                env=variables | {"PATH": os.environ["PATH"]},
+                cwd=self.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
     def listen_as_systemd(self):
         path = self.folder / "notify"
@@ -186,7 +206,7 @@ class Host:
 
     def output(self):
         """Returns what the server has printed since its start."""
-        return self.log.read_bytes()[self.log_start:].decode(errors="replace")
+        return self.log.read_bytes()[self.log_start :].decode(errors="replace")
 
     def expect_running(self):
         if self.process.poll() is not None:
@@ -208,11 +228,18 @@ class Host:
         options = [f"--endpoints={self.setup.endpoint}", f"--dial-timeout={seconds}s", f"--command-timeout={seconds}s"]
         if self.setup.key:
             options += [f"--cacert={self.pki}/ca.crt", f"--cert={self.pki}/root.crt", f"--key={self.pki}/root.key"]
-        return subprocess.run(self.inside("etcdctl", *options, *self.login, *words),
-                              cwd=self.folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        return subprocess.run(
+            self.inside("etcdctl", *options, *self.login, *words),
+            cwd=self.folder,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
     def etcdctl(self, *words, waits_while=None, seconds=TIMEOUT):
         """Returns the output of etcdctl. Repeats it while its error contains `waits_while`, which may be empty."""
+
         def attempt():
             nonlocal error
             self.expect_running()

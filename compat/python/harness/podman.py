@@ -34,7 +34,9 @@ def prepare(folder):
     for shared in "/run", "/dev/shm":
         run("mount", "-t", "tmpfs", "-o", "mode=755", "none", shared)
     (folder / "containers.conf").write_text(CONFIGURATION.format(folder=folder))
-    (folder / "storage.conf").write_text(f'[storage]\ndriver = "vfs"\nrunroot = "/run/storage"\ngraphroot = "{folder}/storage"\n')
+    (folder / "storage.conf").write_text(
+        f'[storage]\ndriver = "vfs"\nrunroot = "/run/storage"\ngraphroot = "{folder}/storage"\n'
+    )
     os.environ |= {"CONTAINERS_CONF": f"{folder}/containers.conf", "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf"}
     return run("env", "ENGINE=podman", ROOT / "packaging/build-image", RAFT).strip()
 

@@ -60,6 +60,7 @@ def succeeds(*command):
 
 def install_debian(*packages):
     """Installs the Debian packages that are missing."""
+
     def is_installed(package):
         status = ["dpkg-query", "-W", "-f", "${db:Status-Status}", package]
         return subprocess.run(status, capture_output=True, check=False).stdout == b"installed"
@@ -70,8 +71,9 @@ def install_debian(*packages):
     if missing:
         apt = ["apt-get", "-qy", "-o", "DPkg::Lock::Timeout=600"]
         run(*apt, "update")
-        run(*apt, "install", "--no-install-recommends", *missing,
-            env=os.environ | {"DEBIAN_FRONTEND": "noninteractive"})
+        run(
+            *apt, "install", "--no-install-recommends", *missing, env=os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
+        )
 
 
 def install_once(name, versions, install):
@@ -161,8 +163,9 @@ class Cluster:
         self.log.close()
 
     def start(self, member):
-        return subprocess.Popen(["launch", json.dumps(self.server(member))],
-                                stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
+        return subprocess.Popen(
+            ["launch", json.dumps(self.server(member))], stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log
+        )
 
     def peer_urls(self):
         return [f"http://127.0.0.1:{port + 1}" for port in self.ports]
@@ -170,9 +173,12 @@ class Cluster:
     def server(self, member):
         """Returns a Server of compat/go/internal/cluster. The Python suites expect its name."""
         return {
-            "Program": "etcd" if self.kind == "etcd" else str(RAFT), "IsEtcd": self.kind == "etcd",
-            "Name": f"pifpaf{member}", "DataDir": f"{self.data.name}/{member}",
-            "ClientURL": self.urls[member], "PeerURL": self.peer_urls()[member],
+            "Program": "etcd" if self.kind == "etcd" else str(RAFT),
+            "IsEtcd": self.kind == "etcd",
+            "Name": f"pifpaf{member}",
+            "DataDir": f"{self.data.name}/{member}",
+            "ClientURL": self.urls[member],
+            "PeerURL": self.peer_urls()[member],
             "InitialCluster": [f"pifpaf{other}={url}" for other, url in enumerate(self.peer_urls())],
         }
 
@@ -208,6 +214,7 @@ class Cluster:
 
     def leader(self):
         """Returns the number of the member that is the leader."""
+
         def find():
             statuses = {at: self.ask(at, "/v3/maintenance/status", {}) for at in self.running()}
             return [at for at, status in statuses.items() if status.get("leader") == status["header"]["member_id"]]

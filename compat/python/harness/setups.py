@@ -82,9 +82,15 @@ class Setup:
 
 
 KUBESPRAY = Setup(
-    name="kubespray", member="etcd{number}", key=RSA, with_data=as_existing,
-    owner="990:990", volume="mkdir -m 700 data", before_start="chown -R 990:990 data",
-    has_data="test -e data/member", recoveries=("restore the survivor's snapshot",),
+    name="kubespray",
+    member="etcd{number}",
+    key=RSA,
+    with_data=as_existing,
+    owner="990:990",
+    volume="mkdir -m 700 data",
+    before_start="chown -R 990:990 data",
+    has_data="test -e data/member",
+    recoveries=("restore the survivor's snapshot",),
     variables="""
         ETCD_NAME={name} ETCD_DATA_DIR={data} ETCD_PROXY=off ETCD_METRICS=basic
         ETCD_LISTEN_CLIENT_URLS=https://{address}:2379,https://127.0.0.1:2379
@@ -97,7 +103,8 @@ KUBESPRAY = Setup(
         ETCD_CERT_FILE={dir}/server.crt ETCD_KEY_FILE={dir}/server.key
         ETCD_PEER_CLIENT_CERT_AUTH=True ETCD_PEER_TRUSTED_CA_FILE={pki}/ca.crt
         ETCD_PEER_CERT_FILE={dir}/server.crt ETCD_PEER_KEY_FILE={dir}/server.key
-    """)
+    """,
+)
 
 TLS_FLAGS = """
     --client-cert-auth=true --trusted-ca-file={pki}/ca.crt --cert-file={dir}/server.crt --key-file={dir}/server.key
@@ -105,22 +112,34 @@ TLS_FLAGS = """
     --peer-cert-file={dir}/peer.crt --peer-key-file={dir}/peer.key
 """
 
-CIPHER_SUITES = ",".join(f"TLS_ECDHE_{key}_WITH_{cipher}" for key in ("ECDSA", "RSA")
-                         for cipher in ("AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305_SHA256"))
+CIPHER_SUITES = ",".join(
+    f"TLS_ECDHE_{key}_WITH_{cipher}"
+    for key in ("ECDSA", "RSA")
+    for cipher in ("AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305_SHA256")
+)
 
 # etcd 3.7 has lost the `experimental-` flags of Talos, so these are their successors.
 TALOS = Setup(
-    name="talos", key=P256, founders=1, joins_as_learner=True, with_data=without_cluster,
-    user="60:60", volume="mkdir -m 700 data", mount="data", before_start="chown -R 60:60 data",
+    name="talos",
+    key=P256,
+    founders=1,
+    joins_as_learner=True,
+    with_data=without_cluster,
+    user="60:60",
+    volume="mkdir -m 700 data",
+    mount="data",
+    before_start="chown -R 60:60 data",
     recoveries=("restore one member",),
     variables=f"ETCD_CIPHER_SUITES={CIPHER_SUITES}",
-    flags=TLS_FLAGS + """
+    flags=TLS_FLAGS
+    + """
         --name={name} --data-dir={data} --auto-tls=false --peer-auto-tls=false
         --listen-client-urls=https://0.0.0.0:2379 --advertise-client-urls=https://{address}:2379
         --listen-peer-urls=https://0.0.0.0:2380 --initial-advertise-peer-urls={peer_url}
         --initial-cluster={cluster} --initial-cluster-state={state}
         --feature-gates=InitialCorruptCheck=true,CompactHashCheck=true --watch-progress-notify-interval=5s
-    """)
+    """,
+)
 
 KOPS_VARIABLES = """
     ETCD_NAME={name} ETCD_DATA_DIR={data} ETCD_LOGGER=zap ETCD_LOG_OUTPUTS=stdout
@@ -133,51 +152,89 @@ KOPS_VARIABLES = """
 """
 
 KOPS = Setup(
-    name="kops", member="etcd-{number}", domain="internal.kops.test", peer_url="https://{host}:2380",
-    endpoint="https://127.0.0.1:4001", key=RSA, peer_ca="peer-ca", with_data=as_existing, stop=signal.SIGKILL,
-    data="disk/data/token", volume="mkdir -p disk/lost+found disk/data", mount="disk",
+    name="kops",
+    member="etcd-{number}",
+    domain="internal.kops.test",
+    peer_url="https://{host}:2380",
+    endpoint="https://127.0.0.1:4001",
+    key=RSA,
+    peer_ca="peer-ca",
+    with_data=as_existing,
+    stop=signal.SIGKILL,
+    data="disk/data/token",
+    volume="mkdir -p disk/lost+found disk/data",
+    mount="disk",
     recoveries=("copy the keys of the backup",),
-    variables=KOPS_VARIABLES + """
+    variables=KOPS_VARIABLES
+    + """
         ETCD_LISTEN_CLIENT_URLS=https://0.0.0.0:4001 ETCD_ADVERTISE_CLIENT_URLS=https://{host}:4001
         ETCD_LISTEN_PEER_URLS=https://0.0.0.0:2380
-    """)
+    """,
+)
 
 # The server with which etcd-manager reads a backup. Its URLs name sockets in its working directory.
 KOPS_READER = replace(
-    KOPS, member="restore", peer_url="unixs://127.0.0.1:8003", endpoint="unixs://127.0.0.1:8002", with_data=unchanged,
+    KOPS,
+    member="restore",
+    peer_url="unixs://127.0.0.1:8003",
+    endpoint="unixs://127.0.0.1:8002",
+    with_data=unchanged,
     flags="--force-new-cluster",
-    variables=KOPS_VARIABLES + """
+    variables=KOPS_VARIABLES
+    + """
         ETCD_LISTEN_CLIENT_URLS=unixs://127.0.0.1:8002 ETCD_ADVERTISE_CLIENT_URLS=unixs://127.0.0.1:8002
         ETCD_LISTEN_PEER_URLS={peer_url}
-    """)
+    """,
+)
 
 OPERATOR = Setup(
-    name="etcd-operator", member="sample-{index}", domain="sample.default.svc.cluster.local",
-    peer_url="http://{host}:2380", endpoint="http://127.0.0.1:2379",
-    founders=1, joins_as_learner=True, with_data=as_existing,
-    volume="mkdir -m 755 data", mount="data", put_in_place=MOVE_MEMBER,
+    name="etcd-operator",
+    member="sample-{index}",
+    domain="sample.default.svc.cluster.local",
+    peer_url="http://{host}:2380",
+    endpoint="http://127.0.0.1:2379",
+    founders=1,
+    joins_as_learner=True,
+    with_data=as_existing,
+    volume="mkdir -m 755 data",
+    mount="data",
+    put_in_place=MOVE_MEMBER,
     variables="ETCD_DATA_DIR={data} ETCD_INITIAL_CLUSTER={cluster} ETCD_INITIAL_CLUSTER_STATE={state}",
     flags="""
         --name={name} --listen-client-urls=http://0.0.0.0:2379 --advertise-client-urls=http://{host}:2379
         --listen-peer-urls=http://0.0.0.0:2380 --initial-advertise-peer-urls={peer_url}
-    """)
+    """,
+)
 
 KAMAJI = Setup(
-    name="kamaji", member="kamaji-etcd-{index}", domain="kamaji-etcd.kamaji-system.svc.cluster.local",
-    peer_url="https://{host}:2380", key=RSA, login="certificate", probe="http://127.0.0.1:2381/livez",
-    volume="mkdir -m 777 data", mount="data", put_in_place=REPLACE_MEMBER,
-    flags=TLS_FLAGS + """
+    name="kamaji",
+    member="kamaji-etcd-{index}",
+    domain="kamaji-etcd.kamaji-system.svc.cluster.local",
+    peer_url="https://{host}:2380",
+    key=RSA,
+    login="certificate",
+    probe="http://127.0.0.1:2381/livez",
+    volume="mkdir -m 777 data",
+    mount="data",
+    put_in_place=REPLACE_MEMBER,
+    flags=TLS_FLAGS
+    + """
         --name={name} --data-dir={data} --listen-metrics-urls=http://0.0.0.0:2381
         --listen-client-urls=https://0.0.0.0:2379 --advertise-client-urls=https://{host}:2379
         --listen-peer-urls=https://0.0.0.0:2380 --initial-advertise-peer-urls={peer_url}
         --initial-cluster={cluster} --initial-cluster-state={state} --initial-cluster-token=kamaji
         --auto-compaction-mode=periodic --auto-compaction-retention=5m
         --snapshot-count=10000 --quota-backend-bytes=8589934592
-    """)
+    """,
+)
 
 PIGSTY = Setup(
-    name="pigsty", member="etcd-{number}", key=RSA, login="password",
-    user="990:990", volume="install -d -m 700 -o 990 -g 990 data log",
+    name="pigsty",
+    member="etcd-{number}",
+    key=RSA,
+    login="password",
+    user="990:990",
+    volume="install -d -m 700 -o 990 -g 990 data log",
     config="""
         name: {name}
         data-dir: {data}
@@ -208,25 +265,36 @@ PIGSTY = Setup(
           - "{dir}/log/etcd.log"
         enable-log-rotation: true
         log-rotation-config-json: '{{"maxsize": 100, "maxage": 14, "compress": true}}'
-    """)
+    """,
+)
 
 # One member with etcd's default peer URL.
 ALONE = {"size": 1, "founders": 1, "peer_url": "http://localhost:2380", "endpoint": "http://127.0.0.1:2379"}
 
 DEBIAN = Setup(
-    name="debian", **ALONE, notifies=True,
-    user="990:990", data="etcd/default", volume="install -d -m 700 -o 990 -g 990 etcd",
-    variables="ETCD_NAME={name} ETCD_DATA_DIR={data}")
+    name="debian",
+    **ALONE,
+    notifies=True,
+    user="990:990",
+    data="etcd/default",
+    volume="install -d -m 700 -o 990 -g 990 etcd",
+    variables="ETCD_NAME={name} ETCD_DATA_DIR={data}",
+)
 
 MILVUS_VARIABLES = """
     ETCD_AUTO_COMPACTION_MODE=revision ETCD_AUTO_COMPACTION_RETENTION=1000 ETCD_QUOTA_BACKEND_BYTES=4294967296
 """
 
 MILVUS_COMPOSE = Setup(
-    name="milvus-compose", **ALONE, member="default",
-    volume="mkdir -m 755 data", mount="data", put_in_place=REPLACE_MEMBER,
+    name="milvus-compose",
+    **ALONE,
+    member="default",
+    volume="mkdir -m 755 data",
+    mount="data",
+    put_in_place=REPLACE_MEMBER,
     variables=MILVUS_VARIABLES + "ETCD_SNAPSHOT_COUNT=50000",
-    flags="-advertise-client-urls=http://etcd:2379 -listen-client-urls http://0.0.0.0:2379 --data-dir {data}")
+    flags="-advertise-client-urls=http://etcd:2379 -listen-client-urls http://0.0.0.0:2379 --data-dir {data}",
+)
 
 # The scripts of Bitnami's image have variables of their own, which the server inherits.
 BITNAMI_IMAGE = """
@@ -236,29 +304,43 @@ BITNAMI_IMAGE = """
     ETCD_NEW_MEMBERS_ENV_FILE={data}/new_member_envs ETCD_START_FROM_SNAPSHOT=no ETCD_DISASTER_RECOVERY=no
 """
 
-BITNAMI_POD = BITNAMI_IMAGE + """
+BITNAMI_POD = (
+    BITNAMI_IMAGE
+    + """
     ETCD_ON_K8S=yes ETCD_NAME={name} ETCD_ADVERTISE_CLIENT_URLS=http://{host}:2379,http://etcd.default.svc:2379
     ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380 ETCD_INITIAL_ADVERTISE_PEER_URLS={peer_url}
     ETCD_INITIAL_CLUSTER={cluster} ETCD_INITIAL_CLUSTER_STATE={state} ETCD_INITIAL_CLUSTER_TOKEN=etcd-cluster-k8s
 """
+)
 
 # The kubelet applies fsGroup to all files at each start. Then the image's script makes the data private again.
 BITNAMI_VOLUME = {
-    "data": "volume/data", "mount": "volume", "join_file": "new_member_envs",
+    "data": "volume/data",
+    "mount": "volume",
+    "join_file": "new_member_envs",
     "volume": "mkdir -p volume/lost+found && install -d -o 1001 volume/data",
     "before_start": """chgrp -R 1001 volume && chmod -R g+rwX volume && find volume -type d -exec chmod g+s {{}} + &&
                        if test -e volume/data/member; then chmod -R 700 volume/data; fi""",
 }
 
 MILVUS_CHART = Setup(
-    name="milvus-chart", member="milvus-etcd-{index}", domain="milvus-etcd-headless.default.svc.cluster.local",
-    peer_url="http://{host}:2380", endpoint="http://127.0.0.1:2379", with_data=as_existing,
-    user="1001:0", **BITNAMI_VOLUME,
-    variables=BITNAMI_POD + MILVUS_VARIABLES + "ETCD_HEARTBEAT_INTERVAL=500 ETCD_ELECTION_TIMEOUT=2500")
+    name="milvus-chart",
+    member="milvus-etcd-{index}",
+    domain="milvus-etcd-headless.default.svc.cluster.local",
+    peer_url="http://{host}:2380",
+    endpoint="http://127.0.0.1:2379",
+    with_data=as_existing,
+    user="1001:0",
+    **BITNAMI_VOLUME,
+    variables=BITNAMI_POD + MILVUS_VARIABLES + "ETCD_HEARTBEAT_INTERVAL=500 ETCD_ELECTION_TIMEOUT=2500",
+)
 
 # The data directory is the home of the user.
 AUTOBASE = Setup(
-    name="autobase", key=RSA, put_in_place=MOVE_MEMBER, user="990:990",
+    name="autobase",
+    key=RSA,
+    put_in_place=MOVE_MEMBER,
+    user="990:990",
     volume="mkdir -m 700 data && touch data/.bashrc data/.profile data/.bash_logout && chown -R 990:990 data",
     variables="""
         ETCD_NAME={name} ETCD_DATA_DIR={data} ETCD_AUTO_COMPACTION_RETENTION=1
@@ -271,26 +353,44 @@ AUTOBASE = Setup(
         ETCD_CERT_FILE={dir}/server.crt ETCD_KEY_FILE={dir}/server.key
         ETCD_PEER_CLIENT_CERT_AUTH=true ETCD_PEER_TRUSTED_CA_FILE={pki}/ca.crt
         ETCD_PEER_CERT_FILE={dir}/server.crt ETCD_PEER_KEY_FILE={dir}/server.key
-    """)
+    """,
+)
 
 K0S = Setup(
-    name="k0s", key=RSA, founders=1, with_data=without_both,
-    user="990:0", volume="mkdir -m 700 data", before_start="chown -R 990:0 data",
-    has_data="test -f data/member/snap/db", recoveries=("restore one member",),
-    flags=TLS_FLAGS + f"--tls-min-version=TLS1.2 --cipher-suites={CIPHER_SUITES}" + """
+    name="k0s",
+    key=RSA,
+    founders=1,
+    with_data=without_both,
+    user="990:0",
+    volume="mkdir -m 700 data",
+    before_start="chown -R 990:0 data",
+    has_data="test -f data/member/snap/db",
+    recoveries=("restore one member",),
+    flags=TLS_FLAGS
+    + f"--tls-min-version=TLS1.2 --cipher-suites={CIPHER_SUITES}"
+    + """
         --name={name} --data-dir={data} --log-level=info --enable-pprof=false
         --listen-client-urls=https://127.0.0.1:2379 --advertise-client-urls=https://127.0.0.1:2379
         --listen-peer-urls={peer_url} --initial-advertise-peer-urls={peer_url}
         --initial-cluster={cluster} --initial-cluster-state={state}
         --auth-token=jwt,pub-key={pki}/jwt.pub,priv-key={pki}/jwt.key,sign-method=RS512,ttl=10m
-    """)
+    """,
+)
 
 # With the CIS profile, which runs the server as a user of its own.
 RKE2 = Setup(
-    name="rke2", member="node{number}-5f3a9c1e", key=P256, peer_ca="peer-ca", founders=1, joins_as_learner=True,
-    user="990:990", volume="mkdir -m 700 data", mount="data",
+    name="rke2",
+    member="node{number}-5f3a9c1e",
+    key=P256,
+    peer_ca="peer-ca",
+    founders=1,
+    joins_as_learner=True,
+    user="990:990",
+    volume="mkdir -m 700 data",
+    mount="data",
     before_start="printf {name} >data/name && chmod 700 data && chown -R 990:990 data",
-    has_data="test -d data/member/wal", probe="http://127.0.0.1:2381/health?serializable=true",
+    has_data="test -d data/member/wal",
+    probe="http://127.0.0.1:2381/health?serializable=true",
     recoveries=("reset the survivor", "restore one member and reset it"),
     config_file="data/config",
     config="""
@@ -326,24 +426,55 @@ RKE2 = Setup(
         logger: zap
         log-outputs:
         - stderr
-    """)
+    """,
+)
 
 # Kubernetes adds the variables of the service, whose name is etcd.
 BITNAMI_CHART = Setup(
-    name="bitnami-chart", member="etcd-{index}", domain="etcd-headless.default.svc.cluster.local",
-    peer_url="http://{host}:2380", endpoint="http://127.0.0.1:2379", login="password", with_data=as_existing,
-    user="1001:1001", **BITNAMI_VOLUME, reads_log=True, probe="http://127.0.0.1:2379/livez",
-    variables=BITNAMI_POD + """
+    name="bitnami-chart",
+    member="etcd-{index}",
+    domain="etcd-headless.default.svc.cluster.local",
+    peer_url="http://{host}:2380",
+    endpoint="http://127.0.0.1:2379",
+    login="password",
+    with_data=as_existing,
+    user="1001:1001",
+    **BITNAMI_VOLUME,
+    reads_log=True,
+    probe="http://127.0.0.1:2379/livez",
+    variables=BITNAMI_POD
+    + """
         ETCD_AUTH_TOKEN=jwt,priv-key={pki}/jwt.key,sign-method=RS256,ttl=10m
         ETCD_SERVICE_HOST=10.96.0.7 ETCD_SERVICE_PORT=2379 ETCD_PORT=tcp://10.96.0.7:2379
-    """)
+    """,
+)
 
 # Bitnami's image, whose directories belong to root and are writable for the group.
 APISIX_COMPOSE = Setup(
-    name="apisix-compose", **ALONE, member="default",
-    user="1001:0", data="volume/data", volume="mkdir -m 775 volume volume/data", mount="volume",
+    name="apisix-compose",
+    **ALONE,
+    member="default",
+    user="1001:0",
+    data="volume/data",
+    volume="mkdir -m 775 volume volume/data",
+    mount="volume",
     put_in_place=REPLACE_MEMBER,
-    variables=BITNAMI_IMAGE + "ETCD_ON_K8S=no ETCD_ENABLE_V2=true ETCD_ADVERTISE_CLIENT_URLS=http://etcd:2379")
+    variables=BITNAMI_IMAGE + "ETCD_ON_K8S=no ETCD_ENABLE_V2=true ETCD_ADVERTISE_CLIENT_URLS=http://etcd:2379",
+)
 
-SETUPS = [KUBESPRAY, TALOS, KOPS, OPERATOR, KAMAJI, PIGSTY, DEBIAN, MILVUS_COMPOSE, MILVUS_CHART, AUTOBASE, K0S, RKE2,
-          BITNAMI_CHART, APISIX_COMPOSE]
+SETUPS = [
+    KUBESPRAY,
+    TALOS,
+    KOPS,
+    OPERATOR,
+    KAMAJI,
+    PIGSTY,
+    DEBIAN,
+    MILVUS_COMPOSE,
+    MILVUS_CHART,
+    AUTOBASE,
+    K0S,
+    RKE2,
+    BITNAMI_CHART,
+    APISIX_COMPOSE,
+]
