@@ -14,6 +14,7 @@ const NOT_COMMANDS: &[&str] = &[
     "raft client id",
     "raft cluster id",
     "raft data directory",
+    "raft idempotency key",
     "raft number of a user",
     "raft secret of a user",
     "raft shared secret",
