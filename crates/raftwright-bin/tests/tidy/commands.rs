@@ -14,7 +14,6 @@ const NOT_COMMANDS: &[&str] = &[
     "raft client id",
     "raft cluster id",
     "raft data directory",
-    "raft idempotency key",
     "raft number of a user",
     "raft secret of a user",
     "raft shared secret",
