@@ -98,7 +98,7 @@ fn an_older_data_directory_is_refused_unchanged() {
             &test_dir,
             &[
                 "-c :1 -p 1 --data-dir data",
-                "server --listen :1 --data-dir data --secret-file secret --backup backup",
+                "server --listen :1 --data-dir data --backup backup",
                 "etcd --data-dir data",
                 "etcd --data-dir data --wal-dir wal --force-new-cluster",
                 "log verify data",
