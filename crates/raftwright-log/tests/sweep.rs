@@ -41,23 +41,19 @@ const PROOF_CUT: &str = "what was proven cut with its only proof, and the end is
 ///
 /// If a page of that commit reads as zeros, or as old bytes of a reused segment, it looks as if it
 /// was never written. Otherwise the start reports an incomplete end. The vote is stored in two
-/// pages, and is lost only if both are damaged: here they are swapped. The other case of two
-/// damages is a swap of a page of the last commit with the ATTEST block that proves it.
-const LOSSES: [(&str, &str, u64); 14] = [
-    ("fresh", CUT, 121),
+/// pages, and is never lost: if both are corrupt, the log is refused. The one case of two corrupt
+/// pages that loses data is a swap of a page of the last commit with the ATTEST block that proves it.
+const LOSSES: [(&str, &str, u64); 10] = [
+    ("fresh", CUT, 118),
     ("fresh", GONE, 18),
-    ("fresh", VOTE_CUT, 1),
     ("fresh attested", PROOF_CUT, 5),
-    ("full", CUT, 143),
+    ("full", CUT, 140),
     ("full", GONE, 21),
-    ("full", VOTE_CUT, 1),
-    ("recycled", CUT, 160),
-    ("recycled", GONE, 39),
-    ("recycled", VOTE_CUT, 1),
+    ("recycled", CUT, 161),
+    ("recycled", GONE, 35),
     ("recycled attested", PROOF_CUT, 5),
-    ("installed", CUT, 192),
+    ("installed", CUT, 189),
     ("installed", GONE, 27),
-    ("installed", VOTE_CUT, 1),
 ];
 
 /// Prints the case if the test panics.

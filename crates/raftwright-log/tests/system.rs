@@ -12,8 +12,7 @@ use std::{fs, thread};
 
 use raftwright_core::{LogId, NodeId};
 use raftwright_log::{
-    Disk, InspectError, Inspection, Kind, MemberIdentity, OpenError, RealDisk, Shown, Write,
-    inspect,
+    Disk, InspectError, Inspection, Kind, MemberIdentity, OpenError, RealDisk, Shown, inspect,
 };
 
 use raftwright_testkit::is_long;

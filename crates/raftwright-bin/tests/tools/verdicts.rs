@@ -14,10 +14,10 @@ const TABLE: &str = "tests/tools/verdicts.txt";
 /// A change to a copy of a stored directory.
 type Change = fn(&Path);
 
-/// For each state its description, the stored directory, and the change. In `v1`, the segments 00,
-/// 01 and 03 are the log, and 02 is a spare. In `v1-recycled`, the order is 02, 01, 00, 03, and
-/// nothing follows the last commit. `v1-compacted` begins with its older snapshot, and
-/// `v1-installed` with its only one.
+/// For each state its description, the stored directory, and the change. In `two-starts`, the segments 00,
+/// 01 and 03 are the log, and 02 is a spare. In `recycled`, the order is 02, 01, 00, 03, and
+/// nothing follows the last commit. `compacted` begins with its older snapshot, and
+/// `installed` with its only one.
 const STATES: [(&str, &str, Change); 43] = [
     ("whole", "two-starts", |_| {}),
     ("whole, nothing proves the last commit yet", "recycled", |_| {}),

@@ -101,6 +101,12 @@ fn strange_directories() -> Vec<Named> {
         let last = format::blocks(segment).last().expect("a block").offset;
         segment[last + 68..last + 72].copy_from_slice(&30_000_u32.to_le_bytes());
     });
+    strange("a mark that carries entries", &|files| {
+        let segment = files.get_mut("wal/00.seg").expect("there");
+        let block = format::blocks(segment).into_iter().rfind(|block| block.flags == 1);
+        // ENTRIES becomes ENTRIES | ATTEST.
+        segment[block.expect("a block with entries").offset + 4] |= 16;
+    });
     strange("a table of more peers than fit a header", &|files| {
         let segment = files.get_mut("wal/00.seg").expect("there");
         let last = format::blocks(segment).last().expect("a block").offset;

@@ -101,7 +101,7 @@ fn recycled(disk: &MemDisk) {
     let segment = disk.read(&format::segments(disk).pop().unwrap());
     assert_eq!(segment[92], 1, "the segment was reused");
     writer.write(&[vote(3, Some(3)), entries(4, 1, 3, 30_000)]).unwrap();
-    let mut cut = entries(4, 3, 3, 6000);
+    let mut cut = entries(4, 3, 3, 5900);
     cut.truncate_from = Some(Index(4));
     cut.commit_hint = Index(3);
     writer.write(&[cut, Write { peers: Some(vec![peer(2)]), ..Write::default() }]).unwrap();
@@ -247,7 +247,7 @@ fn a_directory_with_reused_segments_opens() {
     let recovered = &log.recovered;
     assert_eq!(recovered.boot.epoch, 5);
     assert_eq!(recovered.hard_state, HardState { term: Term(3), voted_for: Some(NodeId(3)) });
-    assert_eq!(sizes(&log), [50, 50, 50, 6000, 6000, 6000, 60]);
+    assert_eq!(sizes(&log), [50, 50, 50, 5900, 5900, 5900, 60]);
     assert_eq!((recovered.commit_hint, &*recovered.peers), (Index(3), &[peer(2)][..]));
     assert!(!recovered.is_tail_cut);
 }

@@ -103,6 +103,26 @@ enum Copy {
     Valid { order: u64, number: u32, bytes: u64 },
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Sector {
+    Written,
+    Unwritten,
+    Unknown,
+}
+
+fn sector_at(segment: &[u8], at: usize, salt: u64) -> Sector {
+    let sector = &segment[at..at + SECTOR];
+    if sector.iter().all(|byte| *byte == 0) {
+        Sector::Unwritten
+    } else if u32_at(sector, SECTOR - 4) != crc32c::crc32c(&sector[..SECTOR - 4]) ^ at as u32 {
+        Sector::Unknown
+    } else if u32_at(sector, SECTOR_DATA) == salt as u32 {
+        Sector::Written
+    } else {
+        Sector::Unwritten
+    }
+}
+
 fn vote_at(bytes: &[u8], at: usize) -> HardState {
     let voted_for = (bytes[at + 16] != 0).then(|| NodeId(u64_at(bytes, at + 8)));
     HardState { term: Term(u64_at(bytes, at)), voted_for }
@@ -328,10 +348,18 @@ impl Layout {
             }
         }
         let at = segment.blocks.get(cut).map_or(segment.end(), |block| block.at);
+        if self.may_have_lost_a_vote(image, segment, at) {
+            let next = self.start.index.0 + self.states[cut].0.len() as u64 + 1;
+            let files = vec![segment.name.clone()];
+            return Expected::Refused { files, offset: at, first: Some(next), last: None };
+        }
         let page = &bytes[at..at + PAGE];
         let resembles_block = u64_at(page, 24) == segment.salt
             || (page.starts_with(b"RBLK") && u64_at(page, 16) == segment.order);
-        let strange = !segment.used && page.iter().any(|byte| *byte != 0);
+        // In a segment that was used before, the trailers tell old sectors from corrupt ones.
+        let is_unwritten = |at| sector_at(&bytes, at, segment.salt) == Sector::Unwritten;
+        let is_old = is_unwritten(at) || (at + SECTOR..at + PAGE).step_by(SECTOR).all(is_unwritten);
+        let strange = if segment.used { !is_old } else { page.iter().any(|byte| *byte != 0) };
         let older = self.chain[..self.chain.len() - 1].iter();
         let votes = older
             .flat_map(|segment| &segment.blocks[..segment.counted])
@@ -345,6 +373,38 @@ impl Layout {
             ambiguous: resembles_block || strange || legible().next().is_some(),
             hard_state: votes.max_by_key(|vote| (vote.term, vote.voted_for.is_some())).unwrap(),
         }
+    }
+
+    /// Returns true if two pages in a row are corrupt, from `at` on and before any sign of a torn write. They may have
+    /// held both copies of a vote.
+    fn may_have_lost_a_vote(&self, image: &MemDisk, segment: &Segment, mut at: usize) -> bool {
+        let bytes = image.contents(&segment.name).unwrap();
+        let sectors = |from: usize, to: usize| -> Vec<Sector> {
+            (from..to).step_by(SECTOR).map(|at| sector_at(&bytes, at, segment.salt)).collect()
+        };
+        let mut follows_corrupt_page = false;
+        while at < bytes.len() {
+            let block = segment.blocks.iter().find(|block| block.at == at);
+            if let Some(block) = block.filter(|block| self.is_legible(image, segment, block)) {
+                let found = sectors(at, block.next);
+                if found.contains(&Sector::Unwritten) && !found.contains(&Sector::Unknown) {
+                    return false;
+                }
+                (at, follows_corrupt_page) = (block.next, false);
+                continue;
+            }
+            let found = sectors(at, at + PAGE);
+            let is_unused = found[1..].iter().all(|sector| *sector == Sector::Unwritten);
+            match found[0] {
+                Sector::Unwritten => return false,
+                Sector::Written => follows_corrupt_page = false,
+                Sector::Unknown if is_unused => return false,
+                Sector::Unknown if follows_corrupt_page => return true,
+                Sector::Unknown => follows_corrupt_page = true,
+            }
+            at += PAGE;
+        }
+        false
     }
 
     fn refused_block(&self, image: &MemDisk, segment: &Segment, block: &Block) -> Expected {
