@@ -249,7 +249,7 @@ fn page_of(keys: &[u8], value: &[u8]) -> Vec<u8> {
 fn a_table_whose_pointers_share_pages_is_damage() {
     let intact = intact_checkpoint();
     let run = intact.files.iter().find(|it| it.span.is_none()).unwrap();
-    for (keys, what) in [(b"bb", "a page is malformed"), (b"ab", "a table is not in order")] {
+    for (keys, what) in [(b"bb", "a page is malformed"), (b"ab", "an SSTable is not in order")] {
         let numbers = [2_u64, 1, 0, 0].map(u64::to_le_bytes);
         let (mut bytes, mut value) = (Vec::new(), numbers.concat());
         for _ in 0..=60 {
