@@ -247,7 +247,7 @@ fn an_encrypted_backup_needs_its_key() {
     let id = backed.back_up("secret");
     backed.destroy();
 
-    assert!(backed.contents(&id).iter().all(|(_, bytes)| bytes.starts_with(b"age-encryption")));
+    assert!(backed.contents(&id).iter().all(|(_, bytes)| bytes.starts_with(b"raftaes1")));
     backed.restore("").exits(6).says(["is encrypted", "--backup-key"]);
     backed.restore("--backup-key other").exits(6).says(["another key"]);
     backed.run("backup ls target").exits(6);

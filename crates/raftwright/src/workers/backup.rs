@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::sleep;
 
-use crate::backup::BackupTarget;
 use crate::backup::continuous::objects::{Counts, Objects};
+use crate::backup::{BackupKey, BackupTarget};
 use crate::event::ReactorEvent;
 use crate::notice;
 use crate::observe::{Observed, count};
@@ -75,7 +75,7 @@ impl BackupState {
         let mut objects = Objects::open(&self.target, runtime.get().handle())?;
         objects.counts = Arc::clone(&self.counts);
         objects.writer = Some(Arc::clone(&self.observed));
-        let key = self.target.key.as_ref().map(|key| key.name().to_owned()).unwrap_or_default();
+        let key = self.target.key.as_ref().map(BackupKey::fingerprint).unwrap_or_default();
         let retention_ms = self.target.retention.as_millis().try_into().unwrap_or(u64::MAX);
         let settings = Settings::new(retention_ms, key);
 

@@ -1,4 +1,4 @@
-//! The objects of a target, through the crate `object_store`. Each is compressed with zstd, and then encrypted with age.
+//! The objects of a target, through the crate `object_store`. Each is compressed with zstd, and then encrypted if there is a key.
 
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::key::{BackupKey, ENCRYPTED_MAGIC};
+use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC};
 use super::{BackupTarget, Location};
 use crate::observe::{Observed, add, count};
 use crate::threads::{DetachedRuntime, lock};
@@ -320,15 +320,18 @@ fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes,
         (None, false) => decompress(packed),
         (None, true) => return Err(other_key("is encrypted, and no key was given")),
         (Some(_), false) => return Err(other_key("is not encrypted, and a key was given")),
-        (Some(key), true) => match key.decrypt(packed).transpose() {
-            Some(compressed) => compressed.and_then(decompress),
-            None => return Err(other_key("is encrypted with another key")),
+        (Some(key), true) => match key.decrypt(packed) {
+            Ok(compressed) => decompress(&compressed),
+            Err(DecryptError::Corrupt) => {
+                Err(io::Error::other("its authentication tag does not match"))
+            }
+            Err(DecryptError::OtherKey) => return Err(other_key("is encrypted with another key")),
         },
     };
     plain.map(Bytes::from).map_err(|error| Error::Damaged { name, why: error.to_string() })
 }
 
-fn decompress(compressed: impl Read) -> io::Result<Vec<u8>> {
+fn decompress(compressed: &[u8]) -> io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     zstd::Decoder::new(compressed)?.take(OBJECT_BYTES_MAX).read_to_end(&mut plain)?;
     Ok(plain)
