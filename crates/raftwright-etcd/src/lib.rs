@@ -26,10 +26,10 @@ pub mod top;
 mod transport;
 mod unread;
 
-/// Messages of etcd's API, generated from `proto/`.
+/// Messages of etcd's API, generated from `proto/` by `make protobuf`.
 #[allow(missing_docs, clippy::all, reason = "generated code")]
 pub mod messages {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
+    include!("../proto/etcd.rs");
 }
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -52,7 +52,7 @@ const VALUE_BYTES: usize = 64;
 const STREAMED_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
-    DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"))[..]).ok()
+    DescriptorPool::decode(&include_bytes!("../../proto/descriptors.bin")[..]).ok()
 });
 
 /// Returns the rest of a path of the gateway, after the version.

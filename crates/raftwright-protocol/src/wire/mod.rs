@@ -29,9 +29,6 @@ mod write_result;
 /// The code that is generated from `proto/raft.proto`.
 #[allow(unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
 mod pb {
-    #[cfg(feature = "generate")]
-    include!(concat!(env!("OUT_DIR"), "/raft.rs"));
-    #[cfg(not(feature = "generate"))]
     include!("../../proto/raft.rs");
 }
 

@@ -61,17 +61,6 @@ fn only_an_encoded_reply_has_the_id_of_a_request() {
 }
 
 #[test]
-fn the_stored_code_is_that_of_the_proto_file() {
-    let generated = include_str!(concat!(env!("OUT_DIR"), "/raft.rs"));
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/proto/raft.rs");
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        std::fs::write(file, generated).expect("a writable file");
-    }
-    let stored = std::fs::read_to_string(file).expect("a readable file");
-    assert!(stored == generated, "proto/raft.rs is old: run this test with UPDATE_GOLDENFILES=1");
-}
-
-#[test]
 fn the_hello_of_version_0_4_0_offers_no_format() {
     let old = "390000000100000000000000000000003d6f573b3900000010021a121a100000000000000000000000\
                0000000000221b08021210000000000000000000000000000000221a053a39393932320408011001";

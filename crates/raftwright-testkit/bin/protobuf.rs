@@ -1,0 +1,66 @@
+//! Generates the Rust code for the `.proto` files of the workspace: `make protobuf`.
+//!
+//! The generated files are checked in, so that neither a build nor the tests need to compile a protobuf compiler. With
+//! `--check`, nothing is written, and an outdated file is an error. CI runs that check.
+
+use std::error::Error;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+fn main() -> Result<()> {
+    let check = match std::env::args().nth(1).as_deref() {
+        None => false,
+        Some("--check") => true,
+        Some(other) => return Err(format!("unknown argument {other}; expected --check").into()),
+    };
+    for (path, contents) in generate()? {
+        if !check {
+            fs::write(&path, contents)?;
+        } else if fs::read(&path)? != contents {
+            return Err(format!("{} is outdated: run make protobuf", path.display()).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the path and the contents of each generated file.
+fn generate() -> Result<Vec<(PathBuf, Vec<u8>)>> {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
+
+    let raft_dir = crates.join("raftwright-protocol/proto");
+    let mut config = prost_build::Config::new();
+    config.btree_map(["."]).disable_comments(["."]);
+    let raft = rust_code(config, &raft_dir, &["raft.proto"], "raft.rs")?;
+
+    let etcd_dir = crates.join("raftwright-etcd/proto");
+    let files = ["etcd.proto", "admin.proto", "auth.proto", "console.proto", "database.proto"];
+    let etcd = rust_code(prost_build::Config::new(), &etcd_dir, &files, "etcdserverpb.rs")?;
+
+    // The JSON gateway converts messages by their descriptors. It does not need the comments.
+    let mut descriptors = protox::compile(files, [&etcd_dir])?;
+    for file in &mut descriptors.file {
+        file.source_code_info = None;
+    }
+
+    Ok(vec![
+        (raft_dir.join("raft.rs"), raft),
+        (etcd_dir.join("etcd.rs"), etcd),
+        (etcd_dir.join("descriptors.bin"), descriptors.encode_to_vec()),
+    ])
+}
+
+/// Compiles `files` in `dir`. prost names its `output` after the protobuf package.
+fn rust_code(
+    mut config: prost_build::Config,
+    dir: &Path,
+    files: &[&str],
+    output: &str,
+) -> Result<Vec<u8>> {
+    let out_dir = tempfile::tempdir()?;
+    config.bytes(["."]).out_dir(out_dir.path()).compile_fds(protox::compile(files, [dir])?)?;
+    Ok(fs::read(out_dir.path().join(output))?)
+}
