@@ -3,7 +3,7 @@
 CHECK = matrix
 ARGS =
 
-.PHONY: help check test ci compat bench
+.PHONY: help check test ci compat bench protobuf
 
 help:
 	@echo 'make check    formatting, clippy, API documentation, links and script lints; no root, installs nothing'
@@ -11,6 +11,7 @@ help:
 	@echo 'make ci       everything that must pass before a merge; needs root, and installs what is missing'
 	@echo 'make compat   compares raft with a real etcd; CHECK=NAME runs another check from compat/run --help'
 	@echo 'make bench    benchmarks raft against etcd for about half an hour, and prints the results'
+	@echo 'make protobuf regenerates the Rust code after a change to a .proto file'
 	@echo
 	@echo 'ARGS passes options on, for example: make ci ARGS="--only docs"'
 
@@ -29,3 +30,6 @@ compat:
 
 bench:
 	bench/etcd --no-store $(ARGS)
+
+protobuf:
+	cargo run -p raftwright-testkit --features protobuf --bin protobuf

@@ -9,8 +9,7 @@ import machine
 
 def made(folder, verb, *words, target=machine.TARGET):
     """Builds one program, optimised; where it is."""
-    profile = "production" if folder == machine.ROOT else "release"
-    command = ["cargo", verb, "--locked", "--profile", profile, *words, "--message-format", "json"]
+    command = ["cargo", verb, "--locked", "--release", *words, "--message-format", "json"]
     environment = {**os.environ, "CARGO_TARGET_DIR": str(target)}
     done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode != 0:

@@ -21,8 +21,8 @@ fail() {
 # build_static PROCESSOR: builds the static program for x86_64 or aarch64, and prints its path.
 build_static() {
     local target=$1-unknown-linux-musl
-    CARGO_TARGET_DIR=$TARGET "$ROOT/packaging/cross" "$target" build --profile production -p raftwright-bin >&2 || exit
-    echo "$TARGET/$target/production/raft"
+    CARGO_TARGET_DIR=$TARGET "$ROOT/packaging/cross" "$target" build --release -p raftwright-bin >&2 || exit
+    echo "$TARGET/$target/release/raft"
 }
 
 # existing PROGRAM: prints the full path of a program.

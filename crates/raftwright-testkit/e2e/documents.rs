@@ -43,7 +43,7 @@ fn commands(block: &Block) -> Vec<(String, String)> {
     for line in block.text.lines() {
         match (line.strip_prefix("$ "), commands.last_mut()) {
             (Some(command), _) => {
-                let command = command.replace("cargo run --release -- ", "raft ");
+                let command = command.replace("cargo run -- ", "raft ");
                 commands.push((command, String::new()));
             }
             (None, Some((command, _))) if command.ends_with('\\') => {
