@@ -19,6 +19,13 @@ FIGURES = {
     "disk_bytes": ("kB to disk for a call", 1000),
     "pause_us": ("ms to the next write", 1000),
 }
+# The README's titles for some results, by row and figure.
+README_ROWS = {
+    ("go-put", "per_second"): "puts from 256 clients (requests/s)",
+    ("go-list", "per_second"): "lists (requests/s)",
+    ("go-mix", "per_second"): "Kubernetes-like mix (requests/s)",
+    ("steady-idle", "server_us"): "CPU time per request at 500 requests/s (µs)",
+}
 
 
 def medians(runs, key):
@@ -128,15 +135,17 @@ def circumstances(results):
 
 
 def readme_table(results):
-    lines = main_lines(results, "go")
-    kinds = {"worst for the light client": light_lines, "worst at equal load": equal_lines, "worst of all": all_lines}
-    for label, kind in kinds.items():
-        worst = min(
-            (line for line in kind(results) if line.ratio is not None), key=lambda line: line.ratio, default=None
-        )
-        if worst and not any(line.title.endswith(worst.title) for line in lines):
-            worst.title = f"**{label}**: {worst.title}"
-            lines.append(worst)
+    """Returns the rows of README_ROWS, and the worst of all results."""
+    lines = []
+    for (name, key), title in README_ROWS.items():
+        if name in results:
+            lines.append(Line(title, results[name]["runs"], key))
+            lines[-1].title = title
+    rated = [line for line in all_lines(results) if line.ratio is not None]
+    if rated:
+        worst = min(rated, key=lambda line: line.ratio)
+        worst.title = f"**worst**: {worst.title}"
+        lines.append(worst)
     return comparison(results, lines)
 
 

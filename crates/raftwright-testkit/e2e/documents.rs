@@ -171,6 +171,8 @@ impl Terminals {
             job.wait_end();
         } else if shown == "raft dev" {
             self.start_dev();
+        } else if shown == "raft etcd" {
+            self.start_etcd();
         } else if shown == "raft learn" {
             // The tests of the page open it. It ends when it is dropped.
             let process =
@@ -230,6 +232,20 @@ impl Terminals {
         wait_until("etcd has a storage version", || {
             run(&self.test_dir, self.command(&probe)).out.contains("Server version")
         });
+    }
+
+    /// Starts `raft etcd`. Variables move it and `etcdctl` from their default ports to free ones.
+    fn start_etcd(&mut self) {
+        let (client_url, peer_url) = ("http://127.0.0.1:2379", "http://127.0.0.1:2380");
+        let mut command = self.command("raft etcd");
+        command.env("ETCD_LISTEN_CLIENT_URLS", self.here(client_url));
+        command.env("ETCD_ADVERTISE_CLIENT_URLS", self.here(client_url));
+        command.env("ETCD_LISTEN_PEER_URLS", self.here(peer_url));
+        command.env("ETCD_INITIAL_ADVERTISE_PEER_URLS", self.here(peer_url));
+        let process = Process::spawn(command, "raft etcd", &self.test_dir.record("etcd"));
+        process.wait_err(super::as_etcd::READY);
+        self.servers.insert(self.ports[&2380], process);
+        self.exported.push(("ETCDCTL_ENDPOINTS".to_owned(), client_url.to_owned()));
     }
 
     fn start_dev(&mut self) {
@@ -298,6 +314,15 @@ pub fn follow(name: &str) -> usize {
 
 /// Like [`follow`], for documents that continue with the servers of the ones before them.
 pub fn follow_in_order(names: &[&str]) -> usize {
+    follow_selected(names, |_| true)
+}
+
+/// Like [`follow`], but leaves out the commands that run `program`.
+pub fn follow_without(name: &str, program: &str) -> usize {
+    follow_selected(&[name], |command| command.split(' ').next() != Some(program))
+}
+
+fn follow_selected(names: &[&str], is_selected: impl Fn(&str) -> bool) -> usize {
     let blocks = names.iter().flat_map(|&name| {
         let document = fs::read_to_string(crate::in_project(name)).expect(name);
         blocks(&document).into_iter().map(move |block| (name, block))
@@ -310,8 +335,10 @@ pub fn follow_in_order(names: &[&str]) -> usize {
         match &*block.language {
             "console" => {
                 for (command, expected) in commands(&block) {
-                    terminals.enter(&place, &command, &expected);
-                    entered += 1;
+                    if is_selected(&command) {
+                        terminals.enter(&place, &command, &expected);
+                        entered += 1;
+                    }
                 }
             }
             "text" => {

@@ -9,28 +9,13 @@
 //! tables of `raft status` and `raft member list`, only the columns are compared, because the
 //! leader and the measurements differ.
 
-use std::fs;
+use raftwright_testkit::e2e::documents::{follow, follow_in_order, follow_without};
 
-use raftwright_testkit::e2e::documents::{follow, follow_in_order};
-use raftwright_testkit::in_project;
-
+/// `system/readme.rs` also runs the README's `etcdctl` commands.
 #[test]
 fn the_commands_of_the_readme_work_as_shown() {
-    let entered = follow("README.md");
-    assert!(entered >= 4, "the README contains only {entered} commands");
-}
-
-/// They need the ports of `raft dev`, so they run as a part of the guide.
-#[test]
-fn the_classic_commands_of_the_readme_are_those_of_the_guide() {
-    let read = |page| fs::read_to_string(in_project(page)).expect("a page");
-    let (readme, guide) = (read("README.md"), read("docs/start/classic.md"));
-    let lines = readme.lines().filter(|line| line.starts_with("raft -"));
-    let commands = Vec::from_iter(lines.filter_map(|line| line.split("  ").next()));
-    assert_eq!(commands.len(), 5);
-    for command in commands {
-        assert!(guide.contains(&format!("$ {command}\n")), "{command}");
-    }
+    let entered = follow_without("README.md", "etcdctl");
+    assert!(entered >= 9, "the README contains only {entered} commands");
 }
 
 #[test]

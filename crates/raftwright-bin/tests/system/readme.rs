@@ -6,6 +6,13 @@ use raftwright_testkit::e2e::documents::{follow, follow_in_order};
 use raftwright_testkit::e2e::require;
 
 #[test]
+fn the_commands_of_the_readme_work_as_shown() {
+    require(&["etcdctl"]);
+    let entered = follow("README.md");
+    assert!(entered >= 11, "the README contains only {entered} commands");
+}
+
+#[test]
 fn the_commands_of_the_etcd_guide_work_as_shown() {
     require(&["etcdctl"]);
     let entered = follow("docs/etcd/clients.md");

@@ -134,36 +134,7 @@ fn is_rule(word: &&str) -> bool {
     })
 }
 
-/// The README contains the example program, from its imports on.
-pub(crate) fn the_readme_shows_the_example(tree: &Tree) -> Vec<Finding> {
-    let finding = |line: usize, what: &str| Finding {
-        path: README.to_owned(),
-        line,
-        what: what.to_owned(),
-        why: "readers copy this code, so it must compile",
-        remedy: format!("copy {EXAMPLE} into the block, from its first `use` on"),
-    };
-    let code = |text: &str| {
-        let lines = text.lines().skip_while(|line| !line.starts_with("use "));
-        lines.map(str::to_owned).collect::<Vec<_>>()
-    };
-    let Some(example) = tree.text(EXAMPLE).map(code) else {
-        return vec![finding(1, &format!("{EXAMPLE} is missing"))];
-    };
-    let mut lines = tree.text(README).unwrap_or_default().lines().enumerate();
-    let Some((fence, _)) = lines.find(|(_, line)| *line == "```rust") else {
-        return vec![finding(1, "there is no block of Rust")];
-    };
-    let shown: Vec<_> =
-        lines.map(|(_, line)| line.to_owned()).take_while(|line| line != "```").collect();
-    if shown == example {
-        return Vec::new();
-    }
-    let same = shown.iter().zip(&example).take_while(|(shown, is)| shown == is).count();
-    vec![finding(fence + 2 + same, &format!("the block differs from {EXAMPLE}"))]
-}
-
-/// Each block of Rust in the guide to the library is a piece of an example.
+/// Each block of Rust in the README and in the guide to the library is a piece of an example.
 pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
     let examples = tree
@@ -171,7 +142,8 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
         .filter(|(path, _)| [EXAMPLE, EMBEDDED].contains(path) || path.starts_with(SERVICE));
     let code: String = examples.map(|(_, text)| unindented(text)).collect();
     let mut findings = Vec::new();
-    for (path, page) in tree.files().filter(|(path, _)| path.starts_with(GUIDE)) {
+    for (path, page) in tree.files().filter(|(path, _)| *path == README || path.starts_with(GUIDE))
+    {
         for (at, fence) in page.match_indices("```rust\n") {
             let block = page[at + fence.len()..].split("```").next().unwrap_or_default();
             if !code.contains(&unindented(block)) {

@@ -70,11 +70,6 @@ fn quoted_rules_are_explained() {
 }
 
 #[test]
-fn the_readme_shows_the_example() {
-    holds(documents::the_readme_shows_the_example);
-}
-
-#[test]
 fn the_guide_shows_the_examples() {
     holds(documents::the_guide_shows_the_examples);
 }

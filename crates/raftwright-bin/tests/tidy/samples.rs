@@ -104,26 +104,13 @@ fn rules_without_an_explanation() {
 }
 
 #[test]
-fn examples_that_differ() {
-    let rule = documents::the_readme_shows_the_example;
-    let example = "crates/raftwright/examples/counter.rs";
-    let code = (example, "//! Counts.\n\nuse a::B;\n\nfn main() {}\n");
-    let readme = |text: &'static str| ("README.md", text);
-    let good = readme("# R\n```rust\nuse a::B;\n\nfn main() {}\n```\n");
-    green(rule, &[code, good]);
-    red(rule, &[good], "README.md:1");
-    red(rule, &[code, readme("# R\n```console\n$ r\n```\n")], "README.md:1");
-    red(rule, &[code, readme("```rust\nuse a::B;\n\nfn main() { b }\n```\n")], "README.md:4");
-    red(rule, &[code, readme("```rust\nuse a::B;\n```\n")], "README.md:3");
-}
-
-#[test]
 fn excerpts_that_differ() {
     let (rule, service) = (documents::the_guide_shows_the_examples, "examples/sqlite/src/main.rs");
     let code = (service, "fn f() {\n    g();\n    h();\n}\n");
     let guide = |text: &'static str| ("docs/embed/service.md", text);
     green(rule, &[code, guide("# G\n```rust\ng();\nh();\n```\n```text\ni\n```\n")]);
     red(rule, &[code, guide("# G\n```rust\nh();\ng();\n```\n")], "docs/embed/service.md:2");
+    red(rule, &[code, ("README.md", "```rust\ni();\n```\n")], "README.md:1");
 }
 
 #[test]
