@@ -12,14 +12,15 @@
 //! For example, the members at `:1`, `:2` and `:3` restart at `:11`, `:12` and `:13`, each with these three as its list:
 //!
 //! 1. All three wait. Each asks who listens at the old and at the new addresses. These questions bind nothing.
-//! 2. `n1` learns that `n2` is at `:12`, and that the old addresses of both are vacant. If an original still answered
-//!    at one of them, `:11` and `:12` would be copies, and would go on waiting.
+//! 2. `n1` learns that `n2` is at `:12`, and that all three old addresses are vacant. If a member still answered at one
+//!    of them, the old cluster might be alive, and only that member could confirm the move.
 //! 3. `n1` dials `n2`, which ends the wait of `n2`. The other pairs do the same.
 //! 4. They elect a leader, which changes the three addresses one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{Membership, NodeId, RequestId, Time};
+use raftwright_log::NodeState;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Hello, PeerIdentity, Role, Welcome};
 use raftwright_protocol::{
@@ -61,8 +62,17 @@ struct Wait {
     peers: BTreeSet<NodeId>,
     /// Members, including this one, that were not at their address in the configuration when it was last asked.
     vacant: BTreeSet<NodeId>,
+    /// A server has answered at this member's old address. This one is then a copy, also while the original restarts.
+    has_seen_original: bool,
     /// Time by which a running peer would have dialled; `None` once the operator is told.
     warn_at: Option<Time>,
+}
+
+impl Wait {
+    /// Returns `true` if nothing suggests that the cluster still runs at its old addresses.
+    fn are_originals_gone(&self, me: NodeId) -> bool {
+        !self.has_seen_original && self.vacant.contains(&me) && self.peers.is_subset(&self.vacant)
+    }
 }
 
 impl Moves {
@@ -100,7 +110,8 @@ impl Member {
         let peers: BTreeSet<NodeId> = others.map(|(id, _)| *id).collect();
         if self.was_address_in_doubt() && !peers.is_empty() {
             let warn_at = Some(now + redial_time_max(self.settings.election_timeout));
-            self.moves.wait = Some(Wait { peers, vacant: BTreeSet::new(), warn_at });
+            self.moves.wait =
+                Some(Wait { peers, vacant: BTreeSet::new(), has_seen_original: false, warn_at });
             self.moves.again = Some(now);
         }
     }
@@ -148,6 +159,11 @@ impl Member {
         };
         if has_own_address(self.members()) && has_own_address(self.replica.final_membership().1) {
             self.dials.clear_moved();
+            // Without this, a later move back to the old address would not be recognised as a move.
+            if self.has_moved() {
+                self.me.address = self.settings.address.to_string();
+                self.actions.push(Action::Store(NodeState::Member(self.me.clone())));
+            }
         }
     }
 
@@ -207,6 +223,8 @@ impl Member {
             for (id, member) in members.filter(|(_, it)| is_same_address(&it.address, &address)) {
                 let is_vacant = match &answer {
                     Ok((_, welcome)) => welcome.from.incarnation != member.incarnation,
+                    // This server has taken the old address of another member.
+                    Err(_) if *id != self.me.id && self.settings.is_own_address(&address) => true,
                     // An original refuses its own copy, so a refusal does not count.
                     Err(reason) => matches!(reason, Reason::Unreachable { .. }),
                 };
@@ -214,6 +232,7 @@ impl Member {
                     wait.vacant.insert(*id);
                 } else {
                     wait.vacant.remove(id);
+                    wait.has_seen_original |= *id == self.me.id;
                 }
             }
         }
@@ -222,7 +241,7 @@ impl Member {
         self.actions.push(Action::Close(connection));
         let Some(id) = self.moved_peer(&from) else { return };
         let are_originals_gone = match &self.moves.wait {
-            Some(wait) => wait.vacant.contains(&id) && wait.vacant.contains(&self.me.id),
+            Some(wait) => wait.are_originals_gone(self.me.id),
             None => true,
         };
         // The peer may be connected already, on a connection that it has opened for this member. If another process is

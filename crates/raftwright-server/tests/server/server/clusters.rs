@@ -85,6 +85,43 @@ fn copies_that_list_each_other_wait_while_an_original_of_them_runs() {
 }
 
 #[test]
+fn copies_wait_while_any_member_answers_at_its_old_address() {
+    let mut net = Net::default();
+    start_at(&mut net, 1, ":1", &LIST);
+    let copies = [":11", ":12", ":13"];
+    start_at(&mut net, 2, ":12", &copies);
+    start_at(&mut net, 3, ":13", &copies);
+    net.run(20 * T);
+    assert_eq!((net.leader(":12"), net.leader(":13")), (None, None));
+}
+
+#[test]
+fn copies_that_have_seen_their_originals_go_on_waiting_when_these_stop() {
+    let mut net = start_all_at(LIST);
+    let copies = [":11", ":12", ":13"];
+    for (id, address) in (1..).zip(copies) {
+        start_at(&mut net, id, address, &copies);
+    }
+    net.run(4 * T);
+    for original in LIST {
+        net.servers.remove(original);
+    }
+    net.run(20 * T);
+    assert_eq!(copies.map(|copy| net.leader(copy)), [None, None, None]);
+}
+
+#[test]
+fn a_finished_move_is_stored_in_the_identity() {
+    let moved = [":11", ":12", ":13"];
+    let mut net = start_all_at(moved);
+    net.run(12 * T);
+    for address in moved {
+        let Some(NodeState::Member(me)) = net.stored.get(address) else { panic!("{address}") };
+        assert_eq!(me.address, address);
+    }
+}
+
+#[test]
 fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
     for is_address_unconfirmed in [false, true] {
         let mut net = Net::default();
