@@ -511,6 +511,7 @@ impl FileStorage for Store {
 
     fn file_needs(&self) -> FileNeeds {
         let mut needs = self.map.file_needs();
+        needs.wants_checkpoint |= self.message_files.has_corrupt_file();
         if self.map.has_files() {
             needs.reserved_bytes += reserve_for_import(self.staged.bytes());
         }

@@ -46,14 +46,33 @@ pub fn has_messages(listed: &ListedFile) -> bool {
     listed.span.is_some_and(|span| span.sequence == SEQUENCE)
 }
 
+impl MessageFile {
+    fn is_corrupt(&self) -> bool {
+        self.written.get().is_some_and(|listed| listed.file.is_damaged())
+    }
+}
+
 impl MessageFiles {
     /// Returns the number of messages in the files.
     pub(crate) fn count(&self) -> u64 {
         self.files.last().map_or(0, |last| last.positions.end)
     }
 
+    /// Returns `true` if a file is known to be corrupt, so that a checkpoint should replace it.
+    pub(crate) fn has_corrupt_file(&self) -> bool {
+        self.files.iter().any(|file| file.is_corrupt())
+    }
+
     /// Assigns the newest messages to a new file, if there are enough of them. It does no I/O.
     pub(crate) fn plan(&mut self, messages: &Messages, options: &StorageOptions) {
+        // The messages of a corrupt file are still intact in memory, but the next start would fail on the file.
+        for file in &mut self.files {
+            if file.is_corrupt() {
+                let positions = file.positions.clone();
+                *file = Arc::new(MessageFile { positions, written: OnceLock::new() });
+            }
+        }
+
         if messages.stored_bytes() - self.bytes > options.memtable_bytes / 4 {
             let positions = self.count()..messages.count();
             self.files.push(Arc::new(MessageFile { positions, written: OnceLock::new() }));

@@ -151,6 +151,22 @@ fn every_damaged_byte_of_a_file_is_reported() {
     }
 }
 
+#[test]
+fn a_file_that_is_known_to_be_corrupt_is_written_again_from_memory() {
+    let mut member = member(1);
+    append(&mut member, 0..6, 6);
+    member.disk.damage(&member.file_names()[0], |bytes| bytes[50] ^= 1);
+    // The scrub finds the corruption in the same way.
+    let file = newest_checkpoint(&member).1.remove(0).file;
+    std::io::copy(&mut file.reader(), &mut std::io::sink()).unwrap_err();
+    assert!(member.store.file_needs().wants_checkpoint);
+
+    append(&mut member, 6..7, 1);
+    assert!(!member.store.file_needs().wants_checkpoint);
+    member.restart().unwrap();
+    assert_has_messages(&member.store, 7);
+}
+
 /// The checksum covers the whole file, so the messages beyond the span must be read, too.
 #[test]
 fn damage_is_found_in_a_large_file_whose_span_was_cut() {

@@ -260,6 +260,12 @@ impl StateFile {
         self.file.prefetch(self.base.saturating_add(offset), length);
     }
 
+    /// Returns `true` if a read or the scrub has found [damage](StateFiles::damage) in this file. It does no I/O.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        locked(&self.store.damaged).contains_key(&self.id.name)
+    }
+
     /// Records [damage](StateFiles::damage) that the state machine has found, and returns its error.
     #[must_use]
     pub fn report_damage(&self, offset: u64, what: &str) -> io::Error {
