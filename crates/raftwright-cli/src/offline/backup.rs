@@ -56,10 +56,10 @@ pub(crate) fn as_backup_target(source: &Path) -> Option<&str> {
 
 pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTarget, Problem> {
     let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
-    let key = key
-        .map(BackupKey::read)
-        .transpose()
-        .map_err(|failure| Problem::usage(failure.what).hint(BACKUP_KEY_HINT))?;
+    let key = key.map(BackupKey::read).transpose().map_err(|failure| match failure.class {
+        FailureClass::TooOld => Problem::from(failure),
+        _ => Problem::usage(failure.what).hint(BACKUP_KEY_HINT),
+    })?;
     Ok(key.into_iter().fold(target, BackupTarget::key))
 }
 

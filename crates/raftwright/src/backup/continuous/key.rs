@@ -24,6 +24,10 @@ use crate::{Failure, FailureClass};
 /// The first bytes of each encrypted object.
 pub(super) const ENCRYPTED_MAGIC: &[u8] = b"raftaes1";
 
+/// The first bytes of an encrypted object, and a part of a key file, of version 0.4.0.
+pub(super) const OLD_ENCRYPTED_MAGIC: &[u8] = b"age-encryption.org/";
+const OLD_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
+
 /// A key file has this prefix, followed by the key in hexadecimal.
 const KEY_PREFIX: &str = "raft-backup-key-";
 
@@ -55,7 +59,8 @@ impl BackupKey {
     /// Reads a file that [`Self::create_file`] has written: `raft-backup-key-` and 64 hexadecimal digits.
     ///
     /// # Errors
-    /// [`FailureClass::Usage`] if the file cannot be read, or does not contain a backup key.
+    /// [`FailureClass::Usage`] if the file cannot be read, or does not contain a backup key;
+    /// [`FailureClass::TooOld`] for a key of version 0.4.0.
     pub fn read(file: impl AsRef<Path>) -> Result<Self, Failure> {
         let file = file.as_ref();
         let mut text = Vec::new();
@@ -66,6 +71,13 @@ impl BackupKey {
             })?;
         match parse(&text) {
             Some(secret) => Ok(Self::new(secret)),
+            None if String::from_utf8_lossy(&text).contains(OLD_KEY_PREFIX) => {
+                let what = format!(
+                    "{} is a backup key of version 0.4.0. This version cannot read its backups, and needs a new key",
+                    file.display()
+                );
+                Err(Failure::new(FailureClass::TooOld, what))
+            }
             None => Err(Failure::usage(format!(
                 "{} is not a backup key: expected '{KEY_PREFIX}' and 64 hexadecimal digits",
                 file.display()

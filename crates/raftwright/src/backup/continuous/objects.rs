@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC};
+use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC, OLD_ENCRYPTED_MAGIC};
 use super::{BackupTarget, Location};
 use crate::observe::{Observed, add, count};
 use crate::threads::{DetachedRuntime, lock};
@@ -315,6 +315,9 @@ fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>> {
 
 /// With a key, an object that is not encrypted is refused: whoever can write to the target could have made it.
 fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes, Error> {
+    if packed.starts_with(OLD_ENCRYPTED_MAGIC) {
+        return Err(Error::TooOld(name));
+    }
     let other_key = |why: &str| Error::OtherKey { name: name.clone(), why: why.into() };
     let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
         (None, false) => decompress(packed),
@@ -339,6 +342,12 @@ fn decompress(compressed: &[u8]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn an_encrypted_object_of_the_older_format_is_not_called_corrupt() {
+        let unpacked = super::unpack("name".into(), b"age-encryption.org/v1\n", None);
+        assert!(matches!(unpacked, Err(super::Error::TooOld(_))), "{unpacked:?}");
+    }
+
     #[test]
     fn an_error_of_s3_does_not_repeat_the_login() {
         let error = "403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
