@@ -299,7 +299,7 @@ fn the_size_of_a_message_has_limits() {
 fn a_message_can_be_read_from_a_pipe() {
     let cluster = Cluster::start(1);
     let mut command =
-        raftwright_testkit::e2e::shell("printf 'from a pipe' | \"$RAFT\" append --file -");
+        raftwright_testkit::e2e::shell("printf 'from a pipe' | \"$RAFT\" log append --file -");
     command.env("RAFT_ENDPOINTS", cluster.servers[0].address());
     run(&cluster.test_dir, command).exits(0);
     append(&cluster.test_dir, "print", cluster.port(0));
