@@ -24,6 +24,12 @@ pub fn seeds(count: u64) -> Range<u64> {
     first..first + count
 }
 
+/// Returns how many of its `count` runs a slow randomised test makes: a sixth, or all with `RAFT_TEST_FULL` or
+/// `RAFT_TEST_LONG`. CI makes all of them with an optimised build.
+pub fn sample(count: u64) -> u64 {
+    if is_long() || env::var_os("RAFT_TEST_FULL").is_some() { count } else { count.div_ceil(6) }
+}
+
 /// Returns a path from the root of the repository.
 pub fn in_project(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)

@@ -1,7 +1,6 @@
 //! Tests of the stories: each lesson reaches the events that it explains.
 
-use raftwright_sim::story::{Action, Idea, LESSONS, Lesson, Recording, Rule, story_of};
-use raftwright_sim::{Plan, run};
+use raftwright_sim::story::{Action, Idea, LESSONS, Lesson, Recording, Rule};
 
 fn lesson(name: &str) -> Lesson {
     LESSONS.into_iter().find(|lesson| lesson.name == name).expect("a lesson")
@@ -148,27 +147,6 @@ fn wrong_actions_are_refused() {
     assert_eq!(error(&[(1, Action::Kill(0))]), "\"kill 0\": the servers are 1 to 3");
     assert!(error(&[(9, Action::Heal), (1, Action::Heal)]).contains("order"));
     assert!(error(&[(u64::MAX, Action::Heal)]).contains("at most"));
-}
-
-#[test]
-fn stories_of_random_runs_have_all_kinds_of_events() {
-    let mut missing = vec![
-        Rule::Vote,
-        Rule::UpToDate,
-        Rule::LostEntry,
-        Rule::Repair,
-        Rule::Snapshot,
-        Rule::Joint,
-    ];
-    for seed in 0..200 {
-        let report = run(&Plan::of_seed(seed), true).expect("no violation");
-        let story = story_of(&report.trace);
-        missing.retain(|rule| story.iter().all(|(_, sentence)| sentence.rule != Some(*rule)));
-        if missing.is_empty() {
-            return;
-        }
-    }
-    panic!("no story has {missing:?}");
 }
 
 #[test]

@@ -16,6 +16,7 @@ use std::env;
 use std::process::Command;
 
 use raftwright_sim::plan::parse_fault_numbers;
+use raftwright_sim::story::{Rule, story_of};
 use raftwright_sim::{Plan, Probe, Reach, RunReport, Schedule, Storage, run};
 
 /// Probes that the runs must reach together. Fewer would mean that the simulation misses
@@ -141,6 +142,27 @@ fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
     let missed = Vec::from_iter(wanted.split(',').filter(|name| !names.contains(name)));
     assert!(missed.is_empty(), "no run reached {missed:?}");
     assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
+}
+
+#[test]
+fn stories_of_random_runs_have_all_kinds_of_events() {
+    let mut missing = vec![
+        Rule::Vote,
+        Rule::UpToDate,
+        Rule::LostEntry,
+        Rule::Repair,
+        Rule::Snapshot,
+        Rule::Joint,
+    ];
+    for seed in 0..200 {
+        let report = run(&Plan::of_seed(seed), true).expect("no violation");
+        let story = story_of(&report.trace);
+        missing.retain(|rule| story.iter().all(|(_, sentence)| sentence.rule != Some(*rule)));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no story has {missing:?}");
 }
 
 /// Parses the options of `raft sim`, exactly as a plan prints them.

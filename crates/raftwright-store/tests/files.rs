@@ -166,7 +166,8 @@ fn run_with_two_members(seed: u64) {
 
 #[test]
 fn stores_with_any_files_answer_like_one_in_memory() {
-    let count = std::env::var("RAFT_STORE_SEEDS").map_or(24, |count| count.parse().unwrap());
+    let count = std::env::var("RAFT_STORE_SEEDS")
+        .map_or(raftwright_testkit::sample(24), |count| count.parse().unwrap());
     for seed in 0..count {
         let run = std::panic::catch_unwind(|| run_with_two_members(seed));
         assert!(run.is_ok(), "seed {seed}");

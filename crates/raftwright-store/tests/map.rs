@@ -18,7 +18,7 @@ use support::{Row, apply, keeping, row, rows, run};
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let alone = std::env::var("RAFT_STORE_SEED").ok();
     let alone = alone.map(|seed| seed.parse::<u64>().expect("RAFT_STORE_SEED is a number"));
-    alone.map_or(0..count, |seed| seed..seed + 1)
+    alone.map_or(0..raftwright_testkit::sample(count), |seed| seed..seed + 1)
 }
 
 fn again(seed: u64, test: &str) -> String {

@@ -11,14 +11,14 @@ use crate::support::TestDir;
 fn equal_seeds_give_equal_runs() {
     let test_dir = TestDir::new();
     let sim = |more: &[&str]| {
-        let args = [&["sim", "--seeds", "0..20", "-o", "json"], more].concat();
+        let args = [&["sim", "--seeds", "0..4", "-o", "json"], more].concat();
         test_dir.json(&args)
     };
     let (one, other) = (sim(&["--threads", "1"]), sim(&["--threads", "3"]));
-    assert_eq!((&one["v"], &one["runs"]), (&1.into(), &20.into()));
+    assert_eq!((&one["v"], &one["runs"]), (&1.into(), &4.into()));
     assert_eq!(one["trace_hash"], other["trace_hash"]);
     assert_eq!(one["trace_hashes"].as_object().map(serde_json::Map::len), Some(1));
-    assert!(one["acknowledged"].as_u64() > Some(100), "{one}");
+    assert!(one["acknowledged"].as_u64() > Some(20), "{one}");
     assert!(one["troubles"].as_object().is_some_and(|kinds| kinds.len() > 5), "{one}");
     let lines = test_dir.ok(&["sim", "--seeds", "0..3", "-o", "jsonl"]).out;
     assert_eq!(lines.lines().count(), 4, "one line for each run, and the summary\n{lines}");

@@ -5,6 +5,7 @@ mod diagram;
 mod disk;
 mod hash;
 mod plan;
+mod sample;
 mod shrink;
 
 use std::collections::BTreeSet;
