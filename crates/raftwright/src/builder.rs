@@ -324,6 +324,7 @@ impl Builder {
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let handshakes = HandshakeThreads::start(Arc::clone(&security))
             .map_err(Failure::cannot("start a thread"))?;
+        #[cfg_attr(not(feature = "backup"), expect(unused_mut))]
         let mut context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         #[cfg(feature = "backup")]
