@@ -209,6 +209,6 @@ fn a_file_system_that_reports_no_size_is_not_full() {
     append(&test_dir, "and afterwards", port);
     let (_, metrics) = get(http, "/metrics");
     assert!(metrics.contains("\nraft_disk_free_bytes NaN\n"), "{metrics}");
-    let status = run(&test_dir, raft(["status", "-S", &own])).exits(0);
+    let status = run(&test_dir, raft(["status", "--endpoints", &own])).exits(0);
     assert!(!status.out.contains("disk nearly full"), "{status:?}");
 }
