@@ -31,6 +31,9 @@ use crate::{Failure, block_on};
 /// The fastest usual level. Higher ones gain little on keys and values, and take the processor from the server.
 const ZSTD_LEVEL: i32 = 1;
 
+/// The first bytes of an object that is not encrypted (RFC 8878).
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+
 /// Upper limit for the bytes of an object. A larger one is damaged, and must not fill the memory.
 const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
@@ -322,7 +325,10 @@ fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes,
     let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
         (None, false) => decompress(packed),
         (None, true) => return Err(other_key("is encrypted, and no key was given")),
-        (Some(_), false) => return Err(other_key("is not encrypted, and a key was given")),
+        (Some(_), false) if packed.starts_with(ZSTD_MAGIC) => {
+            return Err(other_key("is not encrypted, and a key was given"));
+        }
+        (Some(_), false) => Err(io::Error::other("its header is invalid")),
         (Some(key), true) => match key.decrypt(packed) {
             Ok(compressed) => decompress(&compressed),
             Err(DecryptError::Corrupt) => {
