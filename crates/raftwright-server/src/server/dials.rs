@@ -153,7 +153,13 @@ pub(super) enum DialOutcome {
     /// A member could not be reached for a snapshot, or does not accept one.
     NoSnapshotPath { peer: NodeId },
     /// Answer of a server that was asked for its identity. The caller must close the connection.
-    Met { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
+    Met {
+        request: u64,
+        address: String,
+        /// Incarnation of the server that has answered, also if it has refused.
+        answered: Option<u128>,
+        answer: Result<(ConnectionId, Welcome), Reason>,
+    },
     /// A dial to a member is slow, and still under way.
     Slow { peer: NodeId },
     /// The connection that a peer has asked for, which belongs to the caller from now on.
@@ -445,7 +451,9 @@ impl Dials {
                 Some(DialOutcome::SnapshotPath { peer, connection, hello, welcome })
             }
             (DialPurpose::Meet { request, address }, Frame::Welcome(welcome)) => {
-                Some(DialOutcome::Met { request, address, answer: Ok((connection, welcome)) })
+                let answered = Some(welcome.from.incarnation);
+                let answer = Ok((connection, welcome));
+                Some(DialOutcome::Met { request, address, answered, answer })
             }
             (DialPurpose::Keep(number), Frame::Refused(refused)) => {
                 self.pause_before_dial(now, number);
@@ -453,7 +461,8 @@ impl Dials {
             }
             (DialPurpose::Meet { request, address }, Frame::Refused(refused)) => {
                 let answer = Err(Reason::Invalid(refused.to_string()));
-                Some(DialOutcome::Met { request, address, answer })
+                let answered = Some(refused.refuser.incarnation);
+                Some(DialOutcome::Met { request, address, answered, answer })
             }
             (purpose, _) => self.handle_failed_dial(
                 now,
@@ -482,7 +491,7 @@ impl Dials {
             (DialPurpose::Meet { request, address }, why) => {
                 let error = why.to_string();
                 let answer = Err(Reason::Unreachable { address: address.clone(), error });
-                Some(DialOutcome::Met { request, address, answer })
+                Some(DialOutcome::Met { request, address, answered: None, answer })
             }
             (DialPurpose::Admit(..) | DialPurpose::DialBack(_), _) => None,
             (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::NoSnapshotPath { peer }),

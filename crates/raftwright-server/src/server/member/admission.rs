@@ -52,10 +52,10 @@ impl Member {
                 self.handle_transfer_welcome(now, peer, connection, &hello, &welcome);
             }
             DialOutcome::NoSnapshotPath { peer } => self.give_up_transfer(now, peer),
-            DialOutcome::Met { request: OWN, address, answer } => {
-                self.handle_identity_at_address(now, address, answer)
+            DialOutcome::Met { request: OWN, address, answered, answer } => {
+                self.handle_identity_at_address(now, address, answered, answer)
             }
-            DialOutcome::Met { request, address, answer } => {
+            DialOutcome::Met { request, address, answer, .. } => {
                 let result = match answer {
                     Ok((connection, welcome)) => {
                         self.end_meeting(connection, &welcome);

@@ -60,10 +60,11 @@ pub(super) struct Moves {
 struct Wait {
     /// The other members at the start. A later one cannot know the original of a copy.
     peers: BTreeSet<NodeId>,
-    /// Members, including this one, that were not at their address in the configuration when it was last asked.
+    /// Members, including this one, that were missing at their address in the configuration.
     vacant: BTreeSet<NodeId>,
-    /// A server has answered at this member's old address. This one is then a copy, also while the original restarts.
-    has_seen_original: bool,
+    /// Members that have answered at their address in the configuration. This is never forgotten, because an original
+    /// that is missing later may only be restarting.
+    seen: BTreeSet<NodeId>,
     /// Time by which a running peer would have dialled; `None` once the operator is told.
     warn_at: Option<Time>,
 }
@@ -71,7 +72,7 @@ struct Wait {
 impl Wait {
     /// Returns `true` if nothing suggests that the cluster still runs at its old addresses.
     fn are_originals_gone(&self, me: NodeId) -> bool {
-        !self.has_seen_original && self.vacant.contains(&me) && self.peers.is_subset(&self.vacant)
+        self.seen.is_empty() && self.vacant.contains(&me) && self.peers.is_subset(&self.vacant)
     }
 }
 
@@ -111,7 +112,7 @@ impl Member {
         if self.was_address_in_doubt() && !peers.is_empty() {
             let warn_at = Some(now + redial_time_max(self.settings.election_timeout));
             self.moves.wait =
-                Some(Wait { peers, vacant: BTreeSet::new(), has_seen_original: false, warn_at });
+                Some(Wait { peers, vacant: BTreeSet::new(), seen: BTreeSet::new(), warn_at });
             self.moves.again = Some(now);
         }
     }
@@ -187,11 +188,13 @@ impl Member {
             // When members move together, one may take the old address of another.
             return if others.iter().any(is_new) { others } else { Vec::new() };
         }
-        // The list that created the cluster may just be outdated, so it confirms no move.
-        let is_initial = |address: &String| {
-            self.me.initial_members.iter().any(|it| is_same_address(&it.address, address))
+        // The list that created the cluster may just be outdated. It confirms a move back only while there is no leader,
+        // because the operator cannot change an address then.
+        let is_outdated = |address: &String| {
+            self.replica.raft().leader().is_some()
+                && self.me.initial_members.iter().any(|it| is_same_address(&it.address, address))
         };
-        others.into_iter().filter(|address| is_new(address) && !is_initial(address)).collect()
+        others.into_iter().filter(|address| is_new(address) && !is_outdated(address)).collect()
     }
 
     /// Returns the addresses at which this member asks for the server's identity in this round.
@@ -216,24 +219,22 @@ impl Member {
         &mut self,
         now: Time,
         address: String,
+        answered: Option<u128>,
         answer: Result<(ConnectionId, Welcome), Reason>,
     ) {
         if let Some(wait) = &mut self.moves.wait {
             let members = self.replica.raft().membership().members.iter();
             for (id, member) in members.filter(|(_, it)| is_same_address(&it.address, &address)) {
-                let is_vacant = match &answer {
-                    Ok((_, welcome)) => welcome.from.incarnation != member.incarnation,
-                    // This server has taken the old address of another member.
-                    Err(_) if *id != self.me.id && self.settings.is_own_address(&address) => true,
-                    // An original refuses its own copy, so a refusal does not count.
-                    Err(reason) => matches!(reason, Reason::Unreachable { .. }),
-                };
-                if is_vacant {
-                    wait.vacant.insert(*id);
+                // An original refuses its own copy, and so does an unrelated server. Only the incarnation tells them apart.
+                if answered == Some(member.incarnation) {
+                    wait.seen.insert(*id);
                 } else {
-                    wait.vacant.remove(id);
-                    wait.has_seen_original |= *id == self.me.id;
+                    wait.vacant.insert(*id);
                 }
+            }
+            // A server that has met its own original is a copy. It stops claiming a move, so no list confirms it.
+            if wait.seen.contains(&self.me.id) {
+                self.dials.clear_moved();
             }
         }
 

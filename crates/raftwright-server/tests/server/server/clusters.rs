@@ -97,17 +97,39 @@ fn copies_wait_while_any_member_answers_at_its_old_address() {
 
 #[test]
 fn copies_that_have_seen_their_originals_go_on_waiting_when_these_stop() {
-    let mut net = start_all_at(LIST);
-    let copies = [":11", ":12", ":13"];
-    for (id, address) in (1..).zip(copies) {
-        start_at(&mut net, id, address, &copies);
+    // The third copy either misses its own original, or starts so late that it sees none.
+    for is_third_late in [false, true] {
+        let mut net = start_all_at(LIST);
+        net.servers.remove(":3");
+        let copies = [":11", ":12", ":13"];
+        start_at(&mut net, 1, ":11", &copies);
+        start_at(&mut net, 2, ":12", &copies);
+        if !is_third_late {
+            start_at(&mut net, 3, ":13", &copies);
+        }
+        net.run(4 * T);
+        for original in LIST {
+            net.servers.remove(original);
+        }
+        if is_third_late {
+            start_at(&mut net, 3, ":13", &copies);
+        }
+        net.run(20 * T);
+        assert_eq!(copies.map(|copy| net.leader(copy)), [None, None, None], "{is_third_late}");
     }
-    net.run(4 * T);
-    for original in LIST {
-        net.servers.remove(original);
+}
+
+#[test]
+fn members_move_although_another_cluster_has_their_old_addresses() {
+    let moved = [":11", ":12", ":13"];
+    let mut net = start_all_at(moved);
+    for (id, address) in (1..).zip(LIST) {
+        let other =
+            MemberIdentity { cluster: 77, incarnation: (70 + id).into(), ..identity_of(id) };
+        net.servers.insert(address.into(), member(&settings(address, &LIST), other, net.now));
     }
-    net.run(20 * T);
-    assert_eq!(copies.map(|copy| net.leader(copy)), [None, None, None]);
+    net.run(12 * T);
+    assert_eq!(addresses(&net, ":11"), moved);
 }
 
 #[test]
