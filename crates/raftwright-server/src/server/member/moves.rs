@@ -188,13 +188,12 @@ impl Member {
             // When members move together, one may take the old address of another.
             return if others.iter().any(is_new) { others } else { Vec::new() };
         }
-        // The list that created the cluster may just be outdated. It confirms a move back only while there is no leader,
-        // because the operator cannot change an address then.
-        let is_outdated = |address: &String| {
-            self.replica.raft().leader().is_some()
-                && self.me.initial_members.iter().any(|it| is_same_address(&it.address, address))
+        // The list that created the cluster may just be outdated, so it confirms no move. Otherwise a stale copy at a
+        // member's former address could vote.
+        let is_initial = |address: &String| {
+            self.me.initial_members.iter().any(|it| is_same_address(&it.address, address))
         };
-        others.into_iter().filter(|address| is_new(address) && !is_outdated(address)).collect()
+        others.into_iter().filter(|address| is_new(address) && !is_initial(address)).collect()
     }
 
     /// Returns the addresses at which this member asks for the server's identity in this round.

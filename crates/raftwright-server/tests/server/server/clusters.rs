@@ -132,6 +132,24 @@ fn members_move_although_another_cluster_has_their_old_addresses() {
     assert_eq!(addresses(&net, ":11"), moved);
 }
 
+/// Nobody has changed that list, so it does not say that an operator wants the move.
+#[test]
+fn the_list_that_created_the_cluster_confirms_no_copy_at_a_former_address() {
+    let mut net = start_all_at(LIST);
+    net.servers.remove(":3");
+    net.run(4 * T);
+    let update = MemberChange::Update { member: MemberName::Id(NodeId(3)), address: ":13".into() };
+    init::change(&mut net, ":1", update);
+    net.run(2 * T);
+    net.servers.remove(":1");
+    let initial_members = identity(&[":1", ":2", ":13"]).initial_members;
+    let copy = MemberIdentity { address: ":13".into(), initial_members, ..identity_of(3) };
+    net.servers.insert(":3".into(), member(&settings(":3", &LIST), copy, net.now));
+    net.run(20 * T);
+    assert_eq!(addresses(&net, ":2"), [":1", ":2", ":13"]);
+    assert_eq!(net.leader(":2"), None);
+}
+
 #[test]
 fn a_finished_move_is_stored_in_the_identity() {
     let moved = [":11", ":12", ":13"];
