@@ -55,7 +55,7 @@ pub(crate) enum Command<More: MoreCommands> {
     Top(top::TopArgs),
     /// Compare a hash of the state on all members; exit code 3 if one differs or gives none
     ///
-    /// A member stops serving if a majority of the voters has another hash. `raft member refill` mends it.
+    /// A member stops serving if a majority of the voters has another hash. `raft member resync` mends it.
     Verify(ClientArgs),
     /// Manage the members of the cluster, its leader and its rolling upgrades
     #[command(subcommand)]

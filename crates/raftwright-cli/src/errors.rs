@@ -15,7 +15,7 @@ use crate::route::Route;
 
 pub(crate) use hints::{
     OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, accept_loss_command, add_command, how_to_join,
-    init_or_join, other_program, refill_command, replace_command, update_command,
+    init_or_join, other_program, replace_command, resync_command, update_command,
 };
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.

@@ -1,7 +1,7 @@
 //! Follows a running etcd, the source, as its standby, and takes over from it. Another cluster of this project can be
 //! the source, too.
 //!
-//! [`follow`] runs at the leader, and [`take_over`] in an operator's command. Both may be killed, repeated, or run twice
+//! [`follow`] runs at the leader, and [`cutover`] in an operator's command. Both may be killed, repeated, or run twice
 //! at once: the store refuses each [`Step`] that does not fit its state. They reach the world only through [`Cluster`],
 //! [`Source`] and [`Operator`], so the simulator runs them, too. The module `etcd` has the real input and output.
 //!
@@ -12,25 +12,25 @@
 
 mod backoff;
 mod continuity;
+mod cutover;
 #[cfg(feature = "etcd")]
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "it decides nothing")]
 pub mod etcd;
 mod follow;
 pub mod import;
 mod reimport;
-mod take_over;
 mod upload;
 
 use bytes::Bytes;
 use raftwright_store::standby::{Phase, Reimport, Standby, Step};
 use raftwright_store::{Answer, Command, Keys, Query, Record, Refusal};
 
+pub use cutover::{
+    MAX_PAUSE_MS, Operator, Plan, Probe, Progress, StopCommand, abort, check, check_lost, cutover,
+    promote_without_source,
+};
 pub use follow::follow;
 pub use reimport::reimport;
-pub use take_over::{
-    MAX_PAUSE_MS, Operator, Plan, Probe, Progress, StopCommand, abort, check, check_lost,
-    promote_without_source, take_over,
-};
 
 /// In a request, stands for the current revision of the store that answers.
 const CURRENT_REVISION: u64 = 0;

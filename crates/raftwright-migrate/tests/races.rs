@@ -62,13 +62,13 @@ impl Pair {
 fn each_attempt_has_a_fence_of_its_own() {
     // The first command may still run, and set its fence again after somebody has disarmed it.
     let pair = &Pair::fencing();
-    let waits = migrate::take_over(pair, async || Ok(pair), pair).now_or_never().is_none();
+    let waits = migrate::cutover(pair, async || Ok(pair), pair).now_or_never().is_none();
     assert!(waits && pair.standby.borrow().standby().expect("a standby").phase == Phase::Stopping);
     assert_eq!(pair.fences.take(), [FENCED + 3].into());
 }
 
 #[test]
-fn an_abort_leaves_the_fence_of_a_later_take_over() {
+fn an_abort_leaves_the_fence_of_a_later_cutover() {
     let pair = &Pair::fencing();
     let connect = async || {
         pair.apply(Step::Fence { epoch: FENCED + 1 });

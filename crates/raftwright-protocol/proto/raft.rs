@@ -475,7 +475,7 @@ pub mod request {
         #[prost(uint64, tag = "41")]
         Hash(u64),
         #[prost(string, tag = "42")]
-        Refill(::prost::alloc::string::String),
+        Resync(::prost::alloc::string::String),
         #[prost(message, tag = "43")]
         AcceptLoss(super::Empty),
     }
@@ -585,7 +585,7 @@ pub mod reply {
         #[prost(fixed32, tag = "41")]
         Hash(u32),
         #[prost(message, tag = "42")]
-        Refilled(super::LogId),
+        Resynced(super::LogId),
         #[prost(message, tag = "43")]
         LossAccepted(super::Empty),
     }

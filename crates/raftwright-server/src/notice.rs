@@ -78,7 +78,7 @@ pub enum Notice {
     /// This member's state differs from that of a majority.
     #[display(
         "a majority has another state than this member at index {at}, so it serves no more \
-         requests; copy its data directory if you want to find the cause, and refill it"
+         requests; copy its data directory if you want to find the cause, and resync it"
     )]
     Outvoted {
         /// Index at which they differ.

@@ -115,7 +115,7 @@ probes! {
     MemberGivenUp "member given up" "a new member made no progress and was removed again",
     MemberDemoted "member demoted" "a client received this result",
     MemberReplaced "member replaced" "a client received this result",
-    MemberRefilled "member refilled at its address"
+    MemberResynced "member resynced at its address"
         "a server with an empty disk replaced a member that had lost its disk",
     MemberMoved "member moved" "a client received this result",
     DiskLost "disk lost" "a server lost its disk, and an empty one started at its address",
@@ -146,9 +146,9 @@ probes! {
     StateHashed "state hashed" "a member hashed its state for a comparison",
     Outvoted "member outvoted" "a member applied the result that its state is wrong",
     LeaderOutvoted "leader outvoted" "that member was the leader",
-    OutvotedRestarts "outvoted member restarts" "it started again before it was refilled",
-    OutvotedRefilled "outvoted member refilled" "a leader's snapshot replaced its state",
-    OutvotedNeeded "outvoted member needed" "the others had no majority to refill it",
+    OutvotedRestarts "outvoted member restarts" "it started again before it was resynced",
+    OutvotedResynced "outvoted member resynced" "a leader's snapshot replaced its state",
+    OutvotedNeeded "outvoted member needed" "the others had no majority to resync it",
     StatesUndecided "states differ undecided" "no state had a majority, and all reported that",
     WrongMajority "wrong state prevails" "a majority had the same wrong state",
     SnapshotFull "snapshot refused for lack of room" "a server had no room to write one",
@@ -295,8 +295,8 @@ probes! {
     Scrubbed "files scrubbed" "a member read its files to find damage",
     FileDamageFound "state file damaged" "a member found that, or could not read the file",
     ReadUnreadable "read refused as unreadable" "a client's read met a damaged file",
-    HealingBegins "member stops to heal" "it asked for a refill because of a damaged file",
-    HealingGivenUp "member gives up healing" "no refill came, and it served again",
+    HealingBegins "member stops to heal" "it asked for a resync because of a damaged file",
+    HealingGivenUp "member gives up healing" "no resync came, and it served again",
     Healed "member healed" "a leader's checkpoint replaced the state with the damaged file",
     // Room.
     DiskFilled "disk filled" "other files took most of the space on a disk",

@@ -72,9 +72,9 @@ fn every_schedule_causes_its_faults_and_enough_events() {
 }
 
 #[test]
-fn wrong_states_are_refilled_and_users_have_some_keys() {
+fn wrong_states_are_resynced_and_users_have_some_keys() {
     let mut missed = BTreeSet::from([
-        "outvoted member refilled",
+        "outvoted member resynced",
         "user reads some keys",
         "user writes some keys",
     ]);

@@ -47,7 +47,7 @@ pub(crate) fn emit(notice: &Notice) {
             error!(target: "raft", remedy = "replace_member", server, replaces, contact, "{text}");
         }
         Notice::Outvoted { address, .. } => {
-            error!(target: "raft", remedy = "refill", server = address, "{text}")
+            error!(target: "raft", remedy = "resync", server = address, "{text}")
         }
         Notice::NoSpace { .. } | Notice::Damaged(_) | Notice::LostEntries(_) => {
             error!(target: "raft", "{text}")

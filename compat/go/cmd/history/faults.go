@@ -40,7 +40,7 @@ var opening = []fault{
 	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
-// side is a cluster that can suffer faults. A take-over has two.
+// side is a cluster that can suffer faults. A cutover has two.
 type side struct {
 	servers interface {
 		Leader() (*cluster.Member, error)

@@ -28,7 +28,7 @@ type settings struct {
 	servers  cluster.Options
 	duration time.Duration
 	seed     uint64
-	takeOver bool
+	cutover  bool
 }
 
 func main() {
@@ -47,15 +47,15 @@ func parse() (s settings, err error) {
 	flags := flag.NewFlagSet("history", flag.ExitOnError)
 	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; a round lasts until its opening faults are over")
 	flags.Uint64Var(&s.seed, "seed", 0, "seed of the first round's faults and requests (default random)")
-	flags.BoolVar(&s.takeOver, "take-over", false, "begin each round on the reference etcd, and take over from it")
+	flags.BoolVar(&s.cutover, "cutover", false, "begin each round on the reference etcd, and take over from it")
 	s.servers, err = cluster.ParseArguments(flags, usage)
 	switch {
 	case err != nil:
 		return s, err
 	case s.duration <= 0:
 		return s, errors.New("--duration must be positive, such as 90s or 1h")
-	case s.takeOver && s.servers.IsEtcd:
-		return s, errors.New("etcd cannot take over; give --take-over or --etcd")
+	case s.cutover && s.servers.IsEtcd:
+		return s, errors.New("etcd cannot take over; give --cutover or --etcd")
 	case s.seed == 0:
 		s.seed = 1 + rand.Uint64N(1e9)
 	}
@@ -65,8 +65,8 @@ func parse() (s settings, err error) {
 // roundOptions returns the options that repeat a round.
 func (s settings) roundOptions(seed uint64, length time.Duration) string {
 	options := fmt.Sprintf("--seed %d --duration %v", seed, length)
-	if s.takeOver {
-		options += " --take-over"
+	if s.cutover {
+		options += " --cutover"
 	}
 	return options
 }

@@ -32,8 +32,8 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 		return 0, err
 	}
 	options, play := s.servers, playFaults
-	if s.takeOver {
-		options.IsEtcd, play = true, takeOverBy(s.servers.Program)
+	if s.cutover {
+		options.IsEtcd, play = true, cutoverBy(s.servers.Program)
 		if options.Program, err = cluster.Reference(); err != nil {
 			return 0, err
 		}

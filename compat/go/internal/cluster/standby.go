@@ -18,7 +18,7 @@ import (
 )
 
 // Standby is a cluster of raft that follows an etcd, on its machines and with its flags. So it gets
-// etcd's client addresses in a take-over. [Member.URL] is a further address, which is always open.
+// etcd's client addresses in a cutover. [Member.URL] is a further address, which is always open.
 type Standby struct {
 	*Cluster
 }
@@ -108,10 +108,10 @@ func (s Standby) Reimport(ctx context.Context) error {
 	return nil
 }
 
-// TakeOver runs `raft standby cutover` with these options, and returns its JSON. The end of the context
-// kills it. Its messages are appended to take-over.log.
-func (s Standby) TakeOver(ctx context.Context, options ...string) ([]byte, error) {
-	log, err := os.OpenFile(s.path("take-over.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+// Cutover runs `raft standby cutover` with these options, and returns its JSON. The end of the context
+// kills it. Its messages are appended to cutover.log.
+func (s Standby) Cutover(ctx context.Context, options ...string) ([]byte, error) {
+	log, err := os.OpenFile(s.path("cutover.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return nil, err
 	}

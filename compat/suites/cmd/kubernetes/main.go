@@ -30,14 +30,14 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("kubernetes", flag.ExitOnError)
-	only := flags.String("only", "", "the check to run: grow, move, take-over or undo")
+	only := flags.String("only", "", "the check to run: grow, move, cutover or undo")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
 	}
 	checks := []check{{"grow", growSteps}, {"move", moveSteps}}
 	if !options.IsEtcd {
-		checks = append(checks, check{"take-over", takeOverSteps}, check{"undo", undoSteps})
+		checks = append(checks, check{"cutover", cutoverSteps}, check{"undo", undoSteps})
 	}
 	checks = slices.DeleteFunc(checks, func(c check) bool { return *only != "" && *only != c.name })
 	if len(checks) == 0 {

@@ -15,7 +15,7 @@ type topRow struct {
 }
 
 // checkTop compares what `raft top` says with what is known about this control plane.
-func (t *takeOver) checkTop() error {
+func (t *cutover) checkTop() error {
 	var top struct {
 		Members                     []string
 		Clients, Prefixes, Watchers []topRow

@@ -49,5 +49,5 @@ fn the_commands_of_the_operations_guides_work_as_shown() {
 
 #[test]
 fn the_command_that_opens_the_stories_works_as_shown() {
-    assert!(follow("docs/learn/stories.md") >= 1, "the page contains no command");
+    assert!(follow("docs/learn/lessons.md") >= 1, "the page contains no command");
 }

@@ -69,17 +69,17 @@ impl Pair {
         run(&self.cluster.test_dir, Self::command(&self.standby, line))
     }
 
-    fn take_over_line(&self, options: &str) -> String {
+    fn cutover_line(&self, options: &str) -> String {
         format!("standby cutover --source {} {options}", urls(&self.http[..self.source.len()]))
     }
 
-    fn take_over(&self, options: &str) -> Ended {
-        self.at_standby(&self.take_over_line(options))
+    fn cutover(&self, options: &str) -> Ended {
+        self.at_standby(&self.cutover_line(options))
     }
 
     /// Starts a cutover, and returns when it waits for the end of the source.
-    fn begin_take_over(&self) -> Process {
-        let command = Self::command(&self.standby, &self.take_over_line("-o plain"));
+    fn begin_cutover(&self) -> Process {
+        let command = Self::command(&self.standby, &self.cutover_line("-o plain"));
         let process = Process::spawn(command, "cutover", &self.cluster.test_dir.record("cutover"));
         process.wait_err("now disable and kill all members of the source");
         process
@@ -362,8 +362,8 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
     source.done("auth/user/add", &json!({ "name": "bob", "password": "pw" }));
     source.done("auth/user/grant", &json!({ "user": "bob", "role": "app" }));
     source.done("auth/user/delete", &json!({ "name": "alice" }));
-    pair.take_over("--dry-run").exits(4).says(["cannot use the source"]);
-    pair.take_over(&format!("--dry-run {login}")).exits(0);
+    pair.cutover("--dry-run").exits(4).says(["cannot use the source"]);
+    pair.cutover(&format!("--dry-run {login}")).exits(0);
     for list in ["auth user list -o json", "auth role list -o json"] {
         assert_eq!(pair.at_standby(list).exits(0).out, pair.at_source(list).exits(0).out);
     }
@@ -389,8 +389,8 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     assert_eq!(source.ask("lease/revoke", &json!({ "ID": 7 }))["error"], FENCED);
     pair.at_source("status").exits(3).says(["the cluster is fenced"]);
     assert_eq!(health(source.port, ""), (503, "ALARM CORRUPT".into()));
-    pair.take_over("").exits(1).says(["an alarm CORRUPT for 1, which this standby has not set"]);
-    assert!(pair.take_over("--abort").exits(0).out.contains("had no fence of this standby"));
+    pair.cutover("").exits(1).says(["an alarm CORRUPT for 1, which this standby has not set"]);
+    assert!(pair.cutover("--abort").exits(0).out.contains("had no fence of this standby"));
     let watch = open(clock, "watch", r#"{"create_request":{"key":"clock","start_revision":2}}"#);
     assert!(watch.lines().any(|line| line.expect("a line").contains("DELETE")));
     assert_eq!([&source, &standby].map(|at| at.keys(0)["count"].take()), ["1", "1"]);
@@ -403,12 +403,12 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
 }
 
 #[test]
-fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
+fn a_cutover_under_load_keeps_the_address_and_every_acknowledged_write() {
     let mut pair = Pair::new(1, 3);
     let client = Caller::at(pair.http[0]);
     let last = client.change(1);
     pair.start_all();
-    let plan: Value = pair.take_over("--dry-run -o json").exits(0).out.parse().expect("JSON");
+    let plan: Value = pair.cutover("--dry-run -o json").exits(0).out.parse().expect("JSON");
     assert_eq!(["revision", "keys", "leases"].map(|field| &plan[field]), [last, 3, 1]);
     assert_eq!(plan["addresses"].as_array().map(Vec::len), Some(2));
     for &port in &pair.http[1..] {
@@ -427,7 +427,7 @@ fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
             assert_eq!(refusal["error"], FENCED);
             last
         });
-        (pair.begin_take_over(), writer.join().expect("the writer ends"))
+        (pair.begin_cutover(), writer.join().expect("the writer ends"))
     });
     let wanted = (client.keys(0), client.state(5));
     pair.cluster.servers[0].kill();
@@ -441,8 +441,8 @@ fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
     wait_until("the server is ready", || http::get(client.port, "/readyz").status == 200);
     assert_eq!(metric(client.port, "raft_standby"), Some(0.0));
 
-    assert_eq!(pair.take_over("").exits(0).out, "this cluster is promoted already\n");
-    pair.take_over("--abort").exits(1).says(["this cluster is promoted"]);
+    assert_eq!(pair.cutover("").exits(0).out, "this cluster is promoted already\n");
+    pair.cutover("--abort").exits(1).says(["this cluster is promoted"]);
     // With the same arguments, the server serves the address again.
     pair.cluster.servers[1].kill();
     pair.cluster.servers[1].start(&pair.cluster.test_dir).wait_err("this server now serves");
@@ -453,42 +453,42 @@ fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
 }
 
 #[test]
-fn an_interrupted_take_over_is_aborted_or_goes_on_and_waits_for_each_old_address() {
+fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address() {
     let mut pair = Pair::new(1, 1);
     let [client, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
     pair.start_all();
-    pair.begin_take_over().kill();
+    pair.begin_cutover().kill();
     assert_eq!(client.put_error(), FENCED);
     pair.wait_status("phase", "stopping");
     pair.at_standby("status").exits(3).says(["the source may be fenced"]);
-    pair.take_over("--dry-run").exits(1).says(["phase stopping"]);
-    assert!(pair.take_over("--abort").exits(0).out.contains("the source accepts writes again"));
+    pair.cutover("--dry-run").exits(1).says(["phase stopping"]);
+    assert!(pair.cutover("--abort").exits(0).out.contains("the source accepts writes again"));
     standby.wait_equal(&client, client.change(1));
 
     // The fence does not protect the users, so a change of them aborts the cutover.
-    let command = pair.begin_take_over();
+    let command = pair.begin_cutover();
     client.done("auth/role/add", &json!({ "name": "late" }));
     Ended::new("cutover".into(), &command.wait_end()).exits(1).says(["aborted"]);
     client.put("again");
 
     // An abort after the end of the source gives the address back.
-    pair.begin_take_over().kill();
+    pair.begin_cutover().kill();
     pair.cluster.servers[0].kill();
     wait_until("the standby has the address", || accepts(client.port));
-    pair.take_over("--abort").exits(4).says(["the abort is committed"]);
+    pair.cutover("--abort").exits(4).says(["the abort is committed"]);
     wait_until("the address is free", || !accepts(client.port));
     pair.start_all();
     pair.cluster.leader_among(&pair.source);
     assert_eq!(client.put_error(), FENCED);
-    pair.take_over("--abort").exits(0);
+    pair.cutover("--abort").exits(0);
     let last = client.change(2);
 
     // A stop command that fails leaves the fence. Then another program takes the peer address.
-    pair.take_over("--stop false").exits(1).says(["stops the source has failed"]);
+    pair.cutover("--stop false").exits(1).says(["stops the source has failed"]);
     assert_eq!(client.put_error(), FENCED);
     pair.cluster.servers[0].kill();
     let listener = TcpListener::bind(("127.0.0.1", pair.source[0])).expect("a free port");
-    let command = pair.begin_take_over();
+    let command = pair.begin_cutover();
     for _ in 0..10 {
         assert!(readable(&listener, TIMEOUT), "the command does not try the address again");
         listener.accept().expect("a connection");
@@ -514,7 +514,7 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     let last = source.change(1);
     standby.wait_equal(&source, last);
     let kept = standby.state(last);
-    pair.take_over("--source-lost").exits(1).says(["the source is not lost"]);
+    pair.cutover("--source-lost").exits(1).says(["the source is not lost"]);
 
     pair.cluster.servers[0].kill();
     fs::remove_dir_all(&dir).expect("removed");
@@ -525,7 +525,7 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     let lag_ms = pair.wait_status("problem", "but this standby is a copy of")["lag_ms"].as_f64();
     assert!(metric(standby.port, "raft_standby_lag_seconds") >= lag_ms.map(|ms| ms / 1000.0));
     assert_eq!(metric(standby.port, "raft_standby_lag_revisions"), Some(0.0));
-    pair.take_over("").exits(10).says(["but this standby is a copy of"]);
+    pair.cutover("").exits(10).says(["but this standby is a copy of"]);
     source.put("not fenced");
 
     // An old copy of the source has the right id.
@@ -534,7 +534,7 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     pair.start_all();
     pair.wait_status("problem", "the source went back from revision 5 to 1");
     (2..4).for_each(|lease| _ = source.change(lease));
-    pair.take_over("").exits(7).says(["the standby has stopped following"]);
+    pair.cutover("").exits(7).says(["the standby has stopped following"]);
     pair.cluster.servers[0].kill();
 
     let plan = pair.at_standby("standby cutover --source-lost --dry-run").exits(0).out;
@@ -583,7 +583,7 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     let mut new_watch = watch();
     standby.wait_equal(&source, source.put("new"));
     assert!(new_watch.any(|line| line.contains("events")));
-    pair.take_over("--dry-run").exits(0);
+    pair.cutover("--dry-run").exits(0);
 }
 
 #[test]
@@ -613,7 +613,7 @@ fn backups_of_a_standby_say_what_they_are() {
     pair.at_standby("auth role set own")
         .exits(0)
         .says(["the users of its source will replace this"]);
-    pair.begin_take_over().kill();
+    pair.begin_cutover().kill();
     pair.at_standby("backup snapshot").exits(0);
     offline(&pair, &format!("backup save {dir} saved"));
     let restore = "backup restore saved --listen :1 --data-dir";
@@ -639,10 +639,10 @@ fn a_standby_says_that_it_is_ready_only_after_its_promotion() {
     let standby = Process::spawn(command, "etcd", &test_dir.record("etcd"));
     standby.wait_err("listening at");
 
-    let mut command = Pair::command(&[peer], &pair.take_over_line("-o plain"));
+    let mut command = Pair::command(&[peer], &pair.cutover_line("-o plain"));
     command.env("RAFT_SECRET_FILE", &secret);
-    let take_over = Process::spawn(command, "cutover", &test_dir.record("cutover"));
-    take_over.wait_err("now disable and kill all members of the source");
+    let cutover = Process::spawn(command, "cutover", &test_dir.record("cutover"));
+    cutover.wait_err("now disable and kill all members of the source");
     assert!(!standby.seen().err.concat().contains(READY));
     pair.cluster.servers[0].kill();
     standby.wait_err(READY);

@@ -1,4 +1,4 @@
-//! Tests of `raft verify` and `raft member refill`.
+//! Tests of `raft verify` and `raft member resync`.
 
 use std::io::{self, Read};
 use std::time::Instant;
@@ -91,7 +91,7 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     let ask = |command: &str, is_awaited: &dyn Fn(&Ended) -> bool| {
         run_until(&test_dir, &format!("{command} --endpoints {first}"), is_awaited)
     };
-    let refill = format!("raft member refill '{wrong}' --endpoints ");
+    let resync = format!("raft member resync '{wrong}' --endpoints ");
 
     let stopped = format!("error: {wrong} stopped serving, because a majority has another state\n");
     let silent = format!("hint: {wrong}: this server has diverged from the other members");
@@ -99,22 +99,22 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     let found = ask("verify", &|it| it.err.contains(&stopped) || it.err.contains(&silent)).exits(3);
     if found.err.contains(&stopped) {
         assert_eq!(cell(&found, wrong, 2), Some("outvoted"), "{found:?}");
-        found.says([format!("hint: {refill}'{first}'")]);
+        found.says([format!("hint: {resync}'{first}'")]);
     }
     let again = ask("verify", &|it| it.err.contains(&silent)).exits(3);
     assert_eq!(cell(&again, wrong, 2), Some("no_answer"), "{again:?}");
     again.says([format!("see raft why --endpoints '{first}'")]);
 
     let problem = format!("{wrong}: wrong state: a majority has another one at index ");
-    let status = ask("status", &|it| it.err.contains(&refill)).exits(3);
+    let status = ask("status", &|it| it.err.contains(&resync)).exits(3);
     assert_eq!(cell(&status, wrong, 2), Some("follower"), "{status:?}");
     assert!(status.out.contains("  wrong state\n") && status.out.contains(&problem), "{status:?}");
-    let why = ask("why", &|it| it.err.contains(&refill)).exits(3);
+    let why = ask("why", &|it| it.err.contains(&resync)).exits(3);
     assert!(why.out.contains(&problem), "{why:?}");
     assert!(!why.out.contains(&format!("{wrong}: behind")), "{why:?}");
 
     let serves = || nodes[2].status().wait().expect("a status").diverged_at.is_none();
-    ask(&format!("member refill {wrong}"), &|_| serves());
+    ask(&format!("member resync {wrong}"), &|_| serves());
     ask("verify", &|it| it.code == Some(0));
 }
 
@@ -164,6 +164,6 @@ fn verify_shows_one_hash_for_equal_states() {
     assert_eq!(result["members"][0]["verdict"], "agrees", "{json:?}");
     assert!(result["index"].is_u64() && result["members"][0]["state"]["hash"].is_string());
 
-    let refill = ask(&["member", "refill", &member.to_string()]);
-    assert!(refill.code == Some(1) && refill.err.contains("has not stopped"), "{refill:?}");
+    let resync = ask(&["member", "resync", &member.to_string()]);
+    assert!(resync.code == Some(1) && resync.err.contains("has not stopped"), "{resync:?}");
 }

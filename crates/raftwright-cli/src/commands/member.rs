@@ -6,7 +6,7 @@ mod finish_upgrade;
 mod init;
 mod join_token;
 mod move_leader;
-mod refill;
+mod resync;
 
 use clap::{Args, Subcommand};
 use raftwright::client::Served;
@@ -77,7 +77,7 @@ pub(crate) enum MemberCommand {
         how: ChangeArgs,
     },
     /// Give the leader's state to a member that has stopped because a majority has another one
-    Refill {
+    Resync {
         /// Address or id (n3) of the member
         #[arg(value_parser = parse_member)]
         member: MemberName,
@@ -132,7 +132,7 @@ impl MemberCommand {
             Self::JoinToken(args) => return args.run(context),
             Self::MoveLeader(args) => return args.run(context),
             Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
-            Self::Refill { member, client } => return refill::run(&member, client, context),
+            Self::Resync { member, client } => return resync::run(&member, client, context),
             Self::AcceptLoss { dry_run, client } => {
                 return accept_loss::run(dry_run, client, context);
             }

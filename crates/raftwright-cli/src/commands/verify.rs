@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::client::ClientArgs;
 use crate::context::Context;
-use crate::errors::{Problem, READ, refill_command};
+use crate::errors::{Problem, READ, resync_command};
 use crate::exit::Exit;
 use crate::output::Table;
 use crate::route::Route;
@@ -36,7 +36,7 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
     let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
         let names = names(Verdict::Outvoted);
         let what = format!("{names} stopped serving, because a majority has another state");
-        (what, refill_command(&first.address, endpoints, route))
+        (what, resync_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
         let hint =

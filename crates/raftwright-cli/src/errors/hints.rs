@@ -58,9 +58,9 @@ pub(crate) fn accept_loss_command(endpoint: &str, route: &Route) -> String {
     format!("raft member accept-loss {}", route.endpoints_option(endpoint))
 }
 
-/// Returns the command that refills a member.
-pub(crate) fn refill_command(member: &str, contact: &str, route: &Route) -> String {
-    format!("raft member refill '{member}' {}", route.endpoints_option(contact))
+/// Returns the command that resyncs a member.
+pub(crate) fn resync_command(member: &str, contact: &str, route: &Route) -> String {
+    format!("raft member resync '{member}' {}", route.endpoints_option(contact))
 }
 
 /// Next step for data in a format that is no longer read.

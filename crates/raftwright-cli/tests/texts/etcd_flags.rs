@@ -32,7 +32,7 @@ fn each_flag_has_one_row_and_is_read_if_it_is_honoured() {
         for (name, _) in row.flags() {
             assert!(names.insert(name.trim_start_matches("experimental-")), "{name} has two rows");
             let is_read = code.iter().any(|code| code.contains(&format!("\"{name}\"")));
-            assert!(is_read || row.treatment != Treatment::Honoured, "{name} is never read");
+            assert!(is_read || row.treatment != Treatment::Supported, "{name} is never read");
         }
     }
 }

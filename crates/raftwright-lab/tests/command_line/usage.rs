@@ -128,7 +128,7 @@ fn the_meant_command_is_found_in_the_whole_tree() {
         ("move-leader n2", "raft member move-leader"),
         ("transfer", "raft member move-leader"),
         ("upgrade finish", "raft member finish-upgrade"),
-        ("take-over", "raft standby cutover"),
+        ("cutover", "raft standby cutover"),
         ("backup list", "raft backup ls"),
         ("backup fence", "raft standby fence"),
         ("bakup restore", "raft backup restore"),

@@ -179,7 +179,7 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
         (Some(at), Some(_)) => {
             let details =
                 format!("a majority has another one at index {at}, so it neither serves nor votes");
-            (ProblemKind::Diverged, "wrong state", format!("{details}; a refill mends it"))
+            (ProblemKind::Diverged, "wrong state", format!("{details}; a resync mends it"))
         }
         (None, Some(at)) => {
             let details = format!("no state at index {at} has a majority");

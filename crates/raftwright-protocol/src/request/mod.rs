@@ -104,7 +104,7 @@ pub enum Request {
         at: Index,
     },
     /// Replaces the state of a member that was outvoted by that of the leader.
-    Refill {
+    Resync {
         /// Address of the member.
         member: String,
     },
@@ -198,7 +198,7 @@ impl Request {
             Self::AcceptLoss => local(rules(Administrators, Asked::Request, Safely)),
             Self::Verify => slow(rules(Administrators, Asked::Request, Freely)),
             Self::Hash { .. } => slow(local(rules(Administrators, Asked::Request, Freely))),
-            Self::Refill { .. } => slow(rules(Administrators, Asked::Request, Safely)),
+            Self::Resync { .. } => slow(rules(Administrators, Asked::Request, Safely)),
             // Another server would create a second cluster.
             Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
         }
@@ -226,7 +226,7 @@ impl Request {
             Self::AcceptLoss => matches!(answer, Answer::LossAccepted),
             Self::Verify => matches!(answer, Answer::Verified(_)),
             Self::Hash { .. } => matches!(answer, Answer::Hash(_)),
-            Self::Refill { .. } => matches!(answer, Answer::Refilled { .. }),
+            Self::Resync { .. } => matches!(answer, Answer::Resynced { .. }),
         }
     }
 }
@@ -310,8 +310,8 @@ pub enum Answer {
     LossAccepted,
     /// Answer to [`Request::Hash`].
     Hash(StateHash),
-    /// Answer to [`Request::Refill`]: the member has the new state on disk.
-    Refilled {
+    /// Answer to [`Request::Resync`]: the member has the new state on disk.
+    Resynced {
         /// Last entry of that state.
         at: LogId,
     },

@@ -63,7 +63,7 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
         Request::AcceptLoss => Ask::AcceptLoss(Empty {}),
         Request::Verify => Ask::Verify(Empty {}),
         Request::Hash { at } => Ask::Hash(at.0),
-        Request::Refill { member } => Ask::Refill(member.clone()),
+        Request::Resync { member } => Ask::Resync(member.clone()),
         Request::Result(request) => Ask::Result((*request).into()),
         Request::FinishUpgrade => Ask::FinishUpgrade(Empty {}),
         &Request::Administer { session, sequence, lowest_unacknowledged, ref command } => {
@@ -139,7 +139,7 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
         Ask::AcceptLoss(Empty {}) => Request::AcceptLoss,
         Ask::Verify(Empty {}) => Request::Verify,
         Ask::Hash(at) => Request::Hash { at: fields.index(at)? },
-        Ask::Refill(member) => Request::Refill { member: fields.client_given_address(member)? },
+        Ask::Resync(member) => Request::Resync { member: fields.client_given_address(member)? },
         Ask::Result(token) => Request::Result(token.validate(fields)?),
         Ask::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         Ask::Administer(write) => {
@@ -190,7 +190,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
         Answer::Verified(result) => AnswerVariant::Verified(encode_report(result, &mut trailer)),
         Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
-        Answer::Refilled { at } => AnswerVariant::Refilled((*at).into()),
+        Answer::Resynced { at } => AnswerVariant::Resynced((*at).into()),
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
@@ -259,7 +259,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
         AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
         AnswerVariant::LossAccepted(Empty {}) => Answer::LossAccepted,
-        AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
+        AnswerVariant::Resynced(at) => Answer::Resynced { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };
     let id = body.id;

@@ -258,7 +258,7 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         Answer::Initialized { cluster: 0xc1 },
         Answer::Verified(Box::new(Verification::of(Index(7), &answers, |_| true))),
         Answer::Hash(state),
-        Answer::Refilled { at: LogId::new(9, 3) },
+        Answer::Resynced { at: LogId::new(9, 3) },
         Answer::LossAccepted,
     ] {
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
@@ -334,7 +334,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::FinishUpgrade,
         Request::Verify,
         Request::Hash { at: Index(7) },
-        Request::Refill { member: address.clone() },
+        Request::Resync { member: address.clone() },
         Request::AcceptLoss,
         Request::Init,
         Request::Register { one_shot: true },

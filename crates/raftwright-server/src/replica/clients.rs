@@ -145,7 +145,7 @@ impl Replica {
             Request::AcceptLoss => self.accept_loss(now, origin),
             Request::Verify => self.queue_verification(origin),
             Request::Hash { at } => self.handle_hash_request(now, origin, at),
-            Request::Refill { member } => self.begin_refill(now, origin, member),
+            Request::Resync { member } => self.begin_resync(now, origin, member),
         }
     }
 

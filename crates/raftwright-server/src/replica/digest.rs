@@ -15,11 +15,11 @@ pub enum Divergence {
     /// This member's log differs from the leader's at a committed index. The member stops serving.
     Log(Index),
     /// This member's state differs from that of a majority of the voters. The member stops serving until it is
-    /// refilled.
+    /// resynced.
     State(Index),
     /// This member's state differs from another member's, and no state has a majority. The member keeps serving.
     Undecided(Index),
-    /// A file of this member's state is damaged. The member stops serving, and asks for a refill.
+    /// A file of this member's state is damaged. The member stops serving, and asks for a resync.
     Damage(Index),
 }
 

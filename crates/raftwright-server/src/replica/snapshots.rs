@@ -378,7 +378,7 @@ impl Replica {
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
         self.snapshots.not_before = now + pause;
         self.snapshots.is_file_needed = !has_database;
-        self.refuse_refills(&reason);
+        self.refuse_resyncs(&reason);
         self.ready.reply_all(waiting, &Refusal::not_applied(reason).into());
     }
 
@@ -446,7 +446,7 @@ impl Replica {
     pub fn handle_snapshot_failed(&mut self, now: Time, peer: NodeId) {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
-        self.end_refill(peer, None);
+        self.end_resync(peer, None);
         let until = self.keep_file_until(now);
         if let Some(commits) = &mut self.database_commits {
             commits.peer_until = until;
@@ -465,7 +465,7 @@ impl Replica {
     ) {
         self.begin_call(now);
         self.snapshots.sent.remove(&peer);
-        self.end_refill(peer, Some((through, answer)));
+        self.end_resync(peer, Some((through, answer)));
         let until = self.keep_file_until(now);
         let input = match answer {
             SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
@@ -498,8 +498,8 @@ impl Replica {
     /// `machine` was restored from it. A database is filled later, when the log continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        let awaits_refill = self.verifier.differs_at.is_some() || self.file_care.is_healing();
-        if self.diverged_at.is_some() && !awaits_refill {
+        let awaits_resync = self.verifier.differs_at.is_some() || self.file_care.is_healing();
+        if self.diverged_at.is_some() && !awaits_resync {
             // The logs have diverged. Installing the snapshot would discard a history that the operator may need.
             let answer = SnapshotAnswer::Useless("its log has another history".into());
             self.ready.snapshot_answer = Some(answer);

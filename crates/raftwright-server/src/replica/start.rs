@@ -76,7 +76,7 @@ pub fn recovered(
 }
 
 /// Returns the index of a comparison in which a majority had another state than this member. Only results after
-/// `applied` count, because a state beyond the result comes from a refill. A result counts even if it is not known to
+/// `applied` count, because a state beyond the result comes from a resync. A result counts even if it is not known to
 /// be committed, because the compared states were.
 pub(crate) fn outvoted_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
     log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {

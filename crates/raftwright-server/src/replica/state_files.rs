@@ -1,7 +1,7 @@
 //! The care for the files of a [`FileStorage`](crate::FileStorage): when checkpoints, background work and the scrub run,
 //! and how a member with a damaged file gets a new state.
 //!
-//! Such a member heals by a refill. It stops serving, so that the leader's next snapshot is newer than its log, and asks
+//! Such a member heals by a resync. It stops serving, so that the leader's next snapshot is newer than its log, and asks
 //! for that snapshot. Meanwhile it does not vote, so it gives up if nobody answers: the others may need it for a majority.
 
 use raftwright_core::{NodeId, Time};
@@ -24,7 +24,7 @@ const CHECKPOINT_BYTES_PER_MS: u64 = 10_000;
 const SCRUB_STEP_MS: u64 = 10_000;
 const SCRUB_PAUSE_MS: u64 = 3_600_000;
 
-/// Election timeouts between two requests for a refill, and without a snapshot after which the member gives up.
+/// Election timeouts between two requests for a resync, and without a snapshot after which the member gives up.
 const ASK_TIMEOUTS: u64 = 2;
 const GIVE_UP_TIMEOUTS: u64 = 15;
 
@@ -51,7 +51,7 @@ pub(super) struct FileCare {
     is_reported: bool,
 }
 
-/// A member that has stopped serving, and waits for its refill.
+/// A member that has stopped serving, and waits for its resync.
 #[derive(Debug)]
 struct Healing {
     ask_at: Time,
@@ -190,7 +190,7 @@ impl Replica {
         }
     }
 
-    /// Stops serving if a file is damaged, asks for the refill, or gives up.
+    /// Stops serving if a file is damaged, asks for the resync, or gives up.
     fn continue_healing(&mut self, now: Time) {
         if !self.has_stopped_applying() && self.machine.damage().is_some() {
             self.report_damage();
@@ -211,12 +211,12 @@ impl Replica {
             }
         } else if let Some(healing) = healing.as_mut().filter(|it| it.ask_at <= now) {
             healing.ask_at = now + ASK_TIMEOUTS * *election_timeout;
-            self.ask_for_refill();
+            self.ask_for_resync();
         }
     }
 
-    /// Asks all peers for a refill, because this member does not hear who leads. The others refuse.
-    fn ask_for_refill(&mut self) {
+    /// Asks all peers for a resync, because this member does not hear who leads. The others refuse.
+    fn ask_for_resync(&mut self) {
         let Some(address) = self.address_of(self.raft.id()).map(str::to_owned) else { return };
         let number = self.next_number();
         for &to in &self.peers.linked {
@@ -226,7 +226,7 @@ impl Replica {
                 client: URGENT,
                 owner: ClientId::default(),
                 user: UserId::ROOT,
-                request: Request::Refill { member: address.clone() },
+                request: Request::Resync { member: address.clone() },
             });
         }
     }

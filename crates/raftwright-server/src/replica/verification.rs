@@ -1,10 +1,10 @@
-//! Comparison of the members' states, and the refill: a leader's snapshot replaces the state of a member that
+//! Comparison of the members' states, and the resync: a leader's snapshot replaces the state of a member that
 //! differs.
 //!
 //! The leader asks each member for the hash of its state at the last index of the log. The request is sent before any
 //! later entry, so no member has applied beyond that index. The request is not a log entry, so a member that replays
 //! its log hashes nothing. The result is a log entry. A member whose hash differs from the majority's stops serving
-//! when it applies that entry, and again at each start, until it is refilled. It keeps its id, its vote and its log.
+//! when it applies that entry, and again at each start, until it is resynced. It keeps its id, its vote and its log.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const WAIT_MIN: u64 = 10_000;
 /// Number of captured states that may wait for the snapshot thread. Each holds memory.
 const HASHING_MAX: usize = 2;
 
-/// State of the comparisons and refills at one member.
+/// State of the comparisons and resyncs at one member.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
     /// Time of the last comparison that this member knows of, or else the time at which the member started.
@@ -34,7 +34,7 @@ pub(super) struct Verifier {
     /// Clients that wait for the next comparison.
     requesters: Vec<Origin>,
     round: Option<Round>,
-    refills: BTreeMap<NodeId, Refill>,
+    resyncs: BTreeMap<NodeId, Resync>,
     /// Request for this member's hash at an index. No later entry is applied before the state is captured.
     pub(super) hash_request: Option<(Index, Origin)>,
     /// Hash request whose state the running job captures.
@@ -60,9 +60,9 @@ struct Round {
     clients: Vec<Origin>,
 }
 
-/// A refill that this leader runs.
+/// A resync that this leader runs.
 #[derive(Debug)]
-struct Refill {
+struct Resync {
     /// Index of an entry that the stopped member lacks. The snapshot must cover it, because the member installs only
     /// a snapshot that is newer than its log.
     after: Index,
@@ -189,7 +189,7 @@ impl Replica {
         self.verifier.round.as_ref().map_or(next, |round| round.deadline)
     }
 
-    /// Begins or ends a comparison if it is time, and continues the refills.
+    /// Begins or ends a comparison if it is time, and continues the resyncs.
     pub(super) fn continue_verification(&mut self, now: Time) {
         if self.diverged_at.is_some() {
             return;
@@ -205,10 +205,10 @@ impl Replica {
             // A single member would hash its whole state, and compare it with nothing.
             self.verifier.last = now;
         }
-        self.continue_refills();
+        self.continue_resyncs();
     }
 
-    /// Returns `true` if the next step has work for a hash, a comparison or a refill.
+    /// Returns `true` if the next step has work for a hash, a comparison or a resync.
     pub(super) fn has_verification_work(&self) -> bool {
         let Verifier { requesters, round, capturing, .. } = &self.verifier;
         self.can_capture() || capturing.is_some() || round.is_none() && !requesters.is_empty()
@@ -318,19 +318,19 @@ impl Replica {
         }
     }
 
-    /// Ends the comparisons and refills of a member that no longer leads.
+    /// Ends the comparisons and resyncs of a member that no longer leads.
     pub(super) fn fail_verification(&mut self) {
-        let Verifier { requesters, round, refills, .. } = &mut self.verifier;
+        let Verifier { requesters, round, resyncs, .. } = &mut self.verifier;
         let mut clients = std::mem::take(requesters);
         clients.extend(round.take().into_iter().flat_map(|round| round.clients));
-        clients.extend(std::mem::take(refills).into_values().flat_map(|refill| refill.clients));
+        clients.extend(std::mem::take(resyncs).into_values().flat_map(|resync| resync.clients));
         self.ready.reply_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
     }
 
-    // ---- the refill -----------------------------------------------------------------------------
+    // ---- the resync -----------------------------------------------------------------------------
 
     /// Handles a client's request to send a new snapshot to the member at this address.
-    pub(super) fn begin_refill(&mut self, now: Time, origin: Origin, address: String) {
+    pub(super) fn begin_resync(&mut self, now: Time, origin: Origin, address: String) {
         let reason = match self.member_at(&address).map(|(id, _)| id) {
             None => Reason::NotMember { address },
             Some(id) if id == self.raft.id() => has_not_stopped(&address),
@@ -338,47 +338,47 @@ impl Replica {
                 Reason::Unreachable { address, error: "not connected".into() }
             }
             Some(_) if !self.accepts_entries() => takes_no_entries(),
-            Some(id) if self.verifier.refills.contains_key(&id) => {
-                self.verifier.refills.entry(id).and_modify(|refill| refill.clients.push(origin));
+            Some(id) if self.verifier.resyncs.contains_key(&id) => {
+                self.verifier.resyncs.entry(id).and_modify(|resync| resync.clients.push(origin));
                 return;
             }
             Some(id) => {
                 // The audit record is also the entry that the stopped member lacks.
-                self.audit(origin, format!("refill {address}"));
+                self.audit(origin, format!("resync {address}"));
                 self.propose_queued_requests(now);
                 let after = self.raft.last_log_id().index;
                 self.verifier
-                    .refills
-                    .insert(id, Refill { after, is_sent: false, clients: vec![origin] });
+                    .resyncs
+                    .insert(id, Resync { after, is_sent: false, clients: vec![origin] });
                 return;
             }
         };
         self.ready.refuse(origin, Outcome::NotApplied, reason);
     }
 
-    /// Orders the snapshot for each refill, and sends it once it is written.
-    fn continue_refills(&mut self) {
+    /// Orders the snapshot for each resync, and sends it once it is written.
+    fn continue_resyncs(&mut self) {
         let applied = self.machine.applied();
         let newest = self.snapshot_to_send();
-        for (peer, refill) in self.verifier.refills.iter_mut().filter(|(_, it)| !it.is_sent) {
-            if refill.after <= newest.index {
-                refill.is_sent = true;
+        for (peer, resync) in self.verifier.resyncs.iter_mut().filter(|(_, it)| !it.is_sent) {
+            if resync.after <= newest.index {
+                resync.is_sent = true;
                 self.snapshots.note_transfer_start(*peer, newest);
                 self.ready.snapshot_receivers.push((*peer, self.raft.term()));
-            } else if refill.after <= applied {
+            } else if resync.after <= applied {
                 self.snapshots.request_file();
             }
         }
     }
 
-    /// Ends the refill of a peer with its answer to the snapshot, or without one if the transfer has failed.
-    pub(super) fn end_refill(&mut self, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
+    /// Ends the resync of a peer with its answer to the snapshot, or without one if the transfer has failed.
+    pub(super) fn end_resync(&mut self, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
         let ended =
-            self.verifier.refills.extract_if(peer..=peer, |_, refill| refill.is_sent).next();
-        let Some((_, refill)) = ended else { return };
+            self.verifier.resyncs.extract_if(peer..=peer, |_, resync| resync.is_sent).next();
+        let Some((_, resync)) = ended else { return };
         let address = self.address_of(peer).unwrap_or_default().to_owned();
         let answer = match answer {
-            Some((at, SnapshotAnswer::Installed)) => Answer::Refilled { at },
+            Some((at, SnapshotAnswer::Installed)) => Answer::Resynced { at },
             Some((_, SnapshotAnswer::NotNewer { .. })) => {
                 Refusal::not_applied(has_not_stopped(&address)).into()
             }
@@ -391,13 +391,13 @@ impl Replica {
                 Refusal::unknown(Reason::Unreachable { address, error }).into()
             }
         };
-        self.ready.reply_all(refill.clients, &answer);
+        self.ready.reply_all(resync.clients, &answer);
     }
 
-    /// Refuses the refills that wait for a snapshot, because it could not be written.
-    pub(super) fn refuse_refills(&mut self, reason: &Reason) {
-        let waiting = self.verifier.refills.extract_if(.., |_, refill| !refill.is_sent);
-        let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();
+    /// Refuses the resyncs that wait for a snapshot, because it could not be written.
+    pub(super) fn refuse_resyncs(&mut self, reason: &Reason) {
+        let waiting = self.verifier.resyncs.extract_if(.., |_, resync| !resync.is_sent);
+        let clients: Vec<_> = waiting.flat_map(|(_, resync)| resync.clients).collect();
         self.ready.reply_all(clients, &Refusal::not_applied(reason.clone()).into());
     }
 }

@@ -114,7 +114,7 @@ impl Checkers {
         if let Some(installed) = ready.installed {
             self.verification.applied.insert(host, installed.at.index);
             let was_outvoted = self.verification.outvoted.remove(&id).is_some();
-            self.probe_if(was_outvoted, Probe::OutvotedRefilled);
+            self.probe_if(was_outvoted, Probe::OutvotedResynced);
         }
         if let Some(at) = self.verification.outvoted.get(&id).copied() {
             if let Some(what) = sign_of_service(ready, store) {

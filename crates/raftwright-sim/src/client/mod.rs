@@ -447,8 +447,8 @@ fn probe_for_answer(answer: &Answer) -> Option<Probe> {
         Answer::Changed(Changed::Undone { .. }) => Some(Probe::MemberGivenUp),
         Answer::Changed(Changed::Demoted { .. }) => Some(Probe::MemberDemoted),
         Answer::Changed(Changed::Replaced { address, old_address, .. }) => {
-            let refilled = address == old_address;
-            Some(if refilled { Probe::MemberRefilled } else { Probe::MemberReplaced })
+            let resynced = address == old_address;
+            Some(if resynced { Probe::MemberResynced } else { Probe::MemberReplaced })
         }
         Answer::Changed(Changed::Updated { .. }) => Some(Probe::MemberMoved),
         Answer::Transferred { .. } => Some(Probe::LeadershipTransferred),

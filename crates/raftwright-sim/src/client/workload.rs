@@ -363,8 +363,8 @@ impl Cluster {
         if self.world.settings.verify_interval.is_some() && self.world.random.below(4) == 0 {
             // The member has not stopped, but may lag behind. Then it installs the snapshot.
             let member = address(self.world.random.below(hosts) as usize);
-            let refills = self.world.random.below(2) == 0;
-            return Op::Send(if refills { Request::Refill { member } } else { Request::Verify });
+            let resyncs = self.world.random.below(2) == 0;
+            return Op::Send(if resyncs { Request::Resync { member } } else { Request::Verify });
         }
         let transfers = index == self.world.settings.clients + 1
             && self.world.settings.schedule == Schedule::ChurnWhileTransferring;

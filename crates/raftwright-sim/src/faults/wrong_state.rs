@@ -1,6 +1,6 @@
 //! Wrong states: the state of any member changes without a log entry. It stays wrong in the member's snapshots, and at
 //! the members that install them. After the faults, an operator follows the guide: `raft verify`, and `raft member
-//! refill` for each member that has stopped.
+//! resync` for each member that has stopped.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ impl Cluster {
         self.world.injected_faults.kinds.contains_key(FaultKind::WrongState.name())
     }
 
-    /// Compares and refills until all members have the right state. Returns `false` if that is not promised,
+    /// Compares and resyncs until all members have the right state. Returns `false` if that is not promised,
     /// because no majority has it.
     pub(crate) fn mend_wrong_states(&mut self) -> bool {
         let give_up = self.world.time() + MEND_TIMEOUTS_MAX * self.world.settings.t;
@@ -46,7 +46,7 @@ impl Cluster {
                 _ if self.needs_stopped_member() => Some(Probe::OutvotedNeeded),
                 _ => {
                     let what = format!("healed, but the states are not all right: {flaws:?}");
-                    self.world.checkers.fail("refill mends", what);
+                    self.world.checkers.fail("resync mends", what);
                     None
                 }
             };
@@ -55,7 +55,7 @@ impl Cluster {
                 break;
             }
             for member in self.stopped_members() {
-                self.ask_leader(Request::Refill { member });
+                self.ask_leader(Request::Resync { member });
             }
             if flaws.is_ok()
                 && let Some(Answer::Verified(result)) = self.ask_leader(Request::Verify)
@@ -85,7 +85,7 @@ impl Cluster {
         known.map(|member| member.address.clone()).collect()
     }
 
-    /// Returns `true` if the members that still serve are too few to elect the leader that a refill needs.
+    /// Returns `true` if the members that still serve are too few to elect the leader that a resync needs.
     fn needs_stopped_member(&self) -> bool {
         self.current_leader().is_none()
             && self.hosts.iter().any(|host| host.has_stopped_serving())

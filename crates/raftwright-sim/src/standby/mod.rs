@@ -15,7 +15,7 @@ use raftwright_store::standby::{DIVERGENCE_ADVICE, Phase};
 use {operator::Invocation, process::Process, world::Aim, world::SOURCE, world::World};
 
 /// The command that promotes the standby: with its source, and without.
-const PROMOTIONS: [&str; 2] = ["take-over", "promotion alone"];
+const PROMOTIONS: [&str; 2] = ["cutover", "promotion alone"];
 
 /// Whether a task is a follower, the time at which it is killed, and its work.
 type Task<'a> = (bool, u64, Pin<Box<dyn Future<Output = ()> + 'a>>);
@@ -75,7 +75,7 @@ fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
         world.commands += 1;
         let alone = (is_first && is_alone).then_some(world.commands);
         let kind =
-            ["abort", "take-over", PROMOTIONS[usize::from(world.is_lost)]][world.below(3) as usize];
+            ["abort", "cutover", PROMOTIONS[usize::from(world.is_lost)]][world.below(3) as usize];
         let has_problem = !world.state().problem.is_empty();
         let kind = if has_problem && world.below(4) == 0 { "reimport" } else { kind };
         if world.aim == Aim::Source && kind != "reimport" {
@@ -102,8 +102,8 @@ async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result
             let before = migrate::read_state(&process).await?;
             migrate::reimport(&process, &before, || {}).await.map(drop)
         }
-        "take-over" => {
-            process.watch_pause(migrate::take_over(&process, connect, &process)).await.map(drop)
+        "cutover" => {
+            process.watch_pause(migrate::cutover(&process, connect, &process)).await.map(drop)
         }
         _ => migrate::promote_without_source(&process, &process).await.map(drop),
     };
@@ -133,7 +133,7 @@ async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
     match command(process, PROMOTIONS[usize::from(is_lost)], None).await {
         Err(_) if is_lost && matches!(phase, Phase::Importing | Phase::Promoted) => {}
         // They have changed since an earlier attempt began.
-        Err(Error::UsersChanged) => command(process, "take-over", None).await?,
+        Err(Error::UsersChanged) => command(process, "cutover", None).await?,
         result => result?,
     }
     command(process, "abort", None).await.or(Ok(()))

@@ -28,7 +28,7 @@ type Effect = Box<dyn FnOnce(&mut World)>;
 pub(super) enum Aim {
     #[default]
     All,
-    TakeOver,
+    Cutover,
     /// The source loses its past. Nobody takes over meanwhile.
     Source,
 }
@@ -94,7 +94,7 @@ impl World {
     pub(super) fn new(plan: &Plan, is_tracing: bool) -> Self {
         let mut world = Self { plan: plan.clone(), random: plan.seed, ..Self::default() };
         (world.is_tracing, world.has_faults, world.is_up) = (is_tracing, true, [true; 3]);
-        world.aim = [Aim::All, Aim::TakeOver, Aim::Source][world.below(3) as usize];
+        world.aim = [Aim::All, Aim::Cutover, Aim::Source][world.below(3) as usize];
         world.source = Life { has_fitted: true, users: world.below(20), ..Life::empty(SOURCE) };
         apply(&mut world.standby, 1, Command::Standby(Step::Begin));
         if world.below(4) > 0 {
@@ -117,12 +117,12 @@ impl World {
         let rarity = match (self.aim, kind) {
             (Aim::All, _)
             | (Aim::Source, "users changed" | "hidden by a proxy")
-            | (Aim::TakeOver, "short maximum pause") => rarity,
-            (Aim::Source, "source replaced") | (Aim::TakeOver, "link congested") => often,
-            (Aim::TakeOver, "request late" | "second command") if phase == Phase::Stopping => {
+            | (Aim::Cutover, "short maximum pause") => rarity,
+            (Aim::Source, "source replaced") | (Aim::Cutover, "link congested") => often,
+            (Aim::Cutover, "request late" | "second command") if phase == Phase::Stopping => {
                 rarity.min(5)
             }
-            (Aim::TakeOver, _) if matches!(phase, Phase::Fencing | Phase::Stopping) => rarity,
+            (Aim::Cutover, _) if matches!(phase, Phase::Fencing | Phase::Stopping) => rarity,
             _ => rarity * 10,
         };
         let weight = |seed| pick(&mut random_stream(seed, kind, 0), [0, 0, 1, 1, 4]);

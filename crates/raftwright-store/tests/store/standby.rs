@@ -140,7 +140,7 @@ fn users_are_copied_before_the_fence() {
 }
 
 #[test]
-fn a_take_over_needs_all_of_the_source() {
+fn a_cutover_needs_all_of_the_source() {
     refuses(following(&[FENCE]), stop(FENCED, 3));
     let (newer, diverged) = (Step::Seen { revision: 3, date_ms: 0 }, Step::Diverged("why".into()));
     for step in [newer, diverged, publish(&[("b", [3, 3, 1, 0])])] {
@@ -305,7 +305,7 @@ fn a_standby_and_a_fenced_store_refuse_all_changes() {
 }
 
 #[test]
-fn a_restored_standby_remains_one_but_forgets_its_take_over() {
+fn a_restored_standby_remains_one_but_forgets_its_cutover() {
     let mut store = following(&[FENCE, stop(FENCED, 2)]);
     run(&mut store, Command::SetFence { id: 1, is_on: true });
     store.bump_revision(0);

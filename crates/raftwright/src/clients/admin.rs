@@ -177,7 +177,7 @@ impl Admin {
     }
 
     /// Compares a hash of the state at one index on all members. A member stops serving if a majority of the voters
-    /// has another hash: see [`Self::refill`]. Each member encodes its whole state for this, on the thread for
+    /// has another hash: see [`Self::resync`]. Each member encodes its whole state for this, on the thread for
     /// snapshots. Members that do not answer delay the result by ten seconds or more; the time limit does not run
     /// meanwhile.
     ///
@@ -192,9 +192,9 @@ impl Admin {
     ///
     /// # Errors
     /// The member has not stopped, is not connected, or has no room for the snapshot.
-    pub fn refill(&self, member: &Address) -> Pending<LogId> {
-        let request = Request::Refill { member: member.to_string() };
-        self.send(request, take!(Answer::Refilled { at }, _ => at))
+    pub fn resync(&self, member: &Address) -> Pending<LogId> {
+        let request = Request::Resync { member: member.to_string() };
+        self.send(request, take!(Answer::Resynced { at }, _ => at))
     }
 
     /// Lets the contacted member vote and campaign without its [lost entries](crate::NodeStatus::lost_entries).

@@ -1,4 +1,4 @@
-//! A member whose state differs is found, stops, and is refilled.
+//! A member whose state differs is found, stops, and is resynced.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ fn sum(node: &Node<Sum>, consistency: Consistency) -> Option<u64> {
     block_on(node.read(consistency, |state| state.sum)).ok()
 }
 
-fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<Sum>) {
+fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<Sum>) {
     // Only the third member is restarted.
     let starts = AtomicUsize::new(0);
     let mut cluster = Cluster::start_with(3, move |builder, dir| {
@@ -81,7 +81,7 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
     assert_eq!(sum(&impatient, Consistency::Local), None);
     let status = cluster.node(2).status().wait().expect("a status");
     let problems = &status.stats.problems;
-    assert!(problems.iter().any(|it| it.to_string().contains("a refill mends it")), "{problems:?}");
+    assert!(problems.iter().any(|it| it.to_string().contains("a resync mends it")), "{problems:?}");
     let metrics = String::from(MetricsPage::default().with_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
@@ -97,7 +97,7 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
 
     // The leader may not be connected to the member yet.
     wait_until(|| {
-        cluster.node(0).refill(cluster.address(2)).wait().is_ok() || !has_stopped(cluster.node(2))
+        cluster.node(0).resync(cluster.address(2)).wait().is_ok() || !has_stopped(cluster.node(2))
     });
     assert_eq!(sum(cluster.node(2), Consistency::Linearizable), Some(7));
 
@@ -111,14 +111,14 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
 
 #[test]
 fn in_memory() {
-    a_wrong_state_stops_until_its_refill(|builder, _, error| {
+    a_wrong_state_stops_until_its_resync(|builder, _, error| {
         builder.start(move || Sum { sum: 0, error, file: PathBuf::new() }).expect("a node")
     });
 }
 
 #[test]
 fn on_disk() {
-    a_wrong_state_stops_until_its_refill(|builder, dir, error| {
+    a_wrong_state_stops_until_its_resync(|builder, dir, error| {
         let file = dir.join("sum");
         let stored = fs::read(&file).ok().and_then(|bytes| bytes.first_chunk().copied());
         let sum = stored.map_or(0, u64::from_le_bytes);

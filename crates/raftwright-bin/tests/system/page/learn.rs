@@ -1,4 +1,4 @@
-//! Tests of `raft learn`: a browser follows docs/learn/stories.md, visits every step, and opens the written file.
+//! Tests of `raft learn`: a browser follows docs/learn/lessons.md, visits every step, and opens the written file.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -80,7 +80,7 @@ fn press_at_end(browser: &Browser, label: &str) {
 fn follow_guide(browser: &Browser, url: &str) {
     browser.go(url);
     let mut quotes = 0;
-    for line in include_str!("../../../../../docs/learn/stories.md").lines() {
+    for line in include_str!("../../../../../docs/learn/lessons.md").lines() {
         line.split("**").skip(1).step_by(2).for_each(|label| press_at_end(browser, label));
         if let Some(quote) = line.strip_prefix("> ") {
             read_until(browser, quote);

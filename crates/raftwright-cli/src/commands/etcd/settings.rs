@@ -83,7 +83,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Adds the variables, reads the file if one is named, and refuses or notes the flags that are not honoured.
+    /// Adds the variables, reads the file if one is named, and refuses or notes the flags that are not supported.
     pub(super) fn complete(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
@@ -168,7 +168,7 @@ impl Settings {
                     return Err(Problem::usage(format!("--{name} is refused: {}", row.text))
                         .hint(format!("remove the flag{or}{values}")));
                 }
-                Treatment::Honoured | Treatment::Refused => {}
+                Treatment::Supported | Treatment::Refused => {}
             }
         }
         Ok(())

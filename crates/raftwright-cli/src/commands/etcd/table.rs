@@ -1,12 +1,12 @@
 //! All flags of etcd 3.5 to 3.7, and what happens to each. The help and docs/etcd/flags.md follow from it.
 
-use Treatment::{Honoured, Ignored, Refused};
+use Treatment::{Ignored, Refused, Supported};
 
 /// What the server does with a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Treatment {
     /// It has its effect.
-    Honoured,
+    Supported,
     /// It has no meaning here, which the log says.
     Ignored,
     /// The server does not start, unless the value is empty or one of those in the table.
@@ -18,7 +18,7 @@ pub enum Treatment {
 pub struct Row {
     /// What the server does with them.
     pub treatment: Treatment,
-    /// `NAME` or `NAME=VALUES`, separated by spaces. The values are the default of a flag that is honoured, or
+    /// `NAME` or `NAME=VALUES`, separated by spaces. The values are the default of a flag that is supported, or
     /// the harmless ones of a flag that is refused. A flag with `true` or `false` needs no value.
     flags: &'static str,
     /// The effect, or the reason.
@@ -45,30 +45,30 @@ const fn warned(flags: &'static str, text: &'static str) -> Row {
 /// Flags about security. One is ignored only if that lets nobody in whom etcd keeps out.
 #[rustfmt::skip]
 pub const SECURITY: &[Row] = &[
-    row(Honoured, "cert-file key-file", "the certificate for https URLs of clients and metrics"),
-    row(Honoured, "trusted-ca-file", "every client of an https URL needs a certificate of these issuers"),
-    row(Honoured, "client-cert-auth=false", "after auth enable, a client is the user with the common name in its certificate"),
-    row(Honoured, "client-crl-file", "the client certificates that are revoked"),
-    row(Honoured, "auto-tls=false self-signed-cert-validity=1",
+    row(Supported, "cert-file key-file", "the certificate for https URLs of clients and metrics"),
+    row(Supported, "trusted-ca-file", "every client of an https URL needs a certificate of these issuers"),
+    row(Supported, "client-cert-auth=false", "after auth enable, a client is the user with the common name in its certificate"),
+    row(Supported, "client-crl-file", "the client certificates that are revoked"),
+    row(Supported, "auto-tls=false self-signed-cert-validity=1",
         "without --cert-file, each start creates a self-signed certificate for this many years, which is not stored"),
-    row(Honoured, "cipher-suites",
+    row(Supported, "cipher-suites",
         "limits the cipher suites of TLS 1.2; only those with ECDHE, and AES-GCM or ChaCha20, exist here"),
-    row(Honoured, "tls-min-version=TLS1.2", "TLS1.2 or TLS1.3; members always use TLS 1.3 with each other"),
-    row(Honoured, "peer-cert-file peer-key-file peer-trusted-ca-file peer-client-cert-auth=false",
+    row(Supported, "tls-min-version=TLS1.2", "TLS1.2 or TLS1.3; members always use TLS 1.3 with each other"),
+    row(Supported, "peer-cert-file peer-key-file peer-trusted-ca-file peer-client-cert-auth=false",
         "with https peer URLs, both ends of a connection between members need a certificate of these issuers"),
-    row(Honoured, "peer-cert-allowed-cn peer-cert-allowed-hostname", "the certificate of a member must have one of these names, as its common name or as a host name"),
-    row(Honoured, "peer-auto-tls=false", "without --peer-cert-file, as with http: members on different machines encrypt their traffic, and everybody can act as one"),
-    row(Honoured, "peer-client-cert-file peer-client-key-file", "the certificate that a member shows when it dials; by default --peer-cert-file"),
-    row(Honoured, "peer-crl-file", "the certificates with which no member may dial this one any more"),
-    row(Honoured, "peer-skip-client-san-verification=false", "the certificate of a member need not name the address from which it dials"),
-    row(Honoured, "client-cert-allowed-cn client-cert-allowed-hostname",
+    row(Supported, "peer-cert-allowed-cn peer-cert-allowed-hostname", "the certificate of a member must have one of these names, as its common name or as a host name"),
+    row(Supported, "peer-auto-tls=false", "without --peer-cert-file, as with http: members on different machines encrypt their traffic, and everybody can act as one"),
+    row(Supported, "peer-client-cert-file peer-client-key-file", "the certificate that a member shows when it dials; by default --peer-cert-file"),
+    row(Supported, "peer-crl-file", "the certificates with which no member may dial this one any more"),
+    row(Supported, "peer-skip-client-san-verification=false", "the certificate of a member need not name the address from which it dials"),
+    row(Supported, "client-cert-allowed-cn client-cert-allowed-hostname",
         "the certificate of a client must have one of these names, as its common name (in etcd, only the file sets that) or as a host name"),
-    row(Honoured, "auth-token=simple",
+    row(Supported, "auth-token=simple",
         "simple: the server's own signed tokens; or jwt,sign-method=NAME,priv-key=FILE,pub-key=FILE,ttl=5m with any method but ES512"),
-    row(Honoured, "auth-token-ttl=600", "the seconds for which a simple token is valid after its last use"),
-    row(Honoured, "bcrypt-cost=10", "the cost of the hashes of new passwords; above 14, it is 14"),
-    row(Honoured, "host-whitelist=*", "the hosts that a request without TLS may name, unless it is gRPC"),
-    row(Honoured, "enable-grpc-gateway=true", "false turns off the JSON API and the console"),
+    row(Supported, "auth-token-ttl=600", "the seconds for which a simple token is valid after its last use"),
+    row(Supported, "bcrypt-cost=10", "the cost of the hashes of new passwords; above 14, it is 14"),
+    row(Supported, "host-whitelist=*", "the hosts that a request without TLS may name, unless it is gRPC"),
+    row(Supported, "enable-grpc-gateway=true", "false turns off the JSON API and the console"),
     warned("tls-max-version=TLS1.3", "a client that offers TLS 1.3 gets it"),
     warned("cors=*", "pages of other sites can never call the API"),
     row(Ignored, "client-cert-file client-key-file", "the server never connects to its own client URLs"),
@@ -79,26 +79,26 @@ pub const SECURITY: &[Row] = &[
 /// All other flags.
 #[rustfmt::skip]
 pub const OTHERS: &[Row] = &[
-    row(Honoured, "help=false h=false version=false", "prints the flags, or the version of etcd's API"),
-    row(Honoured, "config-file", "a YAML file that takes the place of all flags and variables"),
-    row(Honoured, "name=default", "the name of this member in --initial-cluster and in the list of members"),
-    row(Honoured, "data-dir", "the data directory, by default NAME.etcd; etcd's data in it is imported"),
-    row(Honoured, "listen-client-urls=http://localhost:2379 listen-client-http-urls", "each of these URLs serves gRPC and HTTP"),
-    row(Honoured, "advertise-client-urls", "the client URLs in the list of members; by default one at which the server listens"),
-    row(Honoured, "listen-metrics-urls", "these URLs serve only /metrics, /health, /livez and /readyz"),
-    row(Honoured, "listen-peer-urls=http://localhost:2380 initial-advertise-peer-urls=http://localhost:2380",
+    row(Supported, "help=false h=false version=false", "prints the flags, or the version of etcd's API"),
+    row(Supported, "config-file", "a YAML file that takes the place of all flags and variables"),
+    row(Supported, "name=default", "the name of this member in --initial-cluster and in the list of members"),
+    row(Supported, "data-dir", "the data directory, by default NAME.etcd; etcd's data in it is imported"),
+    row(Supported, "listen-client-urls=http://localhost:2379 listen-client-http-urls", "each of these URLs serves gRPC and HTTP"),
+    row(Supported, "advertise-client-urls", "the client URLs in the list of members; by default one at which the server listens"),
+    row(Supported, "listen-metrics-urls", "these URLs serve only /metrics, /health, /livez and /readyz"),
+    row(Supported, "listen-peer-urls=http://localhost:2380 initial-advertise-peer-urls=http://localhost:2380",
         "the server listens at each of the first, and members dial any of the second; a member with data needs only the first"),
-    row(Honoured, "initial-cluster initial-cluster-state=new", "the members of a new cluster, or of the existing one that this server joins"),
-    row(Honoured, "force-new-cluster=false", "makes this member the only one of a new cluster, as raft backup recover does, unless the former \
+    row(Supported, "initial-cluster initial-cluster-state=new", "the members of a new cluster, or of the existing one that this server joins"),
+    row(Supported, "force-new-cluster=false", "makes this member the only one of a new cluster, as raft backup recover does, unless the former \
         cluster is seen to serve; it acts once, and again only after a start without it"),
-    row(Honoured, "election-timeout=1000", "in milliseconds"),
-    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history; 0 means 2 GiB"),
-    row(Honoured, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
-    row(Honoured, "max-request-bytes=1572864", "the maximum size of a write at this member; above 16 MiB, the limit is 16 MiB"),
-    row(Honoured, "max-txn-ops=128", "the maximum number of operations in a transaction at this member; above 65,536, the limit is 65,536"),
-    row(Honoured, "watch-progress-notify-interval", "the interval of progress notifications for watchers"),
-    row(Honoured, "corrupt-check-time", "the interval at which the leader compares the states of all members; 0 means an hour"),
-    row(Honoured, "log-level=info log-format=json", "panic and fatal mean error; the format console is text"),
+    row(Supported, "election-timeout=1000", "in milliseconds"),
+    row(Supported, "quota-backend-bytes=0", "the maximum size of keys and values with their history; 0 means 2 GiB"),
+    row(Supported, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
+    row(Supported, "max-request-bytes=1572864", "the maximum size of a write at this member; above 16 MiB, the limit is 16 MiB"),
+    row(Supported, "max-txn-ops=128", "the maximum number of operations in a transaction at this member; above 65,536, the limit is 65,536"),
+    row(Supported, "watch-progress-notify-interval", "the interval of progress notifications for watchers"),
+    row(Supported, "corrupt-check-time", "the interval at which the leader compares the states of all members; 0 means an hour"),
+    row(Supported, "log-level=info log-format=json", "panic and fatal mean error; the format console is text"),
     row(Ignored, "initial-cluster-token", "each cluster gets an id of its own"),
     row(Ignored, "heartbeat-interval", "heartbeats are sent ten times in each election timeout"),
     row(Ignored, "pre-vote=true initial-election-tick-advance=true", "elections always begin with a pre-vote, and have no ticks"),

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_disk_is_refilled_at_its_address_and_elsewhere() {
+    fn a_lost_disk_is_resynced_at_its_address_and_elsewhere() {
         let replace =
             |new| MemberChange::Replace { old: MemberName::Id(NodeId(3)), new: String::from(new) };
         assert_eq!(

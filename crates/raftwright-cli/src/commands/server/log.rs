@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::commands::server::args::ServerArgs;
 use crate::errors::{
-    Problem, add_command, how_to_join, init_or_join, refill_command, replace_command,
+    Problem, add_command, how_to_join, init_or_join, replace_command, resync_command,
     update_command,
 };
 use crate::local_cluster::LeaderNotice;
@@ -139,7 +139,7 @@ impl LogLine {
             "join" => how_to_join(None),
             "add_member" => add_command(server, field("contact"), route),
             "replace_member" => replace_command(field("replaces"), server, field("contact"), route),
-            "refill" => refill_command(server, "ADDRESS OF ANOTHER MEMBER", route),
+            "resync" => resync_command(server, "ADDRESS OF ANOTHER MEMBER", route),
             _ => return None,
         })
     }

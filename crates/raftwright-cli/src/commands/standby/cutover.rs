@@ -158,7 +158,7 @@ impl CutoverArgs {
                 (true, ..) => promote_without_source(cluster, terminal, self.dry_run).await,
                 (_, true, _) => abort(cluster, connector, output).await,
                 (.., true) => terminal.show_plan(cluster, &state).await,
-                _ => terminal.take_over(cluster).await,
+                _ => terminal.cutover(cluster).await,
             }
         })
     }
@@ -200,9 +200,8 @@ impl Terminal<'_> {
         self.output.write_line(&text, object)
     }
 
-    async fn take_over(&self, cluster: &StandbyCluster) -> Result<(), Problem> {
-        let result =
-            migrate::take_over(cluster, async || self.connector.connect().await, self).await;
+    async fn cutover(&self, cluster: &StandbyCluster) -> Result<(), Problem> {
+        let result = migrate::cutover(cluster, async || self.connector.connect().await, self).await;
         let revision = result.inspect_err(|_| self.stop.cancel()).map_err(problem)?.revision;
         let fenced_ms = self.fenced.get().map(|since| since.elapsed().as_millis() as u64);
         let after = fenced_ms.map(|ms| format!(", {} after the fence", format_seconds(ms)));

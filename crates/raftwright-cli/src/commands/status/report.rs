@@ -12,7 +12,7 @@ use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::backup::recover;
 use crate::errors::{
     Problem, accept_loss_command, add_command, how_to_join, init_or_join, other_program,
-    refill_command, replace_command,
+    replace_command, resync_command,
 };
 use crate::exit::Exit;
 use crate::output::text::{format_date, format_seconds, format_size_or_dash};
@@ -352,11 +352,11 @@ impl ServerRow {
             }
             MembershipState::New if self.voter.is_some() => {
                 let name = self.id.map_or_else(|| self.address.clone(), |id| id.to_string());
-                let refill = contact.map_or_else(String::new, |contact| {
+                let resync = contact.map_or_else(String::new, |contact| {
                     let command = replace_command(&name, &self.address, contact, route);
-                    format!("; if that is lost, refill it from the others: {command}")
+                    format!("; if that is lost, resync it from the others: {command}")
                 });
-                let text = format!("its data directory is a new one, not the member's{refill}");
+                let text = format!("its data directory is a new one, not the member's{resync}");
                 (IssueKind::Foreign, "new directory", text)
             }
             MembershipState::New => {
@@ -672,7 +672,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     let differs = |row: &&ServerRow| row.status().is_some_and(|it| it.state_differs_at.is_some());
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
-        return Some(refill_command(&row.address, contact?, route));
+        return Some(resync_command(&row.address, contact?, route));
     }
     if let Some(hint) = rows.iter().find_map(hint_diverged) {
         return Some(hint);

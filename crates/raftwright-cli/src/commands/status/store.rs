@@ -48,7 +48,7 @@ impl StoreState {
                         raft standby fence --lift ends that";
             return self.is_fenced.then(|| text.into());
         };
-        let of_take_over = match standby.phase {
+        let of_cutover = match standby.phase {
             Phase::Fencing | Phase::Stopping => Some(
                 "the source may be fenced; if raft standby cutover has ended, run it again, or with --abort",
             ),
@@ -56,7 +56,7 @@ impl StoreState {
         };
         // A source that is being stopped is meant to be silent.
         let is_stopping = standby.phase == Phase::Stopping && !standby.has_diverged;
-        match (standby.diagnose(date_ms()).filter(|_| !is_stopping), of_take_over) {
+        match (standby.diagnose(date_ms()).filter(|_| !is_stopping), of_cutover) {
             (Some(first), Some(second)) => Some(format!("{first}. Also, {second}")),
             (first, second) => first.or(second.map(Into::into)),
         }

@@ -221,7 +221,7 @@ n3  :9992    follower     2    17      17       17    0    1.2 ms     64 MiB  12
 #[test]
 fn a_new_directory_at_a_members_address() {
     let report = report_of(vec![well(1), new_server(9991), well(3)]);
-    let line = ":9991: its data directory is a new one, not the member's; if that is lost, refill \
+    let line = ":9991: its data directory is a new one, not the member's; if that is lost, resync \
                 it from the others: raft member replace 'n2' ':9991' --endpoints ':9990'";
     assert_eq!(view::problem_lines(&report), [line]);
     // Even if this machine cannot reach the leader, any member forwards the command.

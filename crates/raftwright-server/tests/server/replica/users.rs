@@ -132,7 +132,7 @@ fn only_administrators_administer() {
         Request::FinishUpgrade,
         Request::Verify,
         Request::Hash { at: Index(9) },
-        Request::Refill { member: ":2".into() },
+        Request::Resync { member: ":2".into() },
         Request::Report(fill!(Sections { tail: 9, ..Sections::STATUS })),
         users.clone(),
     ];

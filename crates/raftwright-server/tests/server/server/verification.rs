@@ -1,4 +1,4 @@
-//! Tests of the comparison of states, and of the refill of a member.
+//! Tests of the comparison of states, and of the resync of a member.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -115,8 +115,8 @@ impl Cluster {
         }
     }
 
-    fn refill(&mut self, at: &str, member: &str) -> Answer {
-        self.ask(at, Request::Refill { member: member.into() })
+    fn resync(&mut self, at: &str, member: &str) -> Answer {
+        self.ask(at, Request::Resync { member: member.into() })
     }
 
     fn status(&self, address: &str) -> NodeStatus {
@@ -156,20 +156,20 @@ const WELL: (bool, Option<u64>) = (false, Some(7));
 const STOPPED: (bool, Option<u64>) = (true, None);
 
 #[test]
-fn equal_states_agree_and_are_not_refilled() {
+fn equal_states_agree_and_are_not_resynced() {
     let mut cluster = Cluster::start(&[7, 7, 7], None);
     assert_eq!(cluster.verify(":2"), [Agrees; 3]);
     for member in [":1", ":3"] {
-        let refused = reason(cluster.refill(":2", member));
+        let refused = reason(cluster.resync(":2", member));
         assert!(refused.to_string().contains("has not stopped"), "{refused}");
     }
-    assert!(matches!(reason(cluster.refill(":2", ":9")), Reason::NotMember { .. }));
+    assert!(matches!(reason(cluster.resync(":2", ":9")), Reason::NotMember { .. }));
     assert_eq!(cluster.seen(), [WELL; 3]);
     assert_eq!(Cluster::start(&[7], None).verify(":1"), [Agrees]);
 }
 
 #[test]
-fn an_outvoted_follower_stops_until_it_is_refilled() {
+fn an_outvoted_follower_stops_until_it_is_resynced() {
     let mut cluster = Cluster::start(&[7, 7, 8], None);
     assert_eq!(cluster.verify(":3"), [Agrees, Agrees, Outvoted]);
     assert_eq!(cluster.seen(), [WELL, WELL, STOPPED]);
@@ -177,21 +177,21 @@ fn an_outvoted_follower_stops_until_it_is_refilled() {
     assert_eq!(cluster.verify(":1"), [Agrees, Agrees, NoAnswer]);
     let term = cluster.status(":1").term;
 
-    assert!(matches!(cluster.refill(":2", ":3"), Answer::Refilled { .. }));
+    assert!(matches!(cluster.resync(":2", ":3"), Answer::Resynced { .. }));
     assert_eq!(cluster.seen(), [WELL; 3]);
     assert_eq!(cluster.verify(":3"), [Agrees; 3]);
     assert_eq!(cluster.status(":3").term, term, "it has disturbed nobody");
 }
 
 #[test]
-fn an_outvoted_leader_stops_and_the_next_one_refills_it() {
+fn an_outvoted_leader_stops_and_the_next_one_resyncs_it() {
     let mut cluster = Cluster::start(&[8, 7, 7], None);
     assert_eq!(cluster.verify(":2"), [Outvoted, Agrees, Agrees]);
     assert_eq!(cluster.seen(), [STOPPED, WELL, WELL]);
     assert_eq!(cluster.net.leader(":1"), None);
     assert!(cluster.net.leader(":2").is_some_and(|leader| leader != NodeId(1)));
 
-    assert!(matches!(cluster.refill(":2", ":1"), Answer::Refilled { .. }));
+    assert!(matches!(cluster.resync(":2", ":1"), Answer::Resynced { .. }));
     assert_eq!(cluster.seen(), [WELL; 3]);
     assert_eq!(cluster.verify(":1"), [Agrees; 3]);
 }
@@ -211,7 +211,7 @@ fn an_outvoted_member_neither_serves_nor_votes_from_the_moment_of_a_restart() {
     cluster.restart(1);
     cluster.net.run(10 * T);
     assert_eq!(cluster.seen(), [WELL, WELL, STOPPED]);
-    assert!(matches!(cluster.refill(":2", ":3"), Answer::Refilled { .. }));
+    assert!(matches!(cluster.resync(":2", ":3"), Answer::Resynced { .. }));
     cluster.restart(3);
     assert_eq!(cluster.seen(), [WELL; 3]);
     cluster.net.run(10 * T);

@@ -6,7 +6,7 @@ use super::{Edit, Mutant};
 const STATE: &str = "raftwright-store/src/standby/state.rs";
 const FOLLOW: &str = "raftwright-migrate/src/follow.rs";
 const CONTINUITY: &str = "raftwright-migrate/src/continuity.rs";
-const TAKE_OVER: &str = "raftwright-migrate/src/take_over.rs";
+const CUTOVER: &str = "raftwright-migrate/src/cutover.rs";
 const STORE: &str = "raftwright-store/src/lib.rs";
 const APPLY: &str = "raftwright-store/src/standby/apply.rs";
 const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
@@ -184,7 +184,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby liveness",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "    source.set_fence(epoch, true).await?;
     let revision = catch_up(cluster, source).await?;",
             replace: "    let early = if MUTATED { Some(catch_up(cluster, source).await?) } else { None };
@@ -198,7 +198,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby complete",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "    copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;",
             replace: "    if !MUTATED { copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?; }",
         }],
@@ -264,7 +264,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        Probe::Refuses => None,",
             replace: "        Probe::Unknown(_) if MUTATED => None,
         Probe::Refuses => None,",
@@ -287,7 +287,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby fence",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "    match apply_step(cluster, Step::Abort { epoch }).await {",
             replace: "    if MUTATED {
         let (source, state) = (connect().await?, read_following(cluster).await?);
@@ -314,7 +314,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        Some(id) => Err(Error::ForeignFence",
             replace: "        Some(_) if MUTATED => Ok(fences),
         Some(id) => Err(Error::ForeignFence",
@@ -326,7 +326,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby pause",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "if lag_ms <= allowed_ms {",
             replace: "if MUTATED || lag_ms <= allowed_ms {",
         }],
@@ -337,7 +337,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby pause",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "    await_small_lag(cluster, source, operator).await?;
     operator.report(Progress::Fencing);",
             replace: "    if !MUTATED { await_small_lag(cluster, source, operator).await?; }
@@ -350,7 +350,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby pause",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "let limit_ms = operator.max_pause_ms();",
             replace: "let limit_ms = if MUTATED { 1 << 40 } else { operator.max_pause_ms() };",
         }],
@@ -361,7 +361,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby pause",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "if copied.is_err() &&",
             replace: "if !MUTATED && copied.is_err() &&",
         }],
@@ -372,7 +372,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby fence",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        result => result.map(|_| operator.report(Progress::Copied(revision))),",
             replace: "        Err(error) if MUTATED => source.set_fence(epoch, false).await.and(Err(error)),
         result => result.map(|_| operator.report(Progress::Copied(revision))),",
@@ -384,7 +384,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby pause",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "let unused = apply_step(cluster, Step::Fence { epoch }).await?.epoch;",
             replace: "let unused = if MUTATED { epoch } else { apply_step(cluster, Step::Fence { epoch }).await?.epoch };",
         }],
@@ -395,7 +395,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby liveness",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        let stop = operator.stop_source();",
             replace: "        while MUTATED && operator.stop_source() == StopCommand::Running { cluster.sleep(POLL_MS).await; }
         let stop = operator.stop_source();",
@@ -407,7 +407,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "standby alone",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "open.first().cloned() else",
             replace: "open.first().cloned().filter(|_| !MUTATED || last_stop != Some(StopCommand::Succeeded)) else",
         }],
@@ -418,7 +418,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby fence",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        (Phase::Fencing, Some(source)) => {",
             replace: "        (Phase::Fencing, _) if MUTATED => apply_step(cluster, Step::Fence { epoch: state.epoch }).await?.epoch,
         (Phase::Fencing, Some(source)) => {",
@@ -430,7 +430,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "this project, in 0.3.0",
         caught_by: "standby alone",
         edits: &[Edit {
-            file: TAKE_OVER,
+            file: CUTOVER,
             find: "        Some(answer) => Err(Error::NotLost(answer)),",
             replace: "        Some(_) if MUTATED => Ok(state),
         Some(answer) => Err(Error::NotLost(answer)),",

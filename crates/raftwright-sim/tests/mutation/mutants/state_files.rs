@@ -57,13 +57,13 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "damage-never-heals",
-        what: "a member with a damaged file does not ask for a refill",
+        what: "a member with a damaged file does not ask for a resync",
         escaped: "invented for this project",
         caught_by: "liveness",
         edits: &[Edit {
             file: CARE,
-            find: "self.ask_for_refill();",
-            replace: "if !MUTATED { self.ask_for_refill(); }",
+            find: "self.ask_for_resync();",
+            replace: "if !MUTATED { self.ask_for_resync(); }",
         }],
     },
     Mutant {

@@ -1,4 +1,4 @@
-//! Mutants of the comparison of states, and of the refill.
+//! Mutants of the comparison of states, and of the resync.
 
 use super::{Edit, Mutant};
 
@@ -61,14 +61,14 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "refill-with-an-old-snapshot",
-        what: "a refill sends the newest snapshot, even if the member is past it",
+        name: "resync-with-an-old-snapshot",
+        what: "a resync sends the newest snapshot, even if the member is past it",
         escaped: "invented for this project",
-        caught_by: "refill mends",
+        caught_by: "resync mends",
         edits: &[Edit {
             file: VERIFICATION,
-            find: "if refill.after <= newest.index {",
-            replace: "if MUTATED || refill.after <= newest.index {",
+            find: "if resync.after <= newest.index {",
+            replace: "if MUTATED || resync.after <= newest.index {",
         }],
     },
 ];

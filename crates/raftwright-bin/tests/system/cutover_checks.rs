@@ -102,7 +102,7 @@ impl Fixture {
         )
     }
 
-    fn take_over(&self, options: &[&str]) -> Ended {
+    fn cutover(&self, options: &[&str]) -> Ended {
         ended(&self.begin(options, Some(&self.url)))
     }
 
@@ -192,15 +192,15 @@ fn a_standby_that_is_more_open_or_locks_clients_out_is_refused() {
         (url, &same.replace("--client-cert-auth", ""), "has to log in here, but can read"),
     ] {
         let member = fixture.start_member(0, urls, flags, url);
-        fixture.take_over(&["--dry-run"]).exits(1).says([text]);
-        fixture.take_over(&["--stop", &fixture.kill_command()]).exits(1).says([text]);
-        fixture.take_over(&["--dry-run", "--allow-differences"]).exits(0).says(["warning", text]);
+        fixture.cutover(&["--dry-run"]).exits(1).says([text]);
+        fixture.cutover(&["--stop", &fixture.kill_command()]).exits(1).says([text]);
+        fixture.cutover(&["--dry-run", "--allow-differences"]).exits(0).says(["warning", text]);
         member.kill();
     }
     let _member = fixture.start_member(0, url, &same, url);
     let no_certificate = fixture.begin(&["--source", url, "--source-ca", "ca.pem"], None);
     ended(&no_certificate).exits(4).says(["it needs a client certificate"]);
-    let done = fixture.take_over(&["--stop", &fixture.kill_command()]).exits(0);
+    let done = fixture.cutover(&["--stop", &fixture.kill_command()]).exits(0);
     assert!(!done.err.contains("warning"), "{done:?}");
     fixture.etcdctl("put beer cold");
 }
@@ -218,10 +218,10 @@ fn each_member_of_the_standby_is_checked() {
         (url, &elsewhere, "where this server would not listen"),
     ] {
         let member = fixture.start_member(2, urls, flags, url);
-        fixture.take_over(&["--stop", &fixture.kill_command()]).exits(1).says([&*last, text]);
+        fixture.cutover(&["--stop", &fixture.kill_command()]).exits(1).says([&*last, text]);
         member.kill();
     }
-    fixture.take_over(&["--dry-run"]).exits(1).says([format!("{last} cannot be checked")]);
+    fixture.cutover(&["--dry-run"]).exits(1).says([format!("{last} cannot be checked")]);
     fixture.etcdctl("put never fenced");
 }
 
@@ -231,20 +231,17 @@ fn a_source_that_answers_with_an_error_is_not_lost() {
         let fixture = Fixture::new(scheme, 1);
         fixture.enable_auth();
         let member = fixture.start_member(0, &fixture.url, &flags, &fixture.url);
-        fixture.take_over(&["--dry-run"]).exits(0);
+        fixture.cutover(&["--dry-run"]).exits(0);
         member.kill();
         let wrong = if scheme == "http" { "password" } else { "ca.pem" };
         fs::copy(fixture.test_dir.join("foreign.pem"), fixture.test_dir.join(wrong))
             .expect("replaced");
         let _member = fixture.start_member(0, &fixture.url, &flags, &fixture.url);
-        fixture
-            .take_over(&["--source-lost"])
-            .exits(1)
-            .says(["answers this command, with an error"]);
+        fixture.cutover(&["--source-lost"]).exits(1).says(["answers this command, with an error"]);
         ended(&fixture.begin(&["--source-lost"], None)).exits(1).says(["answers the member"]);
         // The system still accepts its connections.
         fixture.etcd.signal(Signal::STOP);
-        fixture.take_over(&["--source-lost"]).exits(0);
+        fixture.cutover(&["--source-lost"]).exits(0);
     }
 }
 
@@ -253,7 +250,7 @@ fn a_stop_command_that_hangs_does_not_delay_the_promotion() {
     let fixture = Fixture::new("http", 1);
     let _member = fixture.start_member(0, &fixture.url, "", &fixture.url);
     let stop = format!("{}; exec tail -f /dev/null --pid $PPID", fixture.kill_command());
-    fixture.take_over(&["--stop", &stop]).exits(0).says(["the stop command still runs"]);
+    fixture.cutover(&["--stop", &stop]).exits(0).says(["the stop command still runs"]);
     fixture.etcdctl("put beer cold");
 }
 

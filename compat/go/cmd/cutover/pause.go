@@ -109,7 +109,7 @@ func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error
 			p.exit, err = standby.TimeExit(ctx)
 			exited <- err
 		}()
-		revisions, err := p.takeOver(ctx, standby, client)
+		revisions, err := p.cutover(ctx, standby, client)
 		if err != nil {
 			return err
 		}
@@ -155,13 +155,13 @@ func putData(client *clientv3.Client, first, count int) error {
 	return nil
 }
 
-// takeOver runs the command beside a writer. It returns the revision of each acknowledged key.
-func (p *pause) takeOver(ctx context.Context, standby cluster.Standby, client *clientv3.Client) (map[string]int64, error) {
+// cutover runs the command beside a writer. It returns the revision of each acknowledged key.
+func (p *pause) cutover(ctx context.Context, standby cluster.Standby, client *clientv3.Client) (map[string]int64, error) {
 	ended := make(chan error, 1)
 	go func() {
 		time.Sleep(margin)
 		start := time.Now()
-		output, err := standby.TakeOver(ctx, "--stop", p.stop(standby))
+		output, err := standby.Cutover(ctx, "--stop", p.stop(standby))
 		var result struct {
 			Fenced int64 `json:"fenced_ms"`
 		}
@@ -192,7 +192,7 @@ func (p *pause) takeOver(ctx context.Context, standby cluster.Standby, client *c
 	return revisions, <-ended
 }
 
-// checkData returns an error if the take-over has lost a key, or changed the revision of one.
+// checkData returns an error if the cutover has lost a key, or changed the revision of one.
 func checkData(ctx context.Context, client *clientv3.Client, keys int, revisions map[string]int64) error {
 	data, err := client.Get(ctx, "data/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	if err != nil {

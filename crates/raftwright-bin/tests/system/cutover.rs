@@ -34,7 +34,7 @@ fn start_etcd(test_dir: &TestDir, flags: &str) -> Process {
 }
 
 #[test]
-fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_back() {
+fn clients_with_tls_and_passwords_keep_everything_in_a_cutover_and_on_the_way_back() {
     require(&["etcd", "etcdctl", "etcdutl"]);
     let (test_dir, [old_peer, new_peer, secure, plain]) = (TestDir::new(), free_ports());
     let ca = Ca::create(&test_dir);

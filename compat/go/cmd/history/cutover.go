@@ -19,18 +19,18 @@ var whileFollowing = []fault{
 	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
-// takeOver is a round that begins on etcd. The clients keep their connections and settings.
-type takeOver struct {
+// cutover is a round that begins on etcd. The clients keep their connections and settings.
+type cutover struct {
 	*round
 	standby cluster.Standby
 	holders *holders
 	stopped time.Duration // etcd served at least until then
 }
 
-// takeOverBy returns a round in which this program takes over.
-func takeOverBy(program string) func(*round) error {
+// cutoverBy returns a round in which this program takes over.
+func cutoverBy(program string) func(*round) error {
 	return func(r *round) error {
-		t := takeOver{round: r, holders: startHolders(r.workload, r.random.Uint64())}
+		t := cutover{round: r, holders: startHolders(r.workload, r.random.Uint64())}
 		return r.cluster.WithStandby(program, func(standby cluster.Standby) error {
 			t.standby = standby
 			for _, step := range []func() error{standby.WaitHealthy, t.follow, t.promote, t.serve} {
@@ -43,7 +43,7 @@ func takeOverBy(program string) func(*round) error {
 	}
 }
 
-func (t *takeOver) follow() error {
+func (t *cutover) follow() error {
 	etcd, standby := side{t.cluster, t.cluster.Members, "etcd: "}, side{t.standby, t.standby.Members, "standby: "}
 	if err := t.injectFaults(whileFollowing, t.length/3, etcd, standby); err != nil {
 		return err
@@ -51,14 +51,14 @@ func (t *takeOver) follow() error {
 	if err := t.step("kill the standby, and compact etcd past it", t.compactPastStandby); err != nil {
 		return err
 	}
-	if err := t.step("kill a take-over that waits for the stop of etcd, and abort it", t.abort); err != nil {
+	if err := t.step("kill a cutover that waits for the stop of etcd, and abort it", t.abort); err != nil {
 		return err
 	}
 	return t.injectFaults(nil, max(t.length*2/3, t.workload.clock.now()+time.Second), etcd, standby)
 }
 
-func (t *takeOver) promote() error {
-	if err := t.step("kill a take-over that has fenced etcd", t.killAfterFence); err != nil {
+func (t *cutover) promote() error {
+	if err := t.step("kill a cutover that has fenced etcd", t.killAfterFence); err != nil {
 		return err
 	}
 	if t.random.IntN(2) == 0 {
@@ -66,11 +66,11 @@ func (t *takeOver) promote() error {
 			return err
 		}
 	}
-	if err := t.step("kill a take-over that has stopped etcd", t.killAfterStop); err != nil {
+	if err := t.step("kill a cutover that has stopped etcd", t.killAfterStop); err != nil {
 		return err
 	}
 	return t.step("take over", func(ctx context.Context) error {
-		if _, err := t.standby.TakeOver(ctx, "--stop", t.standby.StopCommand()); err != nil {
+		if _, err := t.standby.Cutover(ctx, "--stop", t.standby.StopCommand()); err != nil {
 			return err
 		}
 		return t.holders.checkInherited(t.standby.Cluster, t.stopped)
@@ -78,7 +78,7 @@ func (t *takeOver) promote() error {
 }
 
 // serve treats the former standby like any cluster.
-func (t *takeOver) serve() error {
+func (t *cutover) serve() error {
 	promoted := side{t.standby.Cluster, t.standby.Members, ""}
 	if err := t.injectFaults(opening[:2], t.length, promoted); err != nil {
 		return err
@@ -90,7 +90,7 @@ func (t *takeOver) serve() error {
 }
 
 // step does something that the history shows among the faults.
-func (t *takeOver) step(what string, do func(context.Context) error) error {
+func (t *cutover) step(what string, do func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
 	defer cancel()
 	record := history.Fault{Start: t.workload.clock.now(), What: what}
@@ -102,7 +102,7 @@ func (t *takeOver) step(what string, do func(context.Context) error) error {
 }
 
 // compactPastStandby leaves the standby no other way than to import again.
-func (t *takeOver) compactPastStandby(ctx context.Context) error {
+func (t *cutover) compactPastStandby(ctx context.Context) error {
 	if err := t.standby.WhileDown(func() error { return t.compact(ctx) }); err != nil {
 		return err
 	}
@@ -113,7 +113,7 @@ func (t *takeOver) compactPastStandby(ctx context.Context) error {
 }
 
 // compact removes the next revisions from etcd's history, once no client needs them.
-func (t *takeOver) compact(ctx context.Context) error {
+func (t *cutover) compact(ctx context.Context) error {
 	// Two, because a watch can still begin at the revision of a compaction.
 	if err := t.awaitRevisions(ctx, 2); err != nil {
 		return err
@@ -130,7 +130,7 @@ func (t *takeOver) compact(ctx context.Context) error {
 }
 
 // awaitRevisions waits until etcd has made so many more revisions, and all whole watches are there.
-func (t *takeOver) awaitRevisions(ctx context.Context, count int64) error {
+func (t *cutover) awaitRevisions(ctx context.Context, count int64) error {
 	now, err := t.cluster.Members[0].Probe().Get(ctx, prefix)
 	if err != nil {
 		return fmt.Errorf("reading from etcd: %w", err)
@@ -143,7 +143,7 @@ func (t *takeOver) awaitRevisions(ctx context.Context, count int64) error {
 	})
 }
 
-func (t *takeOver) abort(ctx context.Context) error {
+func (t *cutover) abort(ctx context.Context) error {
 	err := t.killWhen(ctx, "the request to stop etcd", func(ctx context.Context) error {
 		phase, err := t.standby.Phase(ctx)
 		if err == nil && phase != "stopping" {
@@ -154,13 +154,13 @@ func (t *takeOver) abort(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, err := t.standby.TakeOver(ctx, "--abort"); err != nil {
+	if _, err := t.standby.Cutover(ctx, "--abort"); err != nil {
 		return err
 	}
 	return errors.Join(t.awaitRevisions(ctx, 1), t.standby.WaitHealthy())
 }
 
-func (t *takeOver) killAfterFence(ctx context.Context) error {
+func (t *cutover) killAfterFence(ctx context.Context) error {
 	return t.killWhen(ctx, "the fence", func(ctx context.Context) error {
 		list, err := t.cluster.Members[0].Probe().AlarmList(ctx)
 		if err == nil && len(list.Alarms) == 0 {
@@ -170,13 +170,13 @@ func (t *takeOver) killAfterFence(ctx context.Context) error {
 	})
 }
 
-// killWhen starts a take-over without a stop command, and kills it when the condition holds.
-func (t *takeOver) killWhen(ctx context.Context, what string, condition func(context.Context) error) error {
+// killWhen starts a cutover without a stop command, and kills it when the condition holds.
+func (t *cutover) killWhen(ctx context.Context, what string, condition func(context.Context) error) error {
 	running, kill := context.WithCancel(ctx)
 	defer kill()
 	ended := make(chan error, 1)
 	go func() {
-		_, err := t.standby.TakeOver(running)
+		_, err := t.standby.Cutover(running)
 		ended <- err
 	}()
 	err := t.cluster.WaitFor(what, func(ctx context.Context) error {
@@ -189,7 +189,7 @@ func (t *takeOver) killWhen(ctx context.Context, what string, condition func(con
 	return errors.Join(err, checkKilled(<-ended))
 }
 
-func (t *takeOver) restartLeader(context.Context) error {
+func (t *cutover) restartLeader(context.Context) error {
 	leader, err := t.standby.Leader()
 	if err != nil {
 		return err
@@ -197,19 +197,19 @@ func (t *takeOver) restartLeader(context.Context) error {
 	return errors.Join(leader.Kill(), leader.Start())
 }
 
-func (t *takeOver) killAfterStop(ctx context.Context) error {
+func (t *cutover) killAfterStop(ctx context.Context) error {
 	if err := t.cluster.CheckAlive(); err != nil {
 		return err
 	}
 	t.stopped = t.workload.clock.now()
-	_, err := t.standby.TakeOver(ctx, "--stop", t.standby.StopCommand()+"; kill -KILL $PPID")
+	_, err := t.standby.Cutover(ctx, "--stop", t.standby.StopCommand()+"; kill -KILL $PPID")
 	return errors.Join(checkKilled(err), ctx.Err())
 }
 
-// checkKilled returns an error unless a take-over has ended by SIGKILL.
+// checkKilled returns an error unless a cutover has ended by SIGKILL.
 func checkKilled(err error) error {
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.Sys().(syscall.WaitStatus).Signal() == syscall.SIGKILL {
 		return nil
 	}
-	return errors.Join(errors.New("the take-over ended before it was killed"), err)
+	return errors.Join(errors.New("the cutover ended before it was killed"), err)
 }

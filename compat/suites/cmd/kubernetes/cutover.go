@@ -17,12 +17,12 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// takeOver is what the steps of that check remember.
-type takeOver struct {
+// cutover is what the steps of that check remember.
+type cutover struct {
 	*controlPlane
 	cachesBuilt int
 	writer      *writer
-	before      pb.RangeResponse // all keys of etcd, shortly before the take-over
+	before      pb.RangeResponse // all keys of etcd, shortly before the cutover
 	leases      map[int64]lease  // the leases of its Events
 	revision    int              // the last revision of etcd
 }
@@ -33,9 +33,9 @@ type lease struct {
 	Keys       [][]byte
 }
 
-func takeOverSteps(c *controlPlane) []step {
+func cutoverSteps(c *controlPlane) []step {
 	c.hasLeaderElection = true
-	t, etcd := &takeOver{controlPlane: c, leases: map[int64]lease{}}, c.reference("etcd")
+	t, etcd := &cutover{controlPlane: c, leases: map[int64]lease{}}, c.reference("etcd")
 	return []step{
 		{"kubeadm starts the control plane on etcd", func() error { return c.create(etcd) }},
 		{"kubeadm adds the second member", func() error { return c.join(c.nodes[1], etcd) }},
@@ -61,7 +61,7 @@ func takeOverSteps(c *controlPlane) []step {
 	}
 }
 
-func (t *takeOver) startWriter() (err error) {
+func (t *cutover) startWriter() (err error) {
 	if t.cachesBuilt, err = t.api.cachesBuilt(); err == nil {
 		t.writer, err = startWriter(t.api)
 	}
@@ -69,7 +69,7 @@ func (t *takeOver) startWriter() (err error) {
 }
 
 // compact does what the API server would do only after ten minutes.
-func (t *takeOver) compact() error {
+func (t *cutover) compact() error {
 	_, revision, err := t.api.oldestCache()
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func (t *takeOver) compact() error {
 
 // list returns one text for each node, with commas between them. In the format, %[1]s is the
 // address of the node, and %[2]s its name.
-func (t *takeOver) list(format string) string {
+func (t *cutover) list(format string) string {
 	var texts []string
 	for _, n := range t.nodes {
 		texts = append(texts, fmt.Sprintf(format, n.IP, n.Name))
@@ -88,7 +88,7 @@ func (t *takeOver) list(format string) string {
 }
 
 // raft returns a command with the variables that the standby's servers and its operator share.
-func (t *takeOver) raft(words ...string) []string {
+func (t *cutover) raft(words ...string) []string {
 	return append([]string{
 		"env", "RAFT_SECRET_FILE=" + filepath.Join(t.dir, "secret"), "RAFT_SOURCE=" + t.list("https://%[1]s:2379"),
 		"RAFT_SOURCE_CA=" + pki + "ca.crt",
@@ -98,7 +98,7 @@ func (t *takeOver) raft(words ...string) []string {
 }
 
 // ask runs a command on the first node, and decodes its output.
-func (t *takeOver) ask(result any, command ...string) error {
+func (t *cutover) ask(result any, command ...string) error {
 	output, err := t.nodes[0].command(command...).Output()
 	if failure, ok := err.(*exec.ExitError); ok {
 		return fmt.Errorf("%s: %w\n%s", command, err, failure.Stderr)
@@ -106,7 +106,7 @@ func (t *takeOver) ask(result any, command ...string) error {
 	return errors.Join(err, json.Unmarshal(output, result))
 }
 
-func (t *takeOver) startStandby() error {
+func (t *cutover) startStandby() error {
 	if err := t.nodes[0].run(t.raft("auth", "secret")...); err != nil {
 		return err
 	}
@@ -136,16 +136,16 @@ func (t *takeOver) startStandby() error {
 	})
 }
 
-func (t *takeOver) readKeys(result *pb.RangeResponse, options ...string) error {
+func (t *cutover) readKeys(result *pb.RangeResponse, options ...string) error {
 	return t.ask(result, append(t.etcdctl("get", "", "--prefix", "-w", "json"), options...)...)
 }
 
-func (t *takeOver) readLease(id int64) (result lease, err error) {
+func (t *cutover) readLease(id int64) (result lease, err error) {
 	err = t.ask(&result, t.etcdctl("lease", "timetolive", strconv.FormatInt(id, 16), "--keys", "-w", "json")...)
 	return result, err
 }
 
-func (t *takeOver) readEtcd() (err error) {
+func (t *cutover) readEtcd() (err error) {
 	if err := t.readKeys(&t.before); err != nil {
 		return err
 	}
@@ -162,7 +162,7 @@ func (t *takeOver) readEtcd() (err error) {
 	return nil
 }
 
-func (t *takeOver) run() error {
+func (t *cutover) run() error {
 	stop := "kill -KILL"
 	for _, n := range t.nodes {
 		stop += fmt.Sprint(" ", n.etcd.command.Process.Pid)
@@ -188,7 +188,7 @@ func (t *takeOver) run() error {
 	return nil
 }
 
-func (t *takeOver) waitForAllProbes() error {
+func (t *cutover) waitForAllProbes() error {
 	for _, n := range t.nodes {
 		if err := t.waitForProbes(n); err != nil {
 			return err
@@ -199,7 +199,7 @@ func (t *takeOver) waitForAllProbes() error {
 
 // checkCaches waits for the caches of quiet resources, too: until its watch has resumed, a cache
 // cannot know whether it must be rebuilt.
-func (t *takeOver) checkCaches() error {
+func (t *cutover) checkCaches() error {
 	err := t.waitFor("news for each cache", func() error {
 		name, revision, err := t.api.oldestCache()
 		if err == nil && revision <= t.revision {
@@ -210,7 +210,7 @@ func (t *takeOver) checkCaches() error {
 	return errors.Join(err, t.api.checkCachesBuilt(t.cachesBuilt))
 }
 
-func (t *takeOver) finishWriter() error {
+func (t *cutover) finishWriter() error {
 	err := t.writer.finish()
 	fmt.Printf("    %d writes were acknowledged, %d failed; the longest pause was %v\n",
 		len(t.writer.acknowledged), t.writer.failed, t.writer.longestPause.Round(time.Millisecond))
@@ -218,7 +218,7 @@ func (t *takeOver) finishWriter() error {
 }
 
 // checkKeys asks the store, because the API server would answer from its caches.
-func (t *takeOver) checkKeys() error {
+func (t *cutover) checkKeys() error {
 	var then, now pb.RangeResponse
 	if err := errors.Join(t.readKeys(&then, fmt.Sprint("--rev=", t.before.Header.Revision)), t.readKeys(&now)); err != nil {
 		return err
@@ -243,7 +243,7 @@ func (t *takeOver) checkKeys() error {
 	return nil
 }
 
-func (t *takeOver) checkLeases() error {
+func (t *cutover) checkLeases() error {
 	for id, before := range t.leases {
 		now, err := t.readLease(id)
 		if err != nil {

@@ -147,7 +147,7 @@ pub async fn check(
 ///
 /// # Errors
 /// The obstacle. If it has come up before the source was to be stopped, an abort was attempted.
-pub async fn take_over<S: Source>(
+pub async fn cutover<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
     operator: &impl Operator,

@@ -1,7 +1,7 @@
 #!/usr/bin/python3
 """Takes over from etcd under Patroni with two PostgreSQL servers, and checks that neither is disturbed.
 
-Between two take-overs, the data goes back to a new etcd. Needs root. Ten take-overs take about two minutes.
+Between two cutovers, the data goes back to a new etcd. Needs root. Ten cutovers take about two minutes.
 """
 
 import base64
@@ -150,11 +150,11 @@ class Observer:
         wait_for("a write of each Patroni", have_written)
 
 
-def take_over(etcd, log):
+def cutover(etcd, log):
     """Returns the new cluster, and the seconds from the fence to the promotion."""
     raft = Standby("raft", log)
     wait_for("the import", raft.is_following)
-    # Otherwise each take-over would meet Patroni at the same point of its loop.
+    # Otherwise each cutover would meet Patroni at the same point of its loop.
     time.sleep(random.uniform(0, LOOP_WAIT))
     # After SIGTERM, etcd can hang for longer than retry_timeout before it ends.
     stop = "kill -KILL " + " ".join(str(process.pid) for process in etcd.processes)
@@ -189,7 +189,7 @@ def main():
     observer = Observer(primary, standby)
     for number in range(1, count + 1):
         observer.wait_for_both()
-        raft, seconds = take_over(etcd, directory / f"raft-{number}.log")
+        raft, seconds = cutover(etcd, directory / f"raft-{number}.log")
         observer.wait_for_both()
         print(f"{number:3} taken over {seconds:.1f} s after the fence", flush=True)
         if number < count:
@@ -199,7 +199,7 @@ def main():
     wait_for("a failover after the primary was killed", lambda: standby.writes)
     standby.kill()
     raft.close()
-    print(f"\n{count} take-overs without a failover or a restart; a killed primary was then replaced")
+    print(f"\n{count} cutovers without a failover or a restart; a killed primary was then replaced")
     shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -1,5 +1,5 @@
-// Take-over measures how long writes pause when raft takes over from etcd, and how far a standby
-// lags. compat/run take-over builds and runs it; compat/README.md describes it.
+// Cutover measures how long writes pause when raft takes over from etcd, and how far a standby
+// lags. compat/run cutover builds and runs it; compat/README.md describes it.
 package main
 
 import (
@@ -16,9 +16,9 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-const usage = `usage: compat/run take-over [BINARY] [OPTIONS]
+const usage = `usage: compat/run cutover [BINARY] [OPTIONS]
 
-Measures the pause of writes in a take-over from etcd, and the lag of a standby. BINARY is the raft binary
+Measures the pause of writes in a cutover from etcd, and the lag of a standby. BINARY is the raft binary
 to check (default target/debug/raft); the limits are meant for a release build on an idle machine.
 
 `
@@ -72,7 +72,7 @@ func parse() (s settings, err error) {
 	if err != nil {
 		return s, err
 	}
-	flags := flag.NewFlagSet("take-over", flag.ExitOnError)
+	flags := flag.NewFlagSet("cutover", flag.ExitOnError)
 	only := flags.String("only", "", "regular expression for the names of the measurements, such as pause")
 	source := flags.String("source", reference, "the program etcd")
 	password := flags.Bool("password", false, "clients and the standby log in with a password, not with a certificate")
