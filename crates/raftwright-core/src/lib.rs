@@ -1,18 +1,47 @@
-//! Raft as a pure state machine: [`Raft::step`] takes plain data and returns plain data.
+//! The Raft consensus algorithm as a pure state machine.
 //!
-//! The core has no clock, socket, file or thread. Its inputs are time, messages and confirmations
-//! from the disk; its outputs are messages, durable operations and permissions to apply entries.
-//! The core never receives the payloads of entries, only their terms, sizes and kinds.
+//! The core has no clock, socket, file or thread. The caller passes each event to [`Raft::step`] as
+//! an [`Input`], such as a message, a timeout or a completed disk write. The core returns
+//! [`Output`]s, which tell the caller to send a message, write to disk or apply committed entries.
+//! The core sees only the term, size and kind of each log entry, never its payload.
 //!
-//! Where to start reading: `raft` has the state, [`Raft::step`], the term rule and the four changes
-//! of role. In `rules`, `election`, `leading`, `following` and `replication` implement figure 2 of
-//! the paper; `change` and `transfer` implement chapters 4 and 3.10 of the thesis, `reads` 6.4, and
-//! `snapshots` 5. In `state`, `pending_writes` tracks what is durable, `links` the connections to
-//! peers, `progress` the log of a peer, `log` and `history` the log of this member; `quorum` counts
-//! majorities, and `refusals` records refused requests. `interface` has the inputs and outputs.
+//! For example, the leader of three members handles one client command in four steps:
 //!
-//! The feature `model-check` adds what an exhaustive search through all states needs: hashing,
-//! renaming and a normal form of members.
+//! ```text
+//! input                                       outputs
+//! Propose                                     Proposed, Send(AppendEntries) to each peer, Persist
+//! Persisted                                   (none: only the leader has the entry)
+//! Receive(AppendEntriesResponse) from n2      Apply
+//! Applied                                     (none)
+//! ```
+//!
+//! # Where to start reading
+//!
+//! Start with `raft.rs`, which contains the state, [`Raft::step`], the term rule and the four role
+//! changes. The rules of the algorithm are in `rules/`:
+//!
+//! | Module | Implements |
+//! |---|---|
+//! | `election`, `leading`, `following`, `replication` | paper, figure 2 |
+//! | `change` | membership changes (thesis, chapter 4) |
+//! | `transfer` | leadership transfer (thesis 3.10) |
+//! | `reads` | linearizable reads (thesis 6.4) |
+//! | `snapshots` | log compaction (thesis, chapter 5) |
+//! | `damage`, `slowness` | corrupt and slow disks, which the paper does not cover |
+//!
+//! `state/` contains the data structures that the rules work on, and `interface/` contains the
+//! inputs, outputs and messages.
+//!
+//! In comments, "paper" is [the Raft paper](https://raft.github.io/raft.pdf) and "thesis" is [Diego
+//! Ongaro's dissertation](https://github.com/ongardie/dissertation). The rules R1 to R16 are this
+//! project's durability rules, which `docs/learn/paper-to-code.md` lists. `5@2` is the entry with
+//! index 5 and term 2.
+//!
+//! # Features
+//!
+//! `model-check` adds what an exhaustive state search needs: hashing of a member's state, renaming
+//! of member IDs, and a normal form. `serde` makes IDs, terms, indexes and rejection reasons
+//! serializable.
 #![no_std]
 
 extern crate alloc;

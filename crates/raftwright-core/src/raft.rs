@@ -1,9 +1,14 @@
-//! [`Raft`] itself: its state, [`Raft::step`], and the only functions that change its role.
+//! The [`Raft`] struct, its [`Raft::step`] function, the term rule and the role changes.
 //!
-//! A step takes one input, changes state, and then does everything that follows from the new state.
-//! These tasks (votes to ask for, entries to send, a commit, an acknowledgement) are derived from
-//! the state rather than remembered as something to do. So nothing is forgotten when a socket was
-//! full, a connection broke, or the disk was slow: the next step derives it again.
+//! A step has two phases. `dispatch_input` updates the state according to the input. Then
+//! `advance_all` looks at the new state and does whatever has become possible, such as requesting
+//! votes, sending entries, committing or acknowledging.
+//!
+//! The core derives this work from its state in every step, instead of keeping a list of things to
+//! do. No work is lost when a socket is full, a connection breaks or the disk is slow, because a
+//! later step derives it again. For example, if the leader appends entries 7 and 8 while the socket
+//! to a follower is full, it queues no message. The follower's `next_index` stays at 7, and the
+//! step in which the socket becomes writable sends both entries.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -27,44 +32,53 @@ use crate::state::progress::PeerProgress;
 use crate::state::refusals::{Refusals, Refused};
 use crate::state::role::{Campaign, Follower, Leader, RoleState};
 
-/// Consensus state of one member: a pure state machine without clock, socket, file or thread. The
-/// same inputs and the same seed give the same outputs.
+/// The consensus state of one member.
+///
+/// This is a deterministic state machine without clock, socket, file or thread: the same seed and
+/// the same inputs produce the same outputs.
 #[derive(Clone, Debug)]
 pub struct Raft {
     pub(crate) id: NodeId,
     pub(crate) config: Config,
+    /// The latest time that the caller passed in. It never decreases.
     pub(crate) now: Time,
     pub(crate) random: Random,
+    /// `currentTerm` and `votedFor` in figure 2 of the paper.
     pub(crate) hard_state: HardState,
     pub(crate) role: RoleState,
     pub(crate) log: LogMetadata,
+    /// Highest index known to be committed (`commitIndex`).
     pub(crate) commit_index: Index,
-    /// Last index that [`Output::Apply`] released (rule R6). It never decreases.
+    /// Highest index that the caller was allowed to apply by [`Output::Apply`] (rule R6). It never
+    /// decreases.
     pub(crate) apply_through: Index,
-    /// Last index that the state machine reported as applied.
+    /// Highest index that the state machine has reported as applied (`lastApplied`).
     pub(crate) applied_index: Index,
+    /// The cluster configurations in the log.
     pub(crate) history: MembershipHistory,
     pub(crate) pending_writes: PendingWrites,
     pub(crate) pending_replies: Vec<PendingReply>,
+    /// State of the outbound connection to each peer.
     pub(crate) links: BTreeMap<NodeId, Link>,
-    /// Peers that sent an invalid message on their present connection.
+    /// Peers that violated the protocol. Their messages are ignored until they reconnect.
     pub(crate) quarantined: BTreeSet<NodeId>,
     pub(crate) election: ElectionTimer,
     /// See [`Self::lost_through`].
     pub(crate) lost_through: Option<LogId>,
-    /// Time until which a former leader waits to learn the new leader.
+    /// Set after this member stepped down during a leadership transfer. If it has not learned who
+    /// the new leader is by this time, it reports the transfer as ended without a known successor.
     pub(crate) successor_by: Option<Time>,
-    /// Index of the committed configuration that no longer contains this member.
+    /// If this member was removed, the index of the committed configuration without it.
     pub(crate) removed: Option<Index>,
-    /// Number of the last read from the log.
+    /// Number of the latest [`Output::ReadLog`] request.
     pub(crate) log_reads: u64,
     pub(crate) reads: PendingReads,
-    /// Recent refusals, for diagnosis.
+    /// Recently rejected requests, for diagnostics.
     pub(crate) refusals: Refusals<Refused>,
     pub(crate) outputs: Vec<Output>,
 }
 
-/// An answer to a peer that must wait until the disk write `until` is durable.
+/// A response to a peer that must not be sent before the disk write `until` is durable.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct PendingReply {
     pub(crate) to: NodeId,
@@ -73,7 +87,8 @@ pub(crate) struct PendingReply {
 }
 
 impl Raft {
-    /// Creates the Raft state of a member from the log that was recovered at start.
+    /// Creates a member from the term, vote and log that the caller recovered from disk. The member
+    /// starts as a follower. `seed` determines its random election timeouts.
     #[must_use]
     pub fn restore(config: Config, recovered: Recovered, seed: u64, now: Time) -> Self {
         let last = recovered.last_index;
@@ -108,12 +123,12 @@ impl Raft {
         raft
     }
 
-    /// Processes one input of the Raft core. Appends instructions to `outputs`, in the order in
-    /// which the caller must carry them out.
+    /// Processes one input at the time `now`. Appends the resulting instructions to `outputs`, in
+    /// the order in which the caller must carry them out.
     pub fn step(&mut self, now: Time, input: Input, outputs: &mut Vec<Output>) {
         let before = self.state_before_step();
         self.now = self.now.max(now);
-        // Use the caller's vector during the step, so that no output is moved again.
+        // Swap in the caller's vector, so that outputs are pushed directly into it.
         core::mem::swap(&mut self.outputs, outputs);
         self.dispatch_input(input);
         self.advance_all();
@@ -130,7 +145,8 @@ impl Raft {
             Input::Arriving { from } => self.on_partial_message(from),
             Input::Persisted(write_id) => self.pending_writes.confirm_writes(write_id),
             Input::Applied(index) => {
-                // What was known to be committed at the start is applied before anything else.
+                // Right after a restart, no step has released the recovered committed entries yet.
+                // Release them first, because `apply_through` caps the reported index.
                 self.advance_apply();
                 self.applied_index = self.applied_index.max(index.min(self.apply_through));
             }
@@ -157,8 +173,8 @@ impl Raft {
         }
     }
 
-    /// Does everything that has become possible after an input: writes, commits, answers and
-    /// messages.
+    /// Does everything that the last input made possible: winning an election, committing, sending
+    /// messages and requesting a disk write.
     fn advance_all(&mut self) {
         self.end_loss_if_caught_up();
         self.advance_campaign();
@@ -168,14 +184,20 @@ impl Raft {
         self.advance_change();
         self.advance_transfer();
         self.advance_reads();
+
+        // The leader's messages come before its disk write, so that replication and the write run
+        // in parallel (thesis 10.2.1).
         self.replicate();
         self.request_persist();
         self.send_replies();
         self.acknowledge();
+
         let evictable = self.pending_writes.durable_index().min(self.applied_index);
         self.log.evict_oldest_entries(evictable, self.config.tail_bytes_max);
     }
 
+    /// Validates a message from a peer, applies the term rule and passes the message to its
+    /// handler.
     fn on_message(&mut self, from: NodeId, message: Message) {
         if from == self.id || self.quarantined.contains(&from) {
             return;
@@ -199,14 +221,17 @@ impl Raft {
         }
     }
 
-    /// Applies the term rule: "If RPC request or response contains term T > currentTerm: set
-    /// currentTerm = T, convert to follower"; requests of an older term are refused (paper, figure
-    /// 2 and section 5.1). Returns `true` if the message must be processed further.
+    /// Applies the term rule to a message, and returns `true` if the message must be processed
+    /// further.
+    ///
+    /// "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
+    /// follower" (paper, figure 2 and section 5.1). A request with an older term is rejected.
     fn observe_term(&mut self, from: NodeId, message: &Message) -> bool {
         let term = message.term();
         match message {
-            // The term of a pre-vote is hypothetical, and so is the term of a granted one: neither
-            // is adopted (thesis 9.6). The handlers of pre-votes check them.
+            // A pre-vote and its grant carry the term of an election that has not started, so that
+            // term is not adopted (thesis 9.6). A rejection carries the voter's real term. The
+            // pre-vote handlers deal with stale terms.
             Message::PreVote(_) => true,
             Message::PreVoteResponse(response) => {
                 if response.refusal.is_some() && term > self.term() {
@@ -234,15 +259,15 @@ impl Raft {
         }
     }
 
-    /// Refuses a peer's request of an old term, and tells it the current one. Ignores answers of an
-    /// old term.
+    /// Rejects a request from an older term with a response that contains the current term.
+    /// Responses and `TimeoutNow` from an older term are ignored.
     fn refuse_stale(&mut self, from: NodeId, message: &Message) {
         match message {
             Message::RequestVote(request) => {
                 self.refuse_vote(from, *request, VoteRefusal::StaleTerm);
             }
             Message::AppendEntries(append) => {
-                // Round 0, because the round of the message belongs to an old leadership.
+                // Do not echo the read round, because it belongs to a leader of an earlier term.
                 self.refuse_append(from, append, AppendResult::StaleTerm, 0);
             }
             Message::ReadIndex(asked) => {
@@ -270,8 +295,10 @@ impl Raft {
         }
     }
 
-    // ---- roles: nothing else in the crate assigns `self.role` ------------------------------
+    // ---- role changes: no other code assigns `self.role` ---------------------------------------
 
+    /// Makes this member a follower, and enters `term` if it is newer than the current term.
+    /// `leader` is the leader of that term, if known.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         let was = core::mem::replace(
             &mut self.role,
@@ -289,8 +316,10 @@ impl Raft {
         self.report_role();
     }
 
+    /// Starts a pre-vote, in which this member asks whether it could win an election. Its term does
+    /// not change (thesis 9.6).
     pub(crate) fn become_pre_candidate(&mut self) {
-        assert!(!matches!(self.role, RoleState::Leader(_)), "a leader does not campaign");
+        assert!(!self.is_leader(), "a leader must not start a pre-vote");
         let mut campaign = Campaign::default();
         campaign.votes.insert(self.id, true);
         self.role = RoleState::PreCandidate(campaign);
@@ -300,8 +329,11 @@ impl Raft {
 
     /// Starts an election: "To begin an election, a follower increments its current term and
     /// transitions to candidate state" (paper, section 5.2).
+    ///
+    /// The candidate votes for itself, and requests the other votes once its own is durable.
+    /// `transfer` is `true` if the leader asked this member to take over.
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
-        assert!(!matches!(self.role, RoleState::Leader(_)), "a leader does not campaign");
+        assert!(!self.is_leader(), "a leader must not start an election");
         self.enter_term(self.term().next(), Some(self.id));
         let ready = self.pending_writes.newest_write_id();
         self.role = RoleState::Candidate(Campaign { transfer, ready, ..Campaign::default() });
@@ -309,15 +341,17 @@ impl Raft {
         self.report_role();
     }
 
-    /// Makes this member the leader. It first appends an entry of its own term, because only such
-    /// an entry can commit entries of earlier terms (paper, sections 5.4.2 and 8).
+    /// Makes this member the leader, and appends a no-op entry.
+    ///
+    /// A leader may commit entries of earlier terms only by committing an entry of its own term.
+    /// The no-op provides such an entry without waiting for a client (paper, sections 5.4.2 and 8).
     pub(crate) fn become_leader(&mut self) {
-        assert!(matches!(self.role, RoleState::Candidate(_)), "only a candidate wins");
+        assert!(matches!(self.role, RoleState::Candidate(_)), "only a candidate may become leader");
         assert!(
             self.pending_writes.durable_term() >= self.term(),
-            "R4: a leader's term is durable"
+            "a leader's term must be durable (rule R4)"
         );
-        assert_eq!(self.hard_state.voted_for, Some(self.id), "a leader voted for itself");
+        assert_eq!(self.hard_state.voted_for, Some(self.id), "a leader must have voted for itself");
         let term_start = self.log.last_index().next();
         let peers = self.membership().members.keys().filter(|&&id| id != self.id);
         self.role = RoleState::Leader(Box::new(Leader {
@@ -334,15 +368,22 @@ impl Raft {
             catch_up: None,
             waiting: Vec::new(),
         }));
-        self.election.end_rounds();
+        self.election.record_known_leader();
         self.report_role();
         self.append_core_entry(EntryKind::Noop);
     }
 
-    /// Sets term and vote; only granting a vote changes them elsewhere. Drops the pending replies
-    /// of the older term, because they are no longer true.
+    /// Moves to a newer term and schedules the disk write for it. Responses that are still waiting
+    /// for the disk are dropped, because they describe the old term.
+    ///
+    /// The only other place that changes the hard state is `on_request_vote`, when it grants a
+    /// vote.
     fn enter_term(&mut self, term: Term, voted_for: Option<NodeId>) {
-        assert!(term > self.term(), "terms only rise");
+        assert!(
+            term > self.term(),
+            "the term must increase, but {term} is not above {}",
+            self.term()
+        );
         self.hard_state = HardState { term, voted_for };
         self.pending_writes.record_hard_state_change();
         self.pending_replies.clear();
@@ -360,6 +401,7 @@ impl Raft {
 
     // ---- durability --------------------------------------------------------------------------
 
+    /// Asks the caller to write the changes that this step made to the term, the vote or the log.
     fn request_persist(&mut self) {
         let last = self.log.last_index();
         if let Some(persist) = self.pending_writes.issue_write(self.hard_state, last, self.now) {
@@ -367,12 +409,12 @@ impl Raft {
         }
     }
 
-    /// Sends an answer to a peer as soon as the disk write `until` is durable.
+    /// Sends a response to a peer as soon as the disk write `until` is durable.
     pub(crate) fn answer_when_durable(&mut self, to: NodeId, message: Message, until: WriteId) {
         if self.pending_writes.is_durable(until) {
             self.outputs.push(Output::Send { to, message });
         } else {
-            // Only the latest answer to a peer's appends matters.
+            // A newer `AppendEntries` response supersedes any older one that is still waiting.
             if matches!(message, Message::AppendEntriesResponse(_)) {
                 let stale = |m: &Message| matches!(m, Message::AppendEntriesResponse(_));
                 self.pending_replies.retain(|reply| reply.to != to || !stale(&reply.message));
@@ -381,13 +423,12 @@ impl Raft {
         }
     }
 
-    /// Sends the pending answers whose disk writes are durable by now.
+    /// Sends the waiting responses whose disk writes have become durable.
     fn send_replies(&mut self) {
-        let (pending_writes, outputs) = (&self.pending_writes, &mut self.outputs);
         self.pending_replies.retain(|reply| {
-            let durable = pending_writes.is_durable(reply.until);
+            let durable = self.pending_writes.is_durable(reply.until);
             if durable {
-                outputs.push(Output::Send { to: reply.to, message: reply.message.clone() });
+                self.outputs.push(Output::Send { to: reply.to, message: reply.message.clone() });
             }
             !durable
         });
@@ -395,14 +436,14 @@ impl Raft {
 
     // ---- accessors ---------------------------------------------------------------------------
 
-    /// Returns the cluster configuration in force: the newest in the log, committed or not (thesis
-    /// 4.1).
+    /// Returns the current cluster configuration, which is the latest one in the log, whether or
+    /// not it is committed (thesis 4.1).
     #[must_use]
     pub fn membership(&self) -> &Arc<Membership> {
         self.history.current()
     }
 
-    /// Returns the index of the first log entry whose payload must still be in memory.
+    /// Returns the index of the first log entry whose payload the caller must keep in memory.
     #[must_use]
     pub fn tail_start(&self) -> Index {
         self.log.tail_start()
@@ -432,13 +473,13 @@ impl Raft {
         self.hard_state
     }
 
-    /// Returns the id of this member.
+    /// Returns the ID of this member.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Returns `true` if this member leads.
+    /// Returns `true` if this member is the leader.
     #[must_use]
     pub const fn is_leader(&self) -> bool {
         matches!(self.role, RoleState::Leader(_))
@@ -454,7 +495,7 @@ impl Raft {
         }
     }
 
-    /// Returns the target of a leadership transfer under way.
+    /// Returns the target of the leadership transfer in progress, if any.
     #[must_use]
     pub fn handing_over(&self) -> Option<NodeId> {
         match &self.role {
@@ -463,7 +504,8 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which [`Input::Timer`] is due.
+    /// Returns the time at which the caller must pass the next [`Input::Timer`], or `None` if no
+    /// timer is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let role = match &self.role {

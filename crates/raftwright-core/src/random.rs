@@ -1,7 +1,9 @@
-//! Pseudo-random numbers from a seed, for the jitter of election timeouts, request ids and tests.
-//! The same seed gives the same numbers everywhere. A dozen lines instead of a dependency.
+//! A small seeded pseudo-random number generator for election timeouts, request IDs and tests.
+//!
+//! The same seed produces the same numbers on every platform. The generator is only a dozen lines,
+//! which saves a dependency.
 
-/// Pseudo-random number generator with a seed: `SplitMix64` (Steele, Lea, Flood 2014).
+/// The `SplitMix64` pseudo-random number generator (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug, Hash)]
 pub struct Random(u64);
 

@@ -1,4 +1,4 @@
-//! Source code of the rules, as text.
+//! Embeds the source files of the Raft rules, so that the interactive tutorial can display them.
 
 macro_rules! files {
     ($($name:literal),+) => {
@@ -6,7 +6,7 @@ macro_rules! files {
     };
 }
 
-/// Paths and contents of the files with the rules of the paper, for a tutorial that shows them.
+/// Paths and contents of the source files that implement the rules of the paper.
 #[doc(hidden)]
 pub const SOURCES: [(&str, &str); 9] = files![
     "rules/change.rs",

@@ -1,5 +1,6 @@
-//! Tests that compare each pure building block with an obvious, slow version of it, on random
-//! input. A failure names the seed: put it into `SEEDS` to replay it alone.
+//! Randomized tests that compare the core's data structures with simple, slow reference models.
+//!
+//! A failure prints its seed. To replay only that seed, narrow `SEEDS` to it.
 
 extern crate std;
 
@@ -26,8 +27,8 @@ fn for_each_seed(property: impl Fn(&mut Random) + std::panic::RefUnwindSafe) {
     }
 }
 
-/// Model with which [`LogMetadata`] is compared: a vector of all entries, and the numbers of those
-/// that the real log has compacted and evicted.
+/// Reference model for [`LogMetadata`]: a vector of all entries, and counts of how many the real
+/// log has evicted and compacted.
 #[derive(Default)]
 struct NaiveLog {
     entries: Vec<EntryMeta>,
@@ -86,7 +87,7 @@ fn log_is_a_vector_of_entries() {
                 }
                 3 => {
                     let index = naive.compacted.max(random.below(last + 1));
-                    let term = naive.term_at(index).expect("it is there");
+                    let term = naive.term_at(index).expect("the index is within the log");
                     log.compact(LogId { term, index: Index(index) });
                     naive.compacted = index;
                     naive.evicted = naive.evicted.max(index as usize);
@@ -116,7 +117,7 @@ fn compare(random: &mut Random, log: &LogMetadata, naive: &NaiveLog) {
     for index in 0..last + 3 {
         assert_eq!(log.term_at(Index(index)), naive.term_at(index));
         let held = index as usize > naive.evicted;
-        let entry = held.then(|| naive.entries.get(index as usize - 1).cloned()).flatten();
+        let entry = if held { naive.entries.get(index as usize - 1).cloned() } else { None };
         assert_eq!(log.entries(Index(index), 0).0.pop(), entry);
     }
     let id = LogId::new(random.below(last + 4), random.below(12));
@@ -137,9 +138,9 @@ fn comparing_entries_finds_the_first_difference() {
     for_each_seed(|random| {
         let held = some_entries(random, 0);
         let mut log = LogMetadata::restore(LogId::default(), Index(0), Vec::new());
-        held.iter().cloned().for_each(|entry| {
-            log.append(entry);
-        });
+        for entry in &held {
+            log.append(entry.clone());
+        }
         let prev = random.below(held.len() as u64 + 1) as usize;
         let mut sent: Vec<_> = held[prev..].to_vec();
         sent.truncate(random.below(6) as usize);
@@ -182,12 +183,13 @@ fn inflight_window_is_a_queue_with_a_sum() {
     });
 }
 
-/// Compares with a simulated disk that completes operations in order, each with the log as it was.
+/// Compares the durable index with a simulated disk that completes writes in order. Each write
+/// stores the log as it was when the write was issued.
 #[test]
-fn durable_index_never_vouches_for_what_was_replaced() {
+fn durable_index_never_covers_replaced_entries() {
     for_each_seed(|random| {
         let mut pending_writes = PendingWrites::restore(Term(1), Index(0));
-        // Logs of the member, of the disk, and of the operations under way; entries are numbers.
+        // The log in memory, on disk and in each pending write. Every entry is a unique number.
         let (mut log, mut disk): (Vec<u64>, Vec<u64>) = (Vec::new(), Vec::new());
         let mut pending: VecDeque<(WriteId, Box<[u64]>)> = VecDeque::new();
         let mut number = 0;

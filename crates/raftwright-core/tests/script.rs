@@ -1,6 +1,15 @@
-//! Golden scripts: each file in `scripts` covers one aspect of the protocol, and contains the
-//! expected output of all members. `UPDATE_GOLDENFILES=1 cargo test -p raftwright-core` records the
-//! output again; review the differences like code.
+//! Golden-script tests of the Raft core.
+//!
+//! Each file in `scripts` drives an in-memory cluster through one scenario. A script consists of
+//! blocks of commands, each followed by `---` and the expected output of all members.
+//! `runner/command.rs` documents the commands.
+//!
+//! In the scripts, the election timeout is 1000 ms and the heartbeat interval is 100 ms. `5@2` is
+//! the entry with index 5 and term 2. The rules R1 to R16 are listed in
+//! `docs/learn/paper-to-code.md`.
+//!
+//! To record the output again, run `UPDATE_GOLDENFILES=1 cargo test -p raftwright-core` and review
+//! the diff like code.
 
 mod runner;
 
@@ -11,7 +20,7 @@ fn scripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts")
 }
 
-/// Declares a test for each script, so that each can be run by its name.
+/// Declares one test per script, so that a script can be run by name.
 macro_rules! scripts {
     ($($directory:ident: $($name:ident),* ;)*) => {
         $(mod $directory {
@@ -92,7 +101,7 @@ scripts! {
         thesis_4_3_joint, thesis_9_6;
 }
 
-/// Every script has a test.
+/// Checks that every script file is listed above, and so has a test.
 #[test]
 fn every_script_is_listed() -> std::io::Result<()> {
     let mut found = BTreeSet::new();

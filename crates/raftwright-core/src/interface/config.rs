@@ -1,4 +1,4 @@
-//! Settings of the core, and the state that it starts from.
+//! Settings of the Raft core, and the recovered state from which a member starts.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -9,50 +9,62 @@ use crate::interface::types::{HardState, Index, LogId, NodeId, Term};
 /// Settings of the Raft core of one member. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Id of this member.
+    /// ID of this member.
     pub id: NodeId,
-    /// Election timeout T; timeouts are drawn from T to 2 T.
+    /// Election timeout, often abbreviated as T. A follower that does not hear from a leader starts
+    /// an election after a random time between T and 2 T.
     pub election_timeout: u64,
-    /// Longest time between two messages from a leader; a tenth of T by default.
+    /// Maximum time between two messages from the leader to a follower.
     pub heartbeat_interval: u64,
-    /// Maximum entry bytes in one `AppendEntries`, unless a single entry is larger.
+    /// Maximum total size of the entries in one `AppendEntries`, in bytes. A larger entry is sent
+    /// in a message of its own.
     pub append_bytes_max: u64,
-    /// Maximum entry bytes sent to a peer and not yet acknowledged.
+    /// Maximum total size of the unacknowledged entries sent to one peer, in bytes.
     pub inflight_bytes_max: u64,
-    /// Maximum number of `AppendEntries` with entries sent to a peer and not yet acknowledged.
+    /// Maximum number of unacknowledged `AppendEntries` messages sent to one peer, not counting
+    /// heartbeats.
     pub inflight_appends_max: usize,
-    /// Maximum entry bytes kept in memory once durable and applied.
+    /// Size limit of the entries kept in memory, in bytes. Entries that are not yet durable and
+    /// applied stay in memory regardless of the limit.
     pub tail_bytes_max: u64,
-    /// Time without progress after which a learner's promotion to voter is given up.
+    /// How long a learner may make no progress before the leader abandons its promotion to voter.
     pub join_timeout: u64,
 }
 
-/// State that was recovered from a member's log, with which its Raft core starts.
+/// The persistent state that the caller recovered from disk at startup, as input to
+/// [`crate::Raft::restore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// Term and vote.
+    /// Current term and vote.
     pub hard_state: HardState,
-    /// Entry after which the log begins; `0@0` if nothing was compacted.
+    /// Last compacted entry. The log begins after this entry. It is `0@0` if the log was never
+    /// compacted.
     pub log_start: LogId,
-    /// Index of the snapshot that the state machine starts from, at or above `log_start`; zero if
-    /// it starts empty.
+    /// Index of the snapshot that the state machine starts from, or zero if it starts empty. It is
+    /// at least `log_start.index`.
     pub snapshot_index: Index,
-    /// Index of the last entry, at or above `snapshot_index`.
+    /// Index of the last log entry. It is at least `snapshot_index`.
     pub last_index: Index,
-    /// First index of each term: `(first index, term)`, both rising. Terms that begin at or below
-    /// `log_start` are ignored.
+    /// The first index of each term in the log, as `(first index, term)` in ascending order. For
+    /// example, a log with the terms `1 1 3 3 3` has `[(1, 1), (3, 3)]`. The list may include terms
+    /// that begin in the compacted part of the log.
     pub term_starts: Vec<(Index, Term)>,
-    /// Index known to be committed; a lower bound.
+    /// An index that is known to be committed. The real commit index may be higher.
     pub commit_index: Index,
-    /// Configurations by the indexes of their entries, rising. The first is the one in force at
-    /// `snapshot_index`: the initial members', at 0, or the snapshot's. The others are in the log.
+    /// The configurations with their log indexes, in ascending order.
+    ///
+    /// The first element is the configuration in effect at `snapshot_index`: either the bootstrap
+    /// configuration, at index 0, or the one from the snapshot. The remaining elements are entries
+    /// of the log.
     pub memberships: Vec<(Index, Arc<Membership>)>,
-    /// Set if damage has cost the log entries that may have been acknowledged: it may have reached this far.
+    /// If disk corruption destroyed entries that this member may have acknowledged, the last entry
+    /// that the log may have contained. See [`crate::Raft::lost_through`].
     pub lost_through: Option<LogId>,
 }
 
 impl Config {
-    /// Returns the default settings for a member. T is one second.
+    /// Returns the default settings, with an election timeout of 1 s and a heartbeat interval of
+    /// 100 ms.
     #[must_use]
     pub const fn new(id: NodeId) -> Self {
         Self {

@@ -1,5 +1,7 @@
-//! One-line text for every input and output, as shown in golden scripts, logs and the flight
-//! recorder.
+//! Formats every input and output of the core as one line of text.
+//!
+//! The text appears in the golden scripts, in logs and in the flight recorder (a member's record of
+//! recent events). The golden scripts compare it exactly.
 
 use core::fmt;
 
@@ -11,7 +13,7 @@ use crate::interface::message::{
 use crate::interface::output::{Output, Persist, RoleKind, SnapshotRefused};
 use crate::interface::types::{EntryKind, NodeId};
 
-/// Displays an optional id; `None` becomes "none".
+/// Displays an optional member ID, with "none" for `None`.
 fn or_none(id: Option<NodeId>) -> impl fmt::Display {
     fmt::from_fn(move |f| match id {
         Some(id) => write!(f, "{id}"),
@@ -19,12 +21,13 @@ fn or_none(id: Option<NodeId>) -> impl fmt::Display {
     })
 }
 
-/// Displays the number of a round of reads as ` round=3`, or nothing if there has been none.
+/// Displays a read round as ` round=3`. Displays nothing for zero, which means that no round has
+/// started.
 fn round(number: u64) -> impl fmt::Display {
     fmt::from_fn(move |f| if number == 0 { Ok(()) } else { write!(f, " round={number}") })
 }
 
-/// Displays member ids as a list: `[n1 n2]`.
+/// Displays member IDs as a list, such as `[n1 n2]`.
 struct IdList<I>(I);
 
 impl<I: Iterator<Item = NodeId> + Clone> fmt::Display for IdList<I> {
@@ -232,7 +235,7 @@ impl fmt::Display for SnapshotRefused {
         match self {
             Self::NotNewer { commit_index } => write!(f, "committed ..{commit_index}"),
             Self::StaleTerm { term } => write!(f, "stale term, now {term}"),
-            Self::Senseless => f.write_str("senseless"),
+            Self::Senseless => f.write_str("invalid"),
         }
     }
 }

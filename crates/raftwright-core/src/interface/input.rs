@@ -1,4 +1,4 @@
-//! Inputs of the core: events that can happen to a member.
+//! Inputs of the core: the events that the caller passes to [`crate::Raft::step`].
 
 use alloc::vec::Vec;
 
@@ -8,148 +8,169 @@ use crate::interface::types::{
     EntryMeta, Index, LogId, NodeId, RequestId, Snapshot, Term, WriteId,
 };
 
-/// An event that the caller passes to the Raft core, such as a message, a timeout or a finished
-/// write.
+/// An event that the caller passes to the Raft core, such as a message, a timeout or a completed
+/// disk write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Time passed. [`crate::Raft::next_deadline`] returns the time at which this input is due.
+    /// A timer expired. Pass this input at the time that [`crate::Raft::next_deadline`] returns.
     Timer,
-    /// A message arrived.
+    /// A message arrived from a peer.
     Receive {
-        /// Sender, as established by the connection that delivered the message.
+        /// The sender, as identified by the connection that delivered the message.
         from: NodeId,
         /// The message.
         message: Message,
     },
-    /// A part of a message arrived and more of it follows, which shows that the sender is alive.
-    /// The caller should pass this input a few times per election timeout.
+    /// Part of a large message arrived, which shows that the sender is alive. While the message is
+    /// in transit, the caller should pass this input a few times per election timeout.
     Arriving {
-        /// Sender.
+        /// The sender.
         from: NodeId,
     },
-    /// Every operation up to this write id is durable.
+    /// All disk writes up to and including this write ID are durable. This is the response to
+    /// [`crate::Output::Persist`].
     Persisted(WriteId),
-    /// The state machine has applied every entry up to this index; they need not stay in memory.
+    /// The state machine has applied all entries up to this index, so they may be evicted from
+    /// memory.
     Applied(Index),
-    /// Clients propose these commands, to be appended in this order.
+    /// Clients propose commands, which the leader appends to its log in the given order.
     Propose {
         /// Encoded size of each command in bytes.
         sizes: Vec<u32>,
     },
-    /// Clients request linearizable reads (thesis 6.4). Each is answered with `ReadReady` or
-    /// `ReadRefused`, and may be repeated at any time.
+    /// Clients request linearizable reads (thesis 6.4). The core responds to each read with
+    /// `ReadReady` or `ReadRefused`. A read is always safe to retry.
     Read {
-        /// Numbers chosen by the caller. All reads of one input share a round.
+        /// A number for each read, chosen by the caller. All reads of one input are confirmed by
+        /// the same round of heartbeats.
         requests: Vec<u64>,
     },
-    /// An entry is committed: a leader has answered the write that this member forwarded. A follower
-    /// can then apply it without waiting for the next `AppendEntries`.
+    /// The leader acknowledged a write that this member forwarded, so the entry of that write is
+    /// committed. This lets a follower apply the entry without waiting for the next
+    /// `AppendEntries`.
     Committed {
-        /// Sender of the answer. Only the present leader counts.
+        /// The member that acknowledged the write. The input is ignored unless this is the current
+        /// leader.
         from: NodeId,
-        /// The entry of the write.
+        /// The log entry of the write.
         at: LogId,
     },
     /// A client requests a membership change.
     ChangeMembership {
-        /// Id of the request, never used for another one.
+        /// Unique ID of the request. A retry uses the same ID.
         request: RequestId,
         /// The requested change.
         change: Change,
     },
-    /// Transfer leadership to another member.
+    /// Asks the leader to transfer leadership to another member.
     TransferLeadership {
-        /// Target; `None` selects the best one.
+        /// The target. With `None`, the leader picks the reachable voter that has the most entries.
         to: Option<NodeId>,
     },
-    /// The process has stood still, and missed a deadline by far. This comes before the late [`Self::Timer`].
+    /// The process was stalled, for example because it was suspended, and missed a deadline by a
+    /// wide margin. Pass this input before the overdue [`Self::Timer`].
     Resumed,
-    /// An operator gives up the entries that this member has lost: see [`crate::Raft::lost_through`].
+    /// An operator accepts that the entries which this member lost to disk corruption are gone. See
+    /// [`crate::Raft::lost_through`].
     AcceptLoss,
-    /// A connection to `peer` came up or went down: the one that this member dialled (`Outbound`)
-    /// or the one that `peer` dialled (`Inbound`). Requests that wait for an answer are lost with
-    /// their connection. A new outbound connection is writable, and the leader probes the peer on
-    /// it.
+    /// A connection with `peer` was established or closed.
+    ///
+    /// Two members have two connections, one in each [`Direction`]. Requests that are waiting for a
+    /// response are lost when their connection closes. A new outbound connection starts out
+    /// writable, and a leader uses it to probe the peer's log.
     Link {
         /// The peer.
         peer: NodeId,
         /// Direction of the connection.
         direction: Direction,
-        /// `true` if it came up, `false` if it went down.
+        /// `true` if the connection was established, `false` if it was closed.
         up: bool,
     },
-    /// A dial to `peer` was refused, because nothing listens there. Repeated for every attempt.
+    /// An attempt to connect to `peer` failed with "connection refused", which means that no
+    /// process listens at its address. Pass this input after every such attempt.
     Refused {
-        /// Peer that was dialled.
+        /// The peer.
         peer: NodeId,
     },
-    /// The outbound connection to `peer` became writable or full. The core derives again what it
-    /// did not send meanwhile when the connection turns writable.
+    /// The outbound connection to `peer` became writable or full (backpressure).
+    ///
+    /// The core queues nothing while the connection is full. When the connection becomes writable
+    /// again, the core works out from its state what the peer still needs.
     Writable {
         /// The peer.
         peer: NodeId,
         /// `true` if the connection accepts bytes.
         writable: bool,
     },
-    /// The outbound socket to `peer` accepted bytes of entries, which is progress for the leader
-    /// (rule R15).
+    /// The outbound socket to `peer` accepted more bytes of log entries. The leader counts this as
+    /// progress, so that it does not step down while it sends a large entry (rule R15).
     Sent {
         /// The peer.
         peer: NodeId,
-        /// Index up to which all entries are in the socket.
+        /// Index of the last entry that was completely written to the socket.
         through: Index,
-        /// Number of bytes of the following entry that are in the socket too.
+        /// Number of bytes of the next entry that were also written to the socket.
         bytes: u64,
     },
-    /// Answer to [`crate::Output::ReadLog`]; empty if the log could not be read.
+    /// The response to [`crate::Output::ReadLog`].
     LogRead {
         /// Number of the `ReadLog` request.
         request: u64,
-        /// Entries from the requested index on, as many as fitted.
+        /// The entries from the requested index on, as many as fit the size limit. Empty if the log
+        /// could not be read.
         entries: Vec<EntryMeta>,
     },
-    /// The log was compacted and now begins after `through`. Each member compacts its own log. The
-    /// order is: take a snapshot of the applied state, once that is durable in the log too; sync
-    /// its file and directory; pass this input; free the log's space.
+    /// The log was compacted and now begins after `through`. Each member compacts its log
+    /// independently.
+    ///
+    /// The caller must proceed in this order:
+    ///
+    /// 1. Take a snapshot of the applied state, once the applied entries are also durable in the
+    ///    log.
+    /// 2. Fsync the snapshot file and its directory.
+    /// 3. Pass this input.
+    /// 4. Free the disk space of the compacted entries.
     Compacted {
-        /// Last compacted entry; it must be applied and durable.
+        /// Last compacted entry. It must be applied and durable, or the core panics.
         through: LogId,
     },
-    /// The peer received more of the snapshot that `SendSnapshot` asked for, which is progress for
-    /// the leader (rule R15).
+    /// The peer received more bytes of the snapshot that `SendSnapshot` requested. The leader
+    /// counts this as progress (rule R15).
     SnapshotProgress {
-        /// Receiver.
+        /// The receiver of the snapshot.
         peer: NodeId,
     },
-    /// The peer confirmed the snapshot: it installed it, or did not need it.
+    /// The peer acknowledged the snapshot: it either installed the snapshot or did not need it.
     SnapshotSent {
-        /// Receiver.
+        /// The receiver of the snapshot.
         peer: NodeId,
         /// Index of the last entry that the snapshot covers.
         through: Index,
     },
-    /// The snapshot did not arrive, or was refused. The core asks for another attempt later.
+    /// The snapshot transfer failed, or the peer rejected the snapshot. The core requests another
+    /// attempt later.
     SnapshotFailed {
-        /// Receiver.
+        /// The receiver of the snapshot.
         peer: NodeId,
     },
-    /// A leader's snapshot arrived completely, was checked, and is durable: file synced, renamed,
-    /// directory synced. Answered in the same step with `SnapshotInstalled` or `SnapshotRefused`.
+    /// A snapshot from a leader has been received, verified and made durable (the file was fsynced
+    /// and renamed, and its directory was fsynced). The core responds in the same step with
+    /// `SnapshotInstalled` or `SnapshotRefused`.
     InstallSnapshot {
-        /// Leader that sent it, as established by the connection that delivered it.
+        /// The sender, as identified by the connection that delivered the snapshot.
         from: NodeId,
-        /// Term that the leader stated when it began to send.
+        /// The leader's term at the start of the transfer.
         term: Term,
         /// Metadata from the snapshot file.
         snapshot: Snapshot,
     },
 }
 
-/// Direction of a connection between two members: dialled by this member, or by the peer.
+/// Direction of a connection between two members, which says who opened it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Dialled by this member; carries its requests and the answers to them.
+    /// Opened by this member. It carries this member's requests and the peer's responses.
     Outbound,
-    /// Dialled by the peer; carries the peer's requests and this member's answers.
+    /// Opened by the peer. It carries the peer's requests and this member's responses.
     Inbound,
 }

@@ -1,27 +1,35 @@
-//! Messages between members. A heartbeat is an `AppendEntries` without entries.
+//! The Raft messages that members exchange (paper, figure 2). As in the paper, a heartbeat is an
+//! `AppendEntries` without entries.
+//!
+//! `AppendEntries` and its response also carry the number of a *read round*, which the leader uses
+//! to confirm its leadership for linearizable reads. See `rules/reads.rs`.
 
 use alloc::vec::Vec;
 
 use crate::interface::types::{EntryMeta, Index, LogId, NodeId, Term};
 
-/// A Raft message between two members. The sender is passed separately.
+/// A Raft message between two members. It does not contain the sender, which the caller knows from
+/// the connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
-    /// Asks whether the receiver would vote for the sender in `term`. Changes no state at either
-    /// end (thesis 9.6).
+    /// Asks whether the receiver would vote for the sender in `term`. Neither member changes its
+    /// term or vote because of this request (thesis 9.6).
     PreVote(RequestVote),
-    /// Answer to [`Message::PreVote`]. If granted, `term` is the requested term. If refused, it is
-    /// the voter's own term, so that the sender learns a higher one.
+    /// Response to [`Message::PreVote`].
+    ///
+    /// If the pre-vote is granted, `term` is the requested term. If it is rejected, `term` is the
+    /// voter's own term, so that a sender with an outdated term can catch up.
     PreVoteResponse(VoteResponse),
     /// Request for a vote (paper, figure 2).
     RequestVote(RequestVote),
-    /// Answer to [`Message::RequestVote`] (paper, figure 2).
+    /// Response to [`Message::RequestVote`] (paper, figure 2).
     RequestVoteResponse(VoteResponse),
     /// Replication and heartbeat (paper, figure 2).
     AppendEntries(AppendEntries),
-    /// Answer to [`Message::AppendEntries`] (paper, figure 2).
+    /// Response to [`Message::AppendEntries`] (paper, figure 2).
     AppendEntriesResponse(AppendEntriesResponse),
-    /// Tells the receiver to campaign now: the last step of a leadership transfer (thesis 3.10).
+    /// Tells the receiver to start an election immediately. This is the last step of a leadership
+    /// transfer (thesis 3.10).
     TimeoutNow {
         /// Term of the leader.
         term: Term,
@@ -29,7 +37,7 @@ pub enum Message {
     /// A follower asks its leader for the index that a linearizable read must wait for (thesis
     /// 6.4).
     ReadIndex(ReadIndex),
-    /// Answer to [`Message::ReadIndex`].
+    /// Response to [`Message::ReadIndex`].
     ReadIndexResponse(ReadIndexResponse),
 }
 
@@ -37,133 +45,139 @@ pub enum Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestVote {
-    /// Term of the candidate; in a pre-vote, the term in which it would campaign.
+    /// The candidate's term. In a pre-vote, this is the term that the candidate would start.
     pub term: Term,
-    /// Last entry of the candidate. In a request for a vote, it is durable before this is sent.
+    /// The last entry of the candidate's log. In a real vote request, this entry is durable.
     pub last_log_id: LogId,
-    /// `true` if the leader asked the sender to campaign. Voters then do not
-    /// refuse because that leader is alive.
+    /// `true` if the election is part of a leadership transfer. Voters then consider the request
+    /// even though their leader is alive.
     pub transfer: bool,
 }
 
-/// Answer to a request for a vote or a pre-vote.
+/// Response to a request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VoteResponse {
-    /// Term, as described at [`Message::PreVoteResponse`]; in answer to a vote, the voter's own
-    /// term.
+    /// The voter's term. For pre-votes, see [`Message::PreVoteResponse`].
     pub term: Term,
-    /// Reason for a refusal; `None` grants the vote.
+    /// The reason for the rejection, or `None` if the vote is granted.
     pub refusal: Option<VoteRefusal>,
 }
 
-/// Reason for refusing a vote or a pre-vote.
+/// Reason for rejecting a request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum VoteRefusal {
-    /// The voter's term is higher; the response contains it.
+    /// The candidate's term is outdated. The response contains the voter's term.
     StaleTerm,
     /// The voter has voted for another candidate in this term.
     AlreadyVoted {
-        /// Candidate that has the vote.
+        /// The candidate that received the vote.
         candidate: NodeId,
     },
     /// The candidate's log is less up to date than the voter's.
     LogBehind {
-        /// Last entry of the voter.
+        /// The last entry of the voter's log.
         last_log_id: LogId,
     },
-    /// The voter received a message from a leader within the election timeout (thesis 4.2.3).
+    /// The voter has heard from a leader within the election timeout (thesis 4.2.3).
     LeaderAlive {
-        /// Id of that leader.
+        /// ID of that leader.
         leader: NodeId,
     },
 }
 
-/// A leader's message with log entries for a follower, and the commit index. Without entries, it is
-/// a heartbeat.
+/// The message with which a leader replicates entries and its commit index to a follower. Without
+/// entries, it is a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AppendEntries {
     /// Term of the leader.
     pub term: Term,
-    /// Log id of the entry just before `entries`.
+    /// Index and term of the entry just before `entries` (`prevLogIndex` and `prevLogTerm` in the
+    /// paper).
     pub prev_log_id: LogId,
-    /// Entries that follow it, in order. Their payloads are sent beside the message.
+    /// Metadata of the entries to append, in log order. The caller adds the payloads when it sends
+    /// the message.
     pub entries: Vec<EntryMeta>,
-    /// Commit index of the leader. The receiver commits only entries that this message verified.
+    /// The leader's commit index (`leaderCommit` in the paper). The follower commits no further
+    /// than the last entry that this message shows to match.
     pub commit_index: Index,
-    /// Number of the leader's newest round of reads; zero before the first.
+    /// Number of the leader's latest read round, or zero before the first round.
     pub round: u64,
 }
 
-/// Answer to [`AppendEntries`].
+/// Response to [`AppendEntries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AppendEntriesResponse {
     /// Term of the follower.
     pub term: Term,
-    /// Result of comparing the logs.
+    /// Whether the follower's log matches the leader's.
     pub result: AppendResult,
     /// Index of the last entry in the follower's log, durable or not.
     pub last_index: Index,
     /// Commit index of the follower.
     pub commit_index: Index,
-    /// Newest round of reads that the leader of `term` sent on this connection. Repeating it
-    /// confirms that the leader still led when it sent that round.
+    /// The latest read round that the follower received from the leader of `term` on this
+    /// connection. By echoing the number, the follower confirms that it still recognized that
+    /// leader after the round began.
     pub round: u64,
 }
 
-/// Result of an `AppendEntries` at the follower: the logs match, or the message is refused.
+/// Result of an `AppendEntries`: the logs match, or the follower rejects the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum AppendResult {
-    /// The follower's log is durable and equal to the leader's up to this index.
+    /// The follower's log matches the leader's and is durable up to this index.
     Match(Index),
-    /// The entry at `prev_log_id` is missing or has another term.
+    /// The consistency check failed: the follower has no entry at `prev_log_id.index`, or its entry
+    /// has a different term.
     Conflict {
-        /// Refused `prev_log_id.index`.
+        /// The `prev_log_id.index` of the rejected message.
         prev_index: Index,
-        /// Last entry of the follower at or below `prev_index` whose term is at most
-        /// `prev_log_id.term`. No entry between the two can match.
+        /// The follower's last entry at or below `prev_index` whose term is at most
+        /// `prev_log_id.term`. No entry after the hint can match, so the leader skips them all in
+        /// one step.
         hint: LogId,
     },
-    /// The sender's term is old; the response contains the current one.
+    /// The sender's term is outdated. The response contains the current term.
     StaleTerm,
 }
 
 /// A follower's request to the leader for the commit index that linearizable reads must wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadIndex {
-    /// Term of the leader that is asked.
+    /// The follower's term, in which it believes the receiver to be the leader.
     pub term: Term,
-    /// Number chosen by the sender, repeated in the answer.
+    /// A number chosen by the sender, which the response echoes.
     pub request: u64,
 }
 
-/// Answer to a follower's [`ReadIndex`]: the commit index that linearizable reads must wait for, or
-/// a refusal.
+/// Response to [`ReadIndex`]: the commit index that linearizable reads must wait for, or a
+/// rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadIndexResponse {
-    /// Term of the answering member.
+    /// Term of the responding member.
     pub term: Term,
     /// Number from the request.
     pub request: u64,
-    /// Index that must be applied before the read: the leader's commit index, taken and confirmed
-    /// after the request arrived.
+    /// The index that the follower must apply before it serves the read. This is the leader's
+    /// commit index, which was sampled and confirmed by a quorum after the read began.
     pub result: Result<Index, ReadRefused>,
 }
 
-/// Reason for refusing a linearizable read. A read changes nothing, so it may always be repeated.
+/// Reason for rejecting a linearizable read. A read changes nothing, so it is always safe to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum ReadRefused {
-    /// The member does not lead, or no longer leads, or its connection to the leader is down.
+    /// The member is not the leader and cannot reach one, or leadership changed while the read was
+    /// waiting.
     NotLeader {
         /// Current leader, as far as this member knows.
         leader: Option<NodeId>,
     },
-    /// Leadership is being transferred: ask again shortly.
+    /// Leadership is being transferred. Retry shortly.
     HandingOver {
         /// Target of the transfer.
         to: NodeId,
@@ -185,8 +199,8 @@ impl Message {
         }
     }
 
-    /// Returns `true` if this Raft message answers a request. An answer is sent on the connection
-    /// that delivered the request, and is lost with it.
+    /// Returns `true` if this message is a response. A response must be sent on the connection that
+    /// delivered the request, and is dropped if that connection has closed.
     #[must_use]
     pub const fn is_response(&self) -> bool {
         matches!(

@@ -1,4 +1,4 @@
-//! The plain data that goes into the core and comes out of it.
+//! The public data types of the core: inputs, outputs, messages and settings.
 
 pub(crate) mod config;
 pub(crate) mod display;

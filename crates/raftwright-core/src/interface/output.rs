@@ -1,4 +1,4 @@
-//! Instructions from the core to its caller. They must be carried out in order.
+//! Outputs of the core: instructions that the caller must carry out in order.
 
 use alloc::sync::Arc;
 
@@ -12,20 +12,25 @@ use crate::interface::types::{
 /// log. The caller carries them out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Send this message now; it need not wait for the disk.
+    /// Send this message now. The core has already waited for any disk write that the message
+    /// depends on.
     Send {
-        /// Receiver.
+        /// The receiver.
         to: NodeId,
-        /// The message. The payloads of its entries start at `prev_log_id.index + 1` in the log.
+        /// The message. For an `AppendEntries`, the caller adds the payloads from its log, starting
+        /// at index `prev_log_id.index + 1`.
         message: Message,
     },
-    /// Make this durable, then answer with `Persisted`. Several operations may be merged into one:
-    /// take the last hard state, the lowest `truncate_from` and `first`, the last `last` and the
-    /// highest write id. Of the operations before a `reset`, only the hard state remains.
+    /// Make these changes durable, and then respond with [`crate::Input::Persisted`].
+    ///
+    /// The caller may merge consecutive writes into one (group commit). The merged write has the
+    /// latest `hard_state`, the lowest `truncate_from`, the lowest `first`, the latest `last` and
+    /// the highest `write_id`. A `reset` discards everything from earlier writes except their hard
+    /// state.
     Persist(Persist),
     /// The proposed commands were appended to the log.
     Proposed {
-        /// Log id of the first command.
+        /// Index and term of the first command.
         first: LogId,
         /// Number of commands.
         count: u64,
@@ -36,29 +41,30 @@ pub enum Output {
     ReadReady {
         /// Number of the read, as given in `Input::Read`.
         request: u64,
-        /// Index at or above everything that was committed when the read arrived.
+        /// An index that covers every entry that was committed when the read arrived.
         index: Index,
     },
-    /// This read is not answered here. The client may repeat it, here or at another member.
+    /// This member cannot serve the read. The client may retry it here or at another member.
     ReadRefused {
         /// Number of the read, as given in `Input::Read`.
         request: u64,
-        /// Reason.
+        /// The reason.
         why: ReadRefused,
     },
-    /// The core itself appended this entry. The caller makes its payload from `entry.kind`.
+    /// The core appended an entry of its own to the log. The caller encodes the payload from
+    /// `entry.kind`.
     Appended {
-        /// Log id of the entry.
+        /// Index and term of the entry.
         at: LogId,
         /// The entry: a no-op or a configuration.
         entry: EntryMeta,
     },
-    /// Entries `first` to `last` of the message just received are now in the log. They replace
-    /// everything that was at or above `first`.
+    /// The entries `first..=last` of the `AppendEntries` just received were added to the log. They
+    /// replace all existing entries at or above `first`.
     Received {
-        /// The first entry taken.
+        /// Index of the first added entry.
         first: Index,
-        /// The last entry taken.
+        /// Index of the last added entry.
         last: Index,
     },
     /// Entries up to `through` are committed and may be applied.
@@ -66,158 +72,165 @@ pub enum Output {
         /// Index of the last entry that may be applied.
         through: Index,
     },
-    /// A peer lacks entries that are no longer in memory: read them from the log and answer with
-    /// `LogRead`.
+    /// A peer needs entries that are no longer in memory. Read them from the log on disk, and
+    /// respond with [`crate::Input::LogRead`].
     ReadLog {
-        /// Number of this request, repeated in the answer.
+        /// Number of this request, which the response must echo.
         request: u64,
-        /// Peer that lacks the entries.
+        /// The peer that needs the entries.
         peer: NodeId,
-        /// First entry to read.
+        /// Index of the first entry to read.
         first: Index,
-        /// Last entry that may be sent.
+        /// Index of the last entry that may be read.
         last: Index,
-        /// Approximate limit in bytes; at least one entry is read.
+        /// Approximate size limit in bytes. Read at least one entry, even if it is larger.
         bytes_max: u64,
     },
-    /// A peer lacks entries that were compacted: send it a snapshot, over a separate connection.
-    /// Emitted once for each attempt: the core then waits for `SnapshotSent` or `SnapshotFailed`,
-    /// whatever happens to the other connections. If this member stops leading, a transfer under
-    /// way may end or continue.
+    /// A peer needs entries that were compacted. Send it a snapshot over a separate connection.
+    ///
+    /// The core emits this output once per attempt and then waits for `SnapshotSent` or
+    /// `SnapshotFailed`, even if the other connections to the peer break. If this member loses
+    /// leadership, the caller may either cancel or finish the transfer.
     SendSnapshot {
-        /// Receiver.
+        /// The receiver.
         peer: NodeId,
-        /// Lowest log id that the snapshot must cover; the newest snapshot is best.
+        /// The snapshot must cover at least this entry. The newest snapshot is the best choice.
         at_least: LogId,
         /// Term of this leader, to be sent with the snapshot.
         term: Term,
     },
-    /// The snapshot just received is now this member's state. In this order: replace the state
-    /// machine by the contents of the file, at once, and drop the entries up to `at` that wait to
-    /// be applied; drop the log in memory up to `at`, or all of it unless `kept`; then carry out
-    /// the following outputs. Log entries already on disk stay there until the `reset` of the next
-    /// `Persist` is durable, and so does the previous snapshot.
+    /// The core accepted the snapshot just received. The caller must proceed in this order:
+    ///
+    /// 1. Immediately restore the state machine from the snapshot file, and drop the entries up to
+    ///    `at` that are waiting to be applied.
+    /// 2. Drop the in-memory log up to `at`, or all of it if `kept` is `false`.
+    /// 3. Carry out the remaining outputs.
+    ///
+    /// The old log entries and the previous snapshot must stay on disk until the `reset` of the
+    /// next `Persist` is durable.
     SnapshotInstalled {
         /// Last entry that the snapshot covers.
         at: LogId,
-        /// `true` if the entries after `at` stay in the log. Otherwise a `Persist` with `reset`
+        /// `true` if the entries after `at` remain in the log. Otherwise, a `Persist` with `reset`
         /// follows in the same step.
         kept: bool,
     },
-    /// The snapshot just received is not needed: delete its file and tell the sender.
+    /// The core rejected the snapshot just received. Delete the file and tell the sender.
     SnapshotRefused {
         /// Last entry that the snapshot covers.
         at: LogId,
-        /// Reason.
+        /// The reason.
         why: SnapshotRefused,
     },
-    /// Role, term or known leader changed.
+    /// The member's role, its term or the leader that it knows has changed.
     RoleChanged {
         /// The new role.
         role: RoleKind,
         /// The current term.
         term: Term,
-        /// Leader of that term, if known.
+        /// The leader of the current term, if known.
         leader: Option<NodeId>,
     },
-    /// This configuration is now in force.
+    /// A different configuration is now in effect.
     MembershipChanged {
-        /// The index of its entry; zero for the initial members'.
+        /// Log index of the configuration, or zero for the bootstrap configuration.
         index: Index,
         /// The configuration.
         membership: Arc<Membership>,
     },
-    /// A membership change that was requested here ended.
+    /// A membership change that was requested from this member finished or was rejected.
     ChangeEnded {
-        /// Id of the request.
+        /// ID of the request.
         request: RequestId,
-        /// Outcome; after an error, the change was certainly not applied.
+        /// The outcome. An error means that the change was not applied.
         result: Result<ChangeOutcome, ChangeRefused>,
     },
-    /// A membership change that was requested here continues elsewhere, because this member no
-    /// longer leads. Repeating the request with the same id finds it.
+    /// The outcome of a membership change is unknown, because this member lost leadership while the
+    /// change was in progress. The next leader may finish the change. To learn the outcome, retry
+    /// with the same request ID.
     ChangeUnknown {
-        /// Id of the request.
+        /// ID of the request.
         request: RequestId,
         /// Current leader, if known.
         leader: Option<NodeId>,
     },
-    /// A leadership transfer ended.
+    /// A leadership transfer succeeded, failed or timed out.
     TransferEnded {
-        /// New leader; `None` if this member did not learn of one in time.
+        /// The new leader, or `None` if this member did not learn of one in time.
         to: Option<NodeId>,
-        /// `true` if the target was told to campaign, or may have been, and may still take over.
+        /// `true` if the target was or may have been sent `TimeoutNow`, and so may still become the
+        /// leader.
         told: bool,
     },
-    /// This member is no longer part of the committed configuration.
+    /// This member was removed from the cluster, and the removal is committed.
     Removed {
-        /// Index of that configuration.
+        /// Log index of the committed configuration that no longer contains this member.
         at: Index,
     },
-    /// The leader's log contradicts a committed entry, so there are two histories. Stop serving, pass no more
-    /// messages to the core, and keep the data.
+    /// The leader's log contradicts an entry that this member has committed, so the logs have
+    /// diverged. Stop serving, pass no more messages to the core, and preserve the data directory.
     Contradicted {
-        /// Index of that entry.
+        /// Index of the committed entry.
         at: Index,
     },
-    /// A peer sent something that no correct member sends. Its messages are ignored until it
-    /// connects again.
+    /// A peer violated the protocol. The core ignores the peer's messages until it reconnects.
     Alarm {
         /// The peer.
         peer: NodeId,
-        /// Description of the fault.
+        /// What the peer did, as a phrase such as "sent an invalid snapshot".
         what: &'static str,
     },
 }
 
-/// Changes of the log, the term and the vote that the caller must make durable together.
+/// One disk write: changes to the log, the term and the vote that the caller must make durable
+/// together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Persist {
-    /// Write id to return in `Persisted`.
+    /// The ID to return in [`crate::Input::Persisted`].
     pub write_id: WriteId,
     /// New term and vote, if they changed.
     pub hard_state: Option<HardState>,
-    /// Rule R9: everything handed over before is void. The log begins anew after this entry, which
-    /// a snapshot covers. `truncate_from` is then `None`.
+    /// If set, discard the entire log, including entries from earlier writes. The log restarts
+    /// after this entry, which a snapshot covers (rule R9). `truncate_from` is `None` in this case.
     pub reset: Option<LogId>,
-    /// Everything handed over before at or above this index is void.
+    /// If set, discard the entries at or above this index that earlier writes contained.
     pub truncate_from: Option<Index>,
-    /// First entry to write.
+    /// Index of the first entry to write.
     pub first: Index,
-    /// Last entry to write; below `first` if there is none.
+    /// Index of the last entry to write. It is less than `first` if there are no entries to write.
     pub last: Index,
 }
 
-/// Reason for refusing to append clients' commands to the log. The reasons are those for a read.
+/// Reason for rejecting proposed commands. The possible reasons are the same as for a read.
 pub type ProposeRefused = ReadRefused;
 
-/// Reason for refusing to install a leader's snapshot.
+/// Reason for rejecting a leader's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotRefused {
-    /// This member has already committed the entries that the snapshot covers, and state never
-    /// moves backwards. The sender treats the snapshot as sent.
+    /// This member has already committed all entries that the snapshot covers, so installing it
+    /// would move the state backward. The sender treats the transfer as successful.
     NotNewer {
         /// Commit index of this member.
         commit_index: Index,
     },
-    /// The sender no longer leads.
+    /// The sender's term is outdated, so the sender is no longer the leader.
     StaleTerm {
         /// Term of this member.
         term: Term,
     },
-    /// No correct leader sends such a snapshot.
+    /// The snapshot is invalid: a correct leader would not have sent it.
     Senseless,
 }
 
 /// Role of a member: follower, pre-candidate, candidate or leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoleKind {
-    /// Follows a leader, or waits for one.
+    /// Replicates the leader's log, or waits for a leader to be elected.
     Follower,
-    /// Asks for pre-votes.
+    /// Requests pre-votes, to find out whether it could win an election.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Leads the term.
+    /// Won the election of the current term.
     Leader,
 }

@@ -1,4 +1,4 @@
-//! Status of a member, for display.
+//! A read-only summary of a member's Raft state, for status reports.
 
 use alloc::vec::Vec;
 
@@ -8,10 +8,10 @@ use crate::raft::Raft;
 use crate::state::progress::PeerProgress;
 use crate::state::role::RoleState;
 
-/// State of this member's Raft core, for display: role, term, leader, and log indexes.
+/// Summary of a member's Raft state: its role, term, leader and log indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Id of this member.
+    /// ID of this member.
     pub id: NodeId,
     /// Role of this member.
     pub role: RoleKind,
@@ -19,7 +19,7 @@ pub struct Status {
     pub term: Term,
     /// Leader of the term, if known.
     pub leader: Option<NodeId>,
-    /// Entry after which the log begins.
+    /// Last compacted entry. The log begins after this entry.
     pub log_start: LogId,
     /// Last entry of the log.
     pub last_log_id: LogId,
@@ -27,25 +27,26 @@ pub struct Status {
     pub durable_index: Index,
     /// Commit index.
     pub commit_index: Index,
-    /// Status of the peers if this member leads; empty otherwise.
+    /// Replication state of each peer. Empty unless this member is the leader.
     pub peers: Vec<PeerStatus>,
-    /// Target of a leadership transfer under way.
+    /// Target of the leadership transfer in progress, if any.
     pub handing_over: Option<NodeId>,
-    /// Index of the configuration in force; zero for the initial members'.
+    /// Log index of the current configuration, or zero for the bootstrap configuration.
     pub membership_index: Index,
-    /// On a leader: the learner that becomes a voter once it has caught up, and the time of its
-    /// last progress.
+    /// The learner that is catching up to become a voter, and the time of its last progress. Only a
+    /// leader sets this field.
     pub catching_up: Option<(NodeId, Time)>,
-    /// Time when the oldest write that is not yet durable was issued.
+    /// Time at which the oldest unfinished disk write was issued.
     pub write_out_since: Option<Time>,
 }
 
 /// State of replication to a peer, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Id of the peer.
+    /// ID of the peer.
     pub id: NodeId,
-    /// Index up to which the peer's log is durable and equal, as reported on this connection.
+    /// Index up to which the peer's log matches the leader's and is durable, as acknowledged on the
+    /// current connection.
     pub match_index: Index,
     /// Index of the next entry to send.
     pub next_index: Index,
@@ -53,12 +54,12 @@ pub struct PeerStatus {
     pub installing: bool,
     /// `true` if the outbound connection is up.
     pub connected: bool,
-    /// Time of its last answer in this term.
+    /// Time of the peer's last response in this term.
     pub answered: Option<Time>,
 }
 
 impl Raft {
-    /// Returns a summary of this member's Raft state for display.
+    /// Returns a summary of this member's Raft state.
     #[must_use]
     pub fn status(&self) -> Status {
         let (peers, catching_up) = match &self.role {

@@ -1,4 +1,4 @@
-//! Basic types of the protocol: terms, indexes, identities, time.
+//! Basic types of the Raft protocol: terms, log indexes, IDs and time.
 
 use alloc::sync::Arc;
 use core::fmt;
@@ -6,44 +6,53 @@ use core::ops::{Add, Sub};
 
 use crate::interface::membership::Membership;
 
-/// Upper bound of received terms, indexes and ids, so that adding to them cannot overflow.
+/// Upper bound for terms, indexes and IDs received from peers. It leaves enough headroom that
+/// adding to them cannot overflow.
 pub const NUMBER_MAX: u64 = 1 << 62;
 
-/// Id of a member. Initial members have the ids 1 to n, later members higher ones. An id is never
-/// reused.
+/// ID of a member. The initial members have the IDs 1 to n, and later members have higher IDs. An
+/// ID is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct NodeId(pub u64);
 
-/// A term (paper, section 5.1): Raft's logical time. Zero is before the first election.
+/// A term, which is Raft's logical clock (paper, section 5.1). The term is zero before the first
+/// election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Term(pub u64);
 
-/// Position of an entry in the log. The first entry has index 1; zero is "before the log".
+/// Position of an entry in the log. The first entry has index 1, and index 0 stands for the
+/// position before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Index(pub u64);
 
-/// Identity of an entry: two entries with the same term and index are equal (Log Matching, paper,
-/// figure 3). Printed as `index@term`.
+/// The index and term of a log entry, printed as `index@term`.
+///
+/// The pair identifies the entry: by the Log Matching property, two entries with the same index and
+/// term are equal (paper, figure 3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct LogId {
-    /// Term of the entry. It is the first field, so that ordering two log ids orders two logs by
-    /// how up-to-date they are (paper, section 5.4.1).
+    /// Term of the entry.
+    ///
+    /// This field comes first so that the derived ordering compares terms before indexes. Comparing
+    /// the last entries of two logs then tells which log is more up to date (paper, section 5.4.1).
     pub term: Term,
     /// Index of the entry.
     pub index: Index,
 }
 
-/// Number of a disk write that the core requested. Write ids rise; `Persisted(t)` confirms every
-/// write up to `t`.
+/// Sequence number of a disk write that the core requested. `Persisted(id)` confirms all writes up
+/// to and including `id`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
-/// Id of a request for a membership change. The client chooses it at random and never reuses it, so
-/// that a repeated request gets the first answer.
+/// ID of a request for a membership change.
+///
+/// The client picks a random ID for each new request and repeats the ID when it retries, so that a
+/// retry gets the original outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u128);
 
@@ -52,8 +61,8 @@ pub struct RequestId(pub u128);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
-/// Term and vote of a member, which must be durable before a vote is sent (paper, figure 2,
-/// "persistent state").
+/// A member's current term and vote (`currentTerm` and `votedFor` in figure 2 of the paper). Both
+/// must be durable before the member sends its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// Latest term that this member has seen.
@@ -62,10 +71,10 @@ pub struct HardState {
     pub voted_for: Option<NodeId>,
 }
 
-/// Reason why the term of a log entry is not known.
+/// Reason why the term of a log entry is not available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoTerm {
-    /// The entry was compacted; a snapshot covers it.
+    /// The entry was removed by log compaction. A snapshot covers it.
     Compacted,
     /// The log ends before this index.
     Missing,
@@ -76,9 +85,9 @@ pub enum NoTerm {
 pub struct Snapshot {
     /// Last entry that the snapshot covers.
     pub at: LogId,
-    /// Index of the configuration's entry; zero for the initial members'.
+    /// Log index of `membership`, or zero for the bootstrap configuration.
     pub membership_index: Index,
-    /// Configuration in force at `at`.
+    /// The configuration in effect at `at`.
     pub membership: Arc<Membership>,
 }
 
@@ -93,14 +102,14 @@ pub struct EntryMeta {
     pub kind: EntryKind,
 }
 
-/// Kind of a log entry, as far as consensus treats it differently: no-op, command or configuration.
+/// The kinds of log entry that the consensus algorithm distinguishes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// Entry without content; the first entry of every leader (paper, section 8).
+    /// An empty entry, which every leader appends at the start of its term (paper, section 8).
     Noop,
-    /// Any other entry, such as a command for the state machine; its contents are opaque to the core.
+    /// An entry whose contents are opaque to the core, such as a command for the state machine.
     Command,
-    /// Configuration; it takes effect as soon as it is in the log (thesis 4.1).
+    /// A cluster configuration. It takes effect as soon as it is in the log (thesis 4.1).
     Membership(Arc<Membership>),
 }
 
@@ -114,7 +123,7 @@ impl Index {
         Self(self.0 + 1)
     }
 
-    /// Returns the index of the previous log entry; zero stays zero.
+    /// Returns the index of the previous log entry, saturating at zero.
     #[must_use]
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -130,7 +139,7 @@ impl Term {
 }
 
 impl LogId {
-    /// Creates a log id from an index and a term.
+    /// Creates a log ID from an index and a term.
     #[must_use]
     pub const fn new(index: u64, term: u64) -> Self {
         Self { term: Term(term), index: Index(index) }
@@ -146,7 +155,7 @@ impl Add<u64> for Time {
 
 impl Sub for Time {
     type Output = u64;
-    /// Returns the milliseconds from `earlier` to `self`; zero if `earlier` is later.
+    /// Returns the milliseconds from `earlier` to `self`, saturating at zero.
     fn sub(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -197,7 +206,7 @@ impl fmt::Display for HardState {
     }
 }
 
-/// Deserialized values come from other processes, so their ranges are checked.
+/// `Deserialize` implementations that check ranges, because the values come from other processes.
 #[cfg(feature = "serde")]
 mod checked {
     use serde::de::{Deserialize, Deserializer, Error};
@@ -205,8 +214,11 @@ mod checked {
     use super::{Index, LogId, NUMBER_MAX, NodeId, Term};
 
     fn number<'de, D: Deserializer<'de>>(from: D, min: u64) -> Result<u64, D::Error> {
-        let number = Some(u64::deserialize(from)?).filter(|n| (min..NUMBER_MAX).contains(n));
-        number.ok_or_else(|| Error::custom("a number out of range"))
+        let number = u64::deserialize(from)?;
+        if !(min..NUMBER_MAX).contains(&number) {
+            return Err(Error::custom(format_args!("number {number} is out of range")));
+        }
+        Ok(number)
     }
 
     impl<'de> Deserialize<'de> for NodeId {
@@ -235,8 +247,13 @@ mod checked {
                 index: Index,
             }
             let Parts { term, index } = Parts::deserialize(from)?;
-            let id = ((index.0 == 0) == (term.0 == 0)).then_some(Self { term, index });
-            id.ok_or_else(|| Error::custom("an index without a term, or a term without an index"))
+            if (index.0 == 0) != (term.0 == 0) {
+                return Err(Error::custom(format_args!(
+                    "invalid log ID {index}@{term}: index and term must both be zero or both be \
+                     positive"
+                )));
+            }
+            Ok(Self { term, index })
         }
     }
 }

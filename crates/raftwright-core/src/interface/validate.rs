@@ -1,18 +1,22 @@
-//! Checks that a message must pass, independent of its sender. Messages are never trusted: nothing
-//! that a peer sends may make this member panic.
+//! Sanity checks for messages and snapshots from peers.
+//!
+//! The core does not trust its peers: nothing that a peer sends may make this member panic. The
+//! checks here reject contents that no correct member would send, before any Raft rule sees them.
 
 use crate::interface::message::{AppendEntries, AppendResult, Message};
 use crate::interface::types::{Index, LogId, NUMBER_MAX, Snapshot, Term};
 
-/// Largest accepted distance of a peer's term above the own one. Elections count up by one: a
-/// larger jump is an error or an attack, and used terms never become free again.
+/// How far a peer's term may be ahead of this member's term.
+///
+/// Each election increments the term by one, so a larger jump is a bug or an attack. Terms never
+/// decrease, so adopting a huge term could leave the cluster without terms for future elections.
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
-/// Highest first term that a new member accepts from its cluster, because it has no term to compare
-/// with. Half of all terms are then still free.
+/// The highest term that a new member accepts while its own term is still zero. Such a member has
+/// no term to compare with, and this limit leaves half of all terms unused.
 const FIRST_TERM_MAX: u64 = NUMBER_MAX / 2;
 
-/// Returns an error if a peer's `term` is implausibly far ahead of the own term.
+/// Returns an error if a peer's `term` is implausibly far ahead of this member's term `own`.
 pub(crate) fn check_term(own: Term, term: Term) -> Result<(), &'static str> {
     let max = if own == Term(0) { FIRST_TERM_MAX } else { own.0.saturating_add(TERM_JUMP_MAX) };
     if term.0 > max { Err("sent a term that is too far ahead") } else { Ok(()) }
@@ -30,6 +34,7 @@ impl Message {
 
     fn is_valid(&self) -> bool {
         if self.term() == Term(0) || self.term().0 > NUMBER_MAX {
+            // Only a member that rejects a pre-vote before the first election sends term 0.
             return matches!(self, Self::PreVoteResponse(_)) && self.term() == Term(0);
         }
         match self {
@@ -44,9 +49,10 @@ impl Message {
                 }
                 AppendResult::StaleTerm => true,
             },
-            Self::ReadIndexResponse(response) => {
-                response.result.is_ok_and(|index| index.0 <= NUMBER_MAX) || response.result.is_err()
-            }
+            Self::ReadIndexResponse(response) => match response.result {
+                Ok(index) => index.0 <= NUMBER_MAX,
+                Err(_) => true,
+            },
             Self::PreVoteResponse(_)
             | Self::RequestVoteResponse(_)
             | Self::TimeoutNow { .. }
@@ -56,16 +62,17 @@ impl Message {
 }
 
 impl AppendEntries {
-    /// Returns `true` if the terms of the entries in an `AppendEntries` never fall and never exceed
-    /// the leader's.
+    /// Returns `true` if `prev_log_id` is valid and the terms of the entries are positive, never
+    /// decrease and never exceed the leader's term.
     fn is_valid(&self) -> bool {
         let mut term = self.prev_log_id.term;
-        let rising = self.entries.iter().all(|entry| {
-            let follows = entry.term >= term && entry.term > Term(0);
+        for entry in &self.entries {
+            if entry.term < term || entry.term == Term(0) {
+                return false;
+            }
             term = entry.term;
-            follows
-        });
-        is_valid_log_id(self.prev_log_id) && rising && term <= self.term
+        }
+        is_valid_log_id(self.prev_log_id) && term <= self.term
     }
 
     /// Returns the index of the last entry that this `AppendEntries` covers.
@@ -74,17 +81,18 @@ impl AppendEntries {
     }
 }
 
-/// Returns `true` if the snapshot covers at least one entry, and has a configuration with voters
-/// that is not newer than its last entry.
+/// Returns `true` if the snapshot is plausible for a leader of `term`. It must cover at least one
+/// entry, its last entry must not be from a later term, and its configuration must have voters and
+/// come from a covered entry.
 pub(crate) fn is_valid_snapshot(term: Term, snapshot: &Snapshot) -> bool {
     let at = snapshot.at;
-    let placed =
+    let has_valid_end =
         is_valid_log_id(at) && at.index > Index(0) && at.term <= term && term.0 <= NUMBER_MAX;
-    placed && snapshot.membership_index <= at.index && !snapshot.membership.voters.is_empty()
+    has_valid_end && snapshot.membership_index <= at.index && !snapshot.membership.voters.is_empty()
 }
 
-/// Returns `true` if index and term of a log id are both zero ("before the log") or both positive,
-/// and the index is within the limit.
+/// Returns `true` if the index is within the limit, and the index and term are either both zero
+/// (the position before the first entry) or both positive.
 const fn is_valid_log_id(id: LogId) -> bool {
     (id.index.0 == 0) == (id.term.0 == 0) && id.index.0 <= NUMBER_MAX
 }
@@ -94,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_term_may_be_ahead_by_so_much() {
-        let is_taken = |own: u64, term: u64| check_term(Term(own), Term(term)).is_ok();
-        assert!(is_taken(7, 7 + TERM_JUMP_MAX) && !is_taken(7, 8 + TERM_JUMP_MAX));
-        assert!(is_taken(0, FIRST_TERM_MAX) && !is_taken(0, FIRST_TERM_MAX + 1));
-        assert!(is_taken(NUMBER_MAX, 1), "older terms are judged elsewhere");
+    fn terms_too_far_ahead_are_rejected() {
+        let accepts = |own: u64, term: u64| check_term(Term(own), Term(term)).is_ok();
+        assert!(accepts(7, 7 + TERM_JUMP_MAX) && !accepts(7, 8 + TERM_JUMP_MAX));
+        assert!(accepts(0, FIRST_TERM_MAX) && !accepts(0, FIRST_TERM_MAX + 1));
+        assert!(accepts(NUMBER_MAX, 1), "stale terms are left to `observe_term`");
     }
 }

@@ -1,10 +1,24 @@
-//! Membership changes (thesis, chapter 4), one at a time. Adding or removing a learner takes one
-//! entry. Adding or removing a voter takes a joint configuration, so that at no moment two
-//! majorities exist that do not overlap.
+//! Membership changes (thesis, chapter 4).
 //!
-//! The configuration contains the whole plan: its pending change names the goal. A new leader needs
-//! nothing else to continue, and doing a stage twice does no harm, because each stage acts only on
-//! a committed configuration of the stage before.
+//! Members cannot all switch to a new configuration at the same moment. If the voters changed in
+//! one step, a majority of the old voters and a majority of the new voters could elect two
+//! different leaders. Every change of the voters therefore passes through a *joint configuration*,
+//! in which elections and commits need both majorities. A change that affects only a learner (a
+//! member without a vote) takes a single entry. Only one change runs at a time.
+//!
+//! For example, adding n8 to a cluster of three takes three log entries:
+//!
+//! ```text
+//! index  voters       old voters  learners  pending change
+//! 5      n1 n2 n3     -           n8        promote n8       n8 catches up
+//! 6      n1 n2 n3 n8  n1 n2 n3    -         promote n8       joint configuration
+//! 7      n1 n2 n3 n8  -           -         -                final configuration
+//! ```
+//!
+//! The leader appends each entry only after the previous one is committed. The pending change is
+//! stored in the configuration, so a new leader finds everything in its log that it needs to finish
+//! the change. It is also harmless if two leaders attempt the same stage, because both start from
+//! the same committed configuration.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -20,17 +34,19 @@ use crate::interface::types::{EntryKind, Index, NodeId, RequestId, Time};
 use crate::raft::Raft;
 use crate::state::role::{CatchUp, Leader, RoleState, WaitingChangeRequest};
 
-/// Decision about a requested membership change, made when the request arrives.
+/// What the leader does with a request for a membership change.
 enum ChangeDecision {
+    /// Respond immediately with this result.
     Ended(Result<ChangeOutcome, ChangeRefused>),
-    /// Waits for the outcome of the change that the request `begun_by` began.
-    Waits {
-        begun_by: RequestId,
-    },
+    /// Respond with the outcome of the change that the request `begun_by` started, once that
+    /// outcome is committed.
+    Waits { begun_by: RequestId },
+    /// Start the change by appending this configuration.
     Begins(Membership),
 }
 
 impl Raft {
+    /// Handles a client's request for a membership change.
     pub(crate) fn on_change(&mut self, request: RequestId, change: &Change) {
         match self.decide_change(request, change) {
             ChangeDecision::Ended(result) => {
@@ -44,15 +60,20 @@ impl Raft {
         }
     }
 
+    /// Checks that a membership change may start now, and returns its first configuration if so.
     fn decide_change(&mut self, request: RequestId, change: &Change) -> ChangeDecision {
         let refused = |why| ChangeDecision::Ended(Err(why));
         let RoleState::Leader(leader) = &self.role else {
             return refused(ChangeRefused::NotLeader { leader: self.leader() });
         };
         let membership = Arc::clone(self.membership());
+
+        // A retry of a finished change gets the original outcome.
         if membership.outcome_of(request).is_some() {
             return ChangeDecision::Waits { begun_by: request };
         }
+
+        // Only one change runs at a time. A request for the running change shares its outcome.
         if let Some(pending) = &membership.pending_change {
             return if pending.request == request || membership.is_adding(change) {
                 ChangeDecision::Waits { begun_by: pending.request }
@@ -61,17 +82,21 @@ impl Raft {
             };
         }
         if self.history.current_index() > self.commit_index {
+            // The last entry of the previous change is not committed yet.
             let running = membership.outcomes.last().map_or(request, |(id, _)| *id);
             return refused(ChangeRefused::ChangeInProgress { request: running });
         }
+
         if let Some(transfer) = leader.transfer {
             return refused(ChangeRefused::HandingOver { to: transfer.to });
         }
-        // No change before an entry of the own term is committed: without this, two leaders can
-        // each commit a configuration that the other does not know (raft-dev, July 2015).
+        // A leader must commit an entry of its own term before it changes the configuration.
+        // Otherwise, two leaders could each commit a configuration that the other has never seen
+        // (raft-dev mailing list, July 2015).
         if self.commit_index < leader.term_start {
             return refused(ChangeRefused::LeaderNotReady);
         }
+
         match change {
             Change::Add(member) => self.decide_add(request, member, &membership),
             Change::Invite(member) => self.decide_invitation(request, member, &membership),
@@ -99,20 +124,26 @@ impl Raft {
         self.decide_new_voter(member, None, current, promotion)
     }
 
+    /// Adds a learner, unless its incarnation or its address already belongs to a member.
     fn decide_invitation(
         &self,
         request: RequestId,
         member: &Member,
         current: &Membership,
     ) -> ChangeDecision {
-        let same = current.members.iter().find(|(_, m)| m.incarnation == member.incarnation);
-        let same = same.map(|(id, _)| *id).filter(|_| !member.is_invited());
-        if let Some(id) = same.or_else(|| current.member_at_address(&member.address, None)) {
+        // Invited members share their placeholder incarnations, so those do not identify a server.
+        if !member.is_invited()
+            && let Some(id) = current.member_with_incarnation(member.incarnation)
+        {
+            return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
+        }
+        if let Some(id) = current.member_at_address(&member.address, None) {
             return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
         }
         self.add_learner(request, member, current)
     }
 
+    /// Adds the server of the member `old` again, as a learner with a new ID.
     fn decide_readmission(
         &self,
         request: RequestId,
@@ -132,7 +163,8 @@ impl Raft {
         member: &Member,
         current: &Membership,
     ) -> ChangeDecision {
-        let (id, mut next) = (current.id_added_at(self.log.last_index().next()), current.clone());
+        let id = current.id_added_at(self.log.last_index().next());
+        let mut next = current.clone();
         next.members.insert(id, member.clone());
         let outcome = ChangeOutcome::Demoted { id, address: member.address.clone() };
         self.accept_if_quorum_answers(next.with_change_ended(request, outcome))
@@ -157,9 +189,11 @@ impl Raft {
         })
     }
 
-    /// Decides about a server that is to become a voter. It first catches up as a learner: an
-    /// existing one, or a new one. The address of a new one must be free, that of an invited
-    /// server, or that of the member that it replaces.
+    /// Starts a change that makes a server a voter, optionally in place of the voter `replaced`.
+    ///
+    /// The server first catches up as a learner, and is added as one if it is not a member yet. The
+    /// address of a new server must be unused, reserved by an invitation, or the address of the
+    /// member that it replaces.
     fn decide_new_voter(
         &self,
         member: &Member,
@@ -170,11 +204,16 @@ impl Raft {
         if member.is_invited() {
             return ChangeDecision::Ended(Err(ChangeRefused::NotMember));
         }
-        let same = current.members.iter().find(|(_, m)| m.incarnation == member.incarnation);
-        if let Some((&id, _)) = same {
-            // A server has one vote: under a new id it gets that of its old one, and no other.
-            let may_inherit = replaced == Some(id) || !current.is_voter(id);
-            let id = current.readmitted_as(id).filter(|_| may_inherit).unwrap_or(id);
+
+        if let Some(known) = current.member_with_incarnation(member.incarnation) {
+            // The server is already a member. If it was readmitted, it has two IDs, and it must
+            // never have two votes. The new ID may therefore be promoted only if it replaces the
+            // old ID, or if the old ID is not a voter.
+            let may_inherit = replaced == Some(known) || !current.is_voter(known);
+            let id = match current.readmitted_as(known) {
+                Some(new) if may_inherit => new,
+                _ => known,
+            };
             return if current.is_voter(id) {
                 ChangeDecision::Ended(Err(ChangeRefused::AlreadyMember { id }))
             } else {
@@ -184,6 +223,7 @@ impl Raft {
                 })
             };
         }
+
         let id = match current.member_at_address(&member.address, replaced) {
             Some(id) if current.members.get(&id).is_some_and(Member::is_invited) => id,
             Some(id) => return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id })),
@@ -217,7 +257,7 @@ impl Raft {
         }
     }
 
-    /// Decides about the removal of a member, or about a voter that is to become a learner.
+    /// Starts a change that removes a member or demotes a voter to learner. `kind` says which.
     fn decide_removal_or_demotion(
         &mut self,
         request: RequestId,
@@ -238,7 +278,8 @@ impl Raft {
             return ChangeDecision::Ended(Err(ChangeRefused::LastMember));
         }
         if id == self.id {
-            // The client repeats the request at the next leader, which then removes or demotes this
+            // The leader itself is to lose its vote, so it transfers leadership instead of starting
+            // the change. The client retries at the next leader, which then removes or demotes this
             // member.
             self.start_transfer(None);
             let silent = current.voters.iter().copied().filter(|&voter| voter != id).collect();
@@ -251,6 +292,8 @@ impl Raft {
         self.accept_if_quorum_answers(current.joint_without(id, PendingChange { request, kind }))
     }
 
+    /// Starts the change if a quorum of the new configuration is responsive. Otherwise, the cluster
+    /// could not commit anything after entering that configuration.
     fn accept_if_quorum_answers(&self, membership: Membership) -> ChangeDecision {
         let silent = self.silent_voters(&membership.voters);
         if membership.is_quorum(|id| !silent.contains(&id)) {
@@ -260,12 +303,19 @@ impl Raft {
         }
     }
 
-    /// Returns a final refusal only if this leader can tell that the silent voters are at fault. They may not have
-    /// answered a new leader yet. A leader that hears no majority soon hears one again, or steps down.
+    /// Chooses the error for a change whose new configuration has no responsive quorum.
+    ///
+    /// The final error `NoNewQuorum` is returned only if the leader can be sure that the `silent`
+    /// voters are down. In two cases it cannot, and it returns an error that makes the client
+    /// retry:
+    ///
+    /// - The leader is new, and the voters may not have had time to respond.
+    /// - The leader does not hear from a quorum of the current voters, so it may itself be
+    ///   isolated. It will soon either regain contact or step down.
     fn refusal_for_silence(&self, silent: Vec<NodeId>) -> ChangeRefused {
         let current = self.membership();
         let unheard = self.silent_voters(&current.voters);
-        if self.leads_since_less_than_a_timeout() {
+        if self.is_new_leader() {
             ChangeRefused::LeaderNotReady
         } else if current.is_quorum(|id| !unheard.contains(&id)) {
             ChangeRefused::NoNewQuorum { silent }
@@ -274,20 +324,20 @@ impl Raft {
         }
     }
 
-    fn leads_since_less_than_a_timeout(&self) -> bool {
+    /// Returns `true` if this member has been the leader for less than an election timeout.
+    fn is_new_leader(&self) -> bool {
         let timeout = self.config.election_timeout;
         matches!(&self.role, RoleState::Leader(leader) if self.now - leader.since < timeout)
     }
 
-    /// Returns the voters that have not answered the leader for an election timeout, or are
-    /// disconnected. A configuration without a responsive quorum is not entered, because it could
-    /// not commit anything.
+    /// Returns those of `voters` that are disconnected or have not responded to the leader within
+    /// the last election timeout.
     fn silent_voters(&self, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return Vec::new() };
         let since = Time(self.now - Time(self.config.election_timeout));
         let is_up = |id| self.links.get(&id).is_some_and(|link| link.up);
-        let speaks = |id| id == self.id || (is_up(id) && leader.answered_since(id, since));
-        voters.iter().copied().filter(|&id| !speaks(id)).collect()
+        let is_responsive = |id| id == self.id || (is_up(id) && leader.answered_since(id, since));
+        voters.iter().copied().filter(|&id| !is_responsive(id)).collect()
     }
 
     fn wait_for_change_outcome(&mut self, request: RequestId, begun_by: RequestId) {
@@ -302,8 +352,8 @@ impl Raft {
         self.append_core_entry(EntryKind::Membership(Arc::new(membership)));
     }
 
-    /// Answers membership requests whose outcome is in a configuration that is committed and may be
-    /// applied.
+    /// Responds to the waiting membership requests whose outcome is recorded in a committed
+    /// configuration.
     pub(crate) fn answer_change_requests(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         if leader.waiting.is_empty() {
@@ -321,9 +371,9 @@ impl Raft {
 
     // ---- the pending change --------------------------------------------------------------------
 
-    /// Returns `true` if the next stage of a membership change may begin: the present configuration
-    /// and an entry of the leader's own term are committed, and no leadership transfer is under
-    /// way.
+    /// Returns `true` if the next stage of a membership change may begin. The current configuration
+    /// and an entry of the leader's own term must be committed, and no leadership transfer may be
+    /// in progress.
     fn change_may_advance(&self, leader: &Leader) -> bool {
         self.history.current_index() <= self.commit_index
             && self.commit_index >= leader.term_start
@@ -339,21 +389,25 @@ impl Raft {
             return;
         }
         let membership = Arc::clone(membership);
-        match &membership.pending_change {
-            Some(pending) if !membership.is_joint() => match pending.kind {
+        if membership.is_joint() {
+            self.leave_joint(&membership);
+        } else if let Some(pending) = &membership.pending_change {
+            match pending.kind {
                 ChangeKind::Promote(id) | ChangeKind::Replace { new: id, .. } => {
                     self.advance_catch_up(id, pending.request, &membership);
                 }
+                // These changes start with the joint configuration.
                 ChangeKind::Remove(_) | ChangeKind::Demote(_) => {}
-            },
-            _ if membership.is_joint() => self.leave_joint(&membership),
-            _ => {}
+            }
         }
     }
 
-    /// Advances the catch-up of a learner. It proceeds in rounds: each replicates the entries that
-    /// the log had when the round began. The learner has caught up after a round that took no
-    /// longer than T, so that its promotion interrupts nothing (thesis 4.2.1).
+    /// Promotes the learner `id` once it has caught up, or abandons the promotion if the learner
+    /// makes no progress.
+    ///
+    /// The learner catches up in rounds. Each round replicates the entries that the leader's log
+    /// contained when the round began. When a round takes no longer than an election timeout, the
+    /// learner is close enough that commits will not stall while they wait for it (thesis 4.2.1).
     fn advance_catch_up(&mut self, id: NodeId, request: RequestId, membership: &Membership) {
         let (now, last_index) = (self.now, self.log.last_index());
         let (timeout, time_limit) = (self.config.election_timeout, self.config.join_timeout);
@@ -363,19 +417,25 @@ impl Raft {
         if catch_up.id != id {
             *catch_up = begin;
         }
+
         if catch_up.progressed + time_limit <= now {
             leader.catch_up = None;
-            // A member that was a learner before remains one.
+            // Remove the learner only if this change added it. An existing learner stays.
             let is_new = membership.added_at(id) == self.history.current_index();
             return self.append_membership(membership.with_promotion_undone(id, request, is_new));
         }
+
         let match_index = leader.progress.get(&id).map_or(Index(0), |p| p.match_index);
         if match_index < catch_up.round_end {
             return;
         }
-        // If all disks are slow, no round is quick. A learner that keeps up with the commits delays nothing.
+
+        // The round is complete. If all disks are slow, no round finishes within the timeout, so
+        // also accept a learner that has every committed entry: it would delay nothing.
         let quick = now - catch_up.round_started <= timeout || match_index >= self.commit_index;
         (catch_up.round_end, catch_up.round_started) = (last_index, now);
+
+        // Enter the joint configuration only if it can commit.
         let promoted = membership.joint_with_caught_up(id);
         let silent = self.silent_voters(&promoted.voters);
         let quorum = promoted.is_quorum(|voter| !silent.contains(&voter));
@@ -387,15 +447,19 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which the leader gives up on a learner that makes no progress towards
-    /// becoming a voter.
+    /// Returns the time at which the leader abandons the promotion of a learner that makes no
+    /// progress.
     pub(crate) fn catch_up_deadline(&self, leader: &Leader) -> Option<Time> {
-        let catch_up = leader.catch_up.filter(|_| self.change_may_advance(leader))?;
+        let catch_up = leader.catch_up?;
+        if !self.change_may_advance(leader) {
+            return None;
+        }
         Some(catch_up.progressed + self.config.join_timeout)
     }
 
-    /// Leaves the joint configuration. It is committed, so both halves know of the change, and the
-    /// new half may continue alone (thesis 4.3).
+    /// Appends the final configuration after the joint configuration is committed. At that point,
+    /// majorities of both the old and the new voters know about the change, so the new voters may
+    /// continue alone (thesis 4.3).
     fn leave_joint(&mut self, membership: &Membership) {
         if !membership.voters.contains(&self.id) && !self.try_transfer_before_losing_vote() {
             return;
@@ -403,17 +467,19 @@ impl Raft {
         self.append_membership(membership.final_configuration());
     }
 
-    /// Tries once to transfer leadership, because the pending membership change takes this leader's
-    /// vote. Returns `true` if the leader must finish the change itself, after which it steps down
-    /// (thesis 4.2.2).
+    /// Makes one attempt to transfer leadership, because the pending change removes or demotes this
+    /// leader.
+    ///
+    /// Returns `true` if there is no target or the attempt has already been made. The leader must
+    /// then finish the change itself and step down afterward (thesis 4.2.2).
     fn try_transfer_before_losing_vote(&mut self) -> bool {
         let RoleState::Leader(leader) = &mut self.role else { return false };
         let tried = core::mem::replace(&mut leader.tried_transfer, true);
         tried || !self.start_transfer(None)
     }
 
-    /// Steps down if this leader has no vote in the committed configuration. It first sends the
-    /// others the commit index.
+    /// Steps down if this leader is not a voter in the committed configuration. Before it does, it
+    /// sends the commit index to its followers.
     pub(crate) fn step_down_if_not_voter(&mut self) {
         let committed = self.history.current_index() <= self.commit_index;
         if self.is_leader() && committed && !self.membership().is_voter(self.id) {
@@ -424,8 +490,8 @@ impl Raft {
         }
     }
 
-    /// Records this member's removal as soon as the committed configuration without it may be
-    /// applied. The member then no longer campaigns.
+    /// Reports this member's removal once a configuration without it is committed and may be
+    /// applied. A removed member starts no more elections.
     pub(crate) fn record_own_removal(&mut self) {
         let Some((at, membership)) = self.history.as_of(self.apply_through) else { return };
         if self.removed.is_none() && membership.has_removed(self.id, at) {
@@ -436,7 +502,8 @@ impl Raft {
 }
 
 impl Membership {
-    /// Returns the outcome of an ended membership change, if this configuration still remembers it.
+    /// Returns the outcome of a finished membership change, or `None` if this configuration does
+    /// not store one for `request`.
     #[must_use]
     pub fn outcome_of(&self, request: RequestId) -> Option<&ChangeOutcome> {
         self.outcomes.iter().find(|(id, _)| *id == request).map(|(_, outcome)| outcome)
@@ -456,10 +523,15 @@ impl Membership {
         }
     }
 
-    /// Returns the id of the member with this address, ignoring the member `except`.
+    /// Returns the ID of the member with this address, ignoring the member `except`.
     fn member_at_address(&self, address: &str, except: Option<NodeId>) -> Option<NodeId> {
         let mut members = self.members.iter().filter(|(id, _)| Some(**id) != except);
         members.find(|(_, member)| member.address == address).map(|(id, _)| *id)
+    }
+
+    /// Returns the lowest ID of a member with this incarnation. A readmitted server has several.
+    fn member_with_incarnation(&self, incarnation: u128) -> Option<NodeId> {
+        self.members.iter().find(|(_, member)| member.incarnation == incarnation).map(|(id, _)| *id)
     }
 
     fn with_learner(&self, id: NodeId, member: Member, pending: PendingChange) -> Self {
@@ -469,8 +541,8 @@ impl Membership {
         next
     }
 
-    /// Changes the address of a member. The voters stay the same, so no joint configuration is
-    /// needed.
+    /// Returns the configuration in which the member `id` has a new address. The voters stay the
+    /// same, so no joint configuration is needed.
     fn with_new_address(&self, id: NodeId, member: Member, request: RequestId) -> Self {
         let mut next = self.clone();
         let address = member.address.clone();
@@ -478,8 +550,8 @@ impl Membership {
         next.with_change_ended(request, ChangeOutcome::Updated { id, address })
     }
 
-    /// Returns the joint configuration in which a learner that has caught up votes in the new half.
-    /// A member that it replaces votes in the old half only.
+    /// Returns the joint configuration that adds the learner `id` to the new voters. If the learner
+    /// replaces a member, that member remains only among the old voters.
     fn joint_with_caught_up(&self, id: NodeId) -> Self {
         let mut next = self.clone();
         next.old_voters = Some(next.voters.clone());
@@ -491,6 +563,7 @@ impl Membership {
         next
     }
 
+    /// Returns the joint configuration in which `id` is an old voter but not a new voter.
     fn joint_without(&self, id: NodeId, pending: PendingChange) -> Self {
         let mut next = self.clone();
         next.old_voters = Some(next.voters.clone());
@@ -499,7 +572,8 @@ impl Membership {
         next
     }
 
-    /// Returns the final configuration that follows this joint one.
+    /// Returns the final configuration that follows this joint configuration. It has only the new
+    /// voters, and records the outcome of the change.
     fn final_configuration(&self) -> Self {
         let next = Self { old_voters: None, ..self.clone() };
         let Some(pending) = &self.pending_change else { return next };
@@ -524,7 +598,7 @@ impl Membership {
         }
     }
 
-    /// Returns the configuration without a member that does not vote.
+    /// Returns the configuration without the member `id`, which must not be a voter.
     fn without_nonvoter(&self, id: NodeId, request: RequestId) -> Self {
         let mut next = self.clone();
         let address = next.address_of(id);
@@ -532,8 +606,8 @@ impl Membership {
         next.with_change_ended(request, ChangeOutcome::Removed { id, address })
     }
 
-    /// Returns the configuration after a promotion was given up. A learner that was added for it is
-    /// removed.
+    /// Returns the configuration that abandons the promotion of `id`. The learner is removed if
+    /// `is_new` says that the same change added it.
     fn with_promotion_undone(&self, id: NodeId, request: RequestId, is_new: bool) -> Self {
         let mut next = self.clone();
         let address = next.address_of(id);
@@ -543,6 +617,8 @@ impl Membership {
         next.with_change_ended(request, ChangeOutcome::Undone { id, address })
     }
 
+    /// Clears the pending change and records its outcome, dropping the oldest outcomes beyond
+    /// [`OUTCOMES_MAX`].
     fn with_change_ended(mut self, request: RequestId, outcome: ChangeOutcome) -> Self {
         self.pending_change = None;
         self.outcomes.push((request, outcome));

@@ -1,8 +1,23 @@
-//! Disks that lose what they have confirmed, which the paper assumes away.
+//! Rules for a disk that loses acknowledged log entries. The Raft paper assumes that this never
+//! happens.
 //!
-//! A member that knows of such a loss votes as if it still had the entries, and does not campaign. So it helps to
-//! elect no log without them (Alagappan et al., FAST 2018). A loss that nobody knows of can break Leader
-//! Completeness, and only a member that still has the committed entry can notice that.
+//! Suppose that n1 and n2 have committed entry 3, n3 does not have it yet, and corruption then
+//! destroys n2's copy:
+//!
+//! ```text
+//! n1  1 2 3
+//! n2  1 2      lost entry 3
+//! n3  1 2
+//! ```
+//!
+//! Under the usual rules, n2 and n3 could elect one of themselves and overwrite a committed entry.
+//! To prevent this, a member that knows it lost entries votes as if it still had them, and does not
+//! start elections (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST
+//! 2018). In the example, only n1 can win. The restriction is lifted when n2 has caught up, or when
+//! an operator accepts the loss.
+//!
+//! A loss that goes undetected can still violate Leader Completeness. Only a member that still has
+//! the committed entry can notice the violation, and it then reports [`Output::Contradicted`].
 
 use crate::interface::message::{AppendEntries, VoteRefusal};
 use crate::interface::output::Output;
@@ -10,24 +25,34 @@ use crate::interface::types::{Index, LogId, NoTerm, NodeId};
 use crate::raft::Raft;
 
 impl Raft {
-    /// Returns how far this member's log may have reached before damage shortened it; `None` if it lacks nothing.
-    /// The caller stores the change to `None` with the next [`Output::Persist`].
+    /// Returns the last entry that this member's log may have contained before disk corruption
+    /// shortened it, or `None` if no entries are missing.
+    ///
+    /// While entries are missing, the member starts no elections and votes only for a candidate
+    /// whose log reaches this entry. When the value changes to `None`, the caller must store that
+    /// with the next [`Output::Persist`].
     #[must_use]
     pub const fn lost_through(&self) -> Option<LogId> {
         self.lost_through
     }
 
-    /// Refuses a candidate whose log may lack an entry that this member has lost.
+    /// Returns a rejection if a candidate whose log ends at `candidate` may lack an entry that this
+    /// member has lost.
     pub(crate) fn refusal_for_lost_entries(&self, candidate: LogId) -> Option<VoteRefusal> {
         let lost = self.lost_through.filter(|lost| candidate < *lost)?;
-        // The end of the loss may be unknown, and people read this number.
+        // If the extent of the loss is unknown, `lost.index` is only a large upper bound. Operators
+        // read the reported index, so cap it just past the candidate's log.
         let index = lost.index.min(candidate.index.next());
         Some(VoteRefusal::LogBehind { last_log_id: LogId { index, ..lost } })
     }
 
-    /// Limits the loss to the leader's commit index, if that is in the leader's own term. No earlier leader has
-    /// committed more. This one counts only acknowledgements on the present connection (rule R13), so it commits no
-    /// later entry with one that this member gave before the loss.
+    /// Lowers `lost_through` to the leader's commit index, if the entry at that index is from the
+    /// leader's own term.
+    ///
+    /// Only committed entries need protection, and no lost entry above that index can be committed
+    /// on the strength of this member's old acknowledgments. Earlier leaders committed nothing
+    /// beyond the index. The current leader counts only acknowledgments from the current connection
+    /// (rule R13), which was opened after the loss.
     pub(crate) fn limit_loss_to(&mut self, leader_commit: Index) {
         let Some(lost) = self.lost_through else { return };
         if self.log.term_at(leader_commit) == Ok(self.term()) {
@@ -35,7 +60,8 @@ impl Raft {
         }
     }
 
-    /// Ends the loss once the log on disk is as up-to-date as the lost one.
+    /// Clears `lost_through` once the durable log is at least as up to date as the log was before
+    /// the loss.
     pub(crate) fn end_loss_if_caught_up(&mut self) {
         let Some(lost) = self.lost_through else { return };
         let index = self.durable_index();
@@ -44,15 +70,17 @@ impl Raft {
         }
     }
 
-    /// Lets this member vote and campaign with the log that it has.
+    /// Clears `lost_through`, so that this member votes and starts elections based on its actual
+    /// log.
     pub(crate) fn end_loss(&mut self) {
         if self.lost_through.take().is_some() {
-            // In an idle cluster, no other write would record it.
+            // Force a disk write. In an idle cluster, nothing else would store the change.
             self.pending_writes.record_hard_state_change();
         }
     }
 
-    /// Returns the index of a committed entry that the leader, by this message, does not have.
+    /// Returns the index of a committed entry that contradicts the leader's log as `append`
+    /// describes it, or `None` if there is no contradiction.
     pub(crate) fn find_contradiction(&self, append: &AppendEntries) -> Option<Index> {
         let prev = append.prev_log_id;
         let entries = append.entries.iter().zip(prev.index.0 + 1..=self.commit_index.0);
@@ -60,19 +88,25 @@ impl Raft {
         core::iter::once(prev).chain(ids).find_map(|id| self.contradicted_by(id))
     }
 
-    /// Returns the index of a committed entry that cannot be in the same log as the entry `theirs`. Terms never
-    /// fall within a log, which also decides some entries that this member does not have.
+    /// Returns the index of a committed entry that cannot be in the same log as the leader's entry
+    /// `theirs`.
+    ///
+    /// Terms never decrease along a log, so a contradiction can be detected even if `theirs` is
+    /// above the commit index or in the compacted part of the log. For example, a committed entry
+    /// `5@3` contradicts `7@2`.
     pub(crate) fn contradicted_by(&self, theirs: LogId) -> Option<Index> {
         let index = theirs.index.min(self.commit_index);
         let is_contradiction = match self.log.term_at(index) {
             Ok(term) if index < theirs.index => theirs.term < term,
             Ok(term) => theirs.term != term,
             Err(NoTerm::Compacted) => theirs.term > self.log.start().term,
-            Err(NoTerm::Missing) => unreachable!("only what is in the log is committed"),
+            Err(NoTerm::Missing) => unreachable!("the commit index must not exceed the log"),
         };
         is_contradiction.then_some(index)
     }
 
+    /// Reports that the logs have diverged at index `at`, and ignores the leader's further
+    /// messages.
     pub(crate) fn report_contradiction(&mut self, leader: NodeId, at: Index) {
         self.quarantined.insert(leader);
         self.outputs.push(Output::Contradicted { at });

@@ -1,4 +1,20 @@
-//! The follower's side of replication (paper, figure 2, `AppendEntries`, receiver implementation).
+//! The follower's side of log replication (paper, figure 2, `AppendEntries`, receiver
+//! implementation).
+//!
+//! In the paper, a follower writes the entries to disk and then responds. Here the disk write is
+//! asynchronous, so the follower tracks two indexes and acknowledges the lower one:
+//!
+//! - the *verified* index, up to which its log is known to match the current leader's;
+//! - the *durable* index, up to which its log is on disk.
+//!
+//! For example, a follower has the entries `1@1 2@1 3@2 4@2` (written as `index@term`), and the
+//! leader of term 3 sends the entry `3@3` with `prev_log_id = 2@1`:
+//!
+//! 1. The follower has `2@1`, so the consistency check passes.
+//! 2. Its entry `3@2` conflicts with `3@3`, so it removes entries 3 and 4 and appends `3@3`. The
+//!    verified index is now 3, and the durable index is 2.
+//! 3. When the disk write completes, the durable index reaches 3, and the follower responds with
+//!    `Match(3)`.
 
 use alloc::vec::Vec;
 
@@ -10,6 +26,11 @@ use crate::state::refusals::RefusedRequest;
 use crate::state::role::{Follower, RoleState};
 
 impl Raft {
+    /// Handles an `AppendEntries` of the current term (paper, figure 2, receiver steps 2 to 5). The
+    /// term rule has already performed step 1.
+    ///
+    /// The follower accepts the entries only if its log contains the preceding entry with the same
+    /// term. It does not respond here: `acknowledge` does that once the entries are durable.
     pub(crate) fn on_append_entries(&mut self, from: NodeId, mut append: AppendEntries) {
         if !self.accept_leader(from) {
             return self.quarantine_peer(from, "claims to lead a term that has another leader");
@@ -19,6 +40,8 @@ impl Raft {
         if let Some(at) = self.find_contradiction(&append) {
             return self.report_contradiction(from, at);
         }
+
+        // Step 2: the consistency check. The hint tells the leader how far to back up.
         append.skip_to(self.log.start());
         let prev = append.prev_log_id;
         if self.log.term_at(prev.index) != Ok(prev.term) {
@@ -27,6 +50,8 @@ impl Raft {
             let round = self.follower().map_or(0, |follower| follower.round);
             return self.refuse_append(from, &append, result, round);
         }
+
+        // Steps 3 and 4: remove conflicting entries and append new ones.
         let last = append.last_index();
         let leader_commit = self.follower().map_or(Index(0), |follower| follower.leader_commit);
         let commit_index = append.commit_index.max(leader_commit);
@@ -34,6 +59,8 @@ impl Raft {
         if !self.merge_entries(from, prev.index, append.entries) {
             return;
         }
+
+        // Record what `acknowledge` has to respond to.
         if let RoleState::Follower(follower) = &mut self.role {
             follower.verified_index = follower.verified_index.max(last);
             follower.heartbeat_owed |= heartbeat || new_round;
@@ -41,15 +68,19 @@ impl Raft {
                 follower.owed = follower.owed.max(Some(last));
             }
         }
-        self.break_silence();
+        self.schedule_keepalive();
         self.limit_loss_to(append.commit_index);
-        // "commitIndex = min(leaderCommit, index of last new entry)": what lies beyond this
-        // message may still be another leader's (paper, figure 2, step 5).
+
+        // Step 5: "commitIndex = min(leaderCommit, index of last new entry)". Entries beyond this
+        // message may be left over from an earlier leader, so they must not be committed.
         self.commit_to(commit_index.min(last));
     }
 
-    /// Raises the commit index to a forwarded write that the leader has answered. Only an entry of this term
-    /// counts: any other may have been committed in a later term, and be missing from this leader's log.
+    /// Advances the commit index after the leader acknowledged a write that this follower
+    /// forwarded.
+    ///
+    /// Only an entry of the current term counts. An entry of another term may have been committed
+    /// by a later leader, and may be missing from the log of the leader that this follower knows.
     pub(crate) fn on_committed(&mut self, from: NodeId, at: LogId) {
         let is_from_leader = self.leader() == Some(from) && !self.quarantined.contains(&from);
         if is_from_leader && at.term == self.term() {
@@ -57,8 +88,8 @@ impl Raft {
         }
     }
 
-    /// Records that the leader's log is committed up to `index`. That holds for this follower's log as far as
-    /// it is known to be equal.
+    /// Records that the leader has committed its log up to `index`, and commits this follower's log
+    /// as far as it is verified to match.
     pub(crate) fn learn_leader_commit(&mut self, index: Index) {
         let RoleState::Follower(follower) = &mut self.role else { return };
         follower.leader_commit = follower.leader_commit.max(index);
@@ -66,17 +97,21 @@ impl Raft {
         self.commit_to(known);
     }
 
-    /// Adds the entries of a message to the log: "If an existing entry conflicts with a new one
-    /// (same index but different terms), delete the existing entry and all that follow it; append
-    /// any new entries not already in the log." Only a proven conflict truncates: a message that is
-    /// short, old or empty never does. Returns `false` if the message contradicts an entry
-    /// that this leader has sent before.
+    /// Adds the entries of an `AppendEntries` to the log. `prev` is the index before the first
+    /// entry.
+    ///
+    /// "If an existing entry conflicts with a new one (same index but different terms), delete the
+    /// existing entry and all that follow it; append any new entries not already in the log"
+    /// (paper, figure 2). Only an actual conflict truncates the log. A message that is delayed,
+    /// duplicated or empty must not remove the entries that follow it.
+    ///
+    /// Returns `false` if the message contradicts an entry that the same leader sent earlier.
     fn merge_entries(&mut self, from: NodeId, prev: Index, entries: Vec<EntryMeta>) -> bool {
         let compared = self.log.compare_entries(prev, &entries);
         let first = Index(prev.0 + compared.known as u64).next();
         if compared.conflict {
             if first <= self.verified_index() {
-                self.quarantine_peer(from, "asks to replace a confirmed entry");
+                self.quarantine_peer(from, "sent entries that contradict its earlier messages");
                 return false;
             }
             self.truncate_from(first);
@@ -92,10 +127,10 @@ impl Raft {
         true
     }
 
-    /// Removes the log entry at `from` and all after it, because they conflict with the leader's.
-    /// Committed entries are never removed (rule R7).
+    /// Removes the log entry at `from` and all later entries, because they conflict with the
+    /// leader's log. Committed entries are never removed (rule R7).
     fn truncate_from(&mut self, from: Index) {
-        assert!(from > self.commit_index, "a committed entry is never removed");
+        assert!(from > self.commit_index, "committed entry {from} must not be truncated");
         self.log.truncate_from(from);
         self.pending_writes.record_truncation(from);
         if self.history.truncate_from(from) {
@@ -103,20 +138,29 @@ impl Raft {
         }
     }
 
-    /// Acknowledges the entries that are durable *and* equal to the leader's, up to `min(durable,
-    /// verified)` (rule R3). One answer covers everything that one sync completed; heartbeats are
-    /// answered without waiting for the disk. By rule R1, every answer waits until the term itself
-    /// is durable.
+    /// Sends the leader an acknowledgment if one is due.
+    ///
+    /// The acknowledgment covers only entries that are both durable and verified to match the
+    /// leader's log (rule R3). One acknowledgment covers all entries that an fsync completed. A
+    /// heartbeat gets its response without waiting for pending entries, but no response is sent
+    /// before the current term is durable (rule R1).
     pub(crate) fn acknowledge(&mut self) {
         let durable_index = self.pending_writes.durable_index();
         let term_is_durable = self.pending_writes.durable_term() >= self.term();
         let RoleState::Follower(follower) = &mut self.role else { return };
-        let Some(leader) = follower.leader.filter(|_| term_is_durable) else { return };
+        let Some(leader) = follower.leader else { return };
+        if !term_is_durable {
+            return;
+        }
+
+        // Respond to a heartbeat at once. Respond to entries when more of them have become durable,
+        // or when all of them are durable, as with a duplicate message.
         let matched = durable_index.min(follower.verified_index);
         let has_more = |owed: Index| matched > follower.acked || matched >= owed;
         if !follower.heartbeat_owed && !follower.owed.is_some_and(has_more) {
             return;
         }
+
         follower.acked = follower.acked.max(matched);
         follower.heartbeat_owed = false;
         follower.answered = self.now;
@@ -132,8 +176,7 @@ impl Raft {
         self.outputs.push(Output::Send { to: leader, message });
     }
 
-    /// Refuses an `AppendEntries` whose entries do not follow this log, or that the leader of an
-    /// old term sent.
+    /// Rejects an `AppendEntries` that failed the consistency check or has an outdated term.
     pub(crate) fn refuse_append(
         &mut self,
         from: NodeId,
@@ -154,9 +197,11 @@ impl Raft {
         self.answer_when_durable(from, Message::AppendEntriesResponse(response), until);
     }
 
-    /// Accepts `from` as leader of the current term, and makes a candidate a follower (paper,
-    /// section 5.2). Returns `false` if this term has another leader, because there is at most one
-    /// (Election Safety).
+    /// Accepts `from` as the leader of the current term. A candidate gives up its election and
+    /// becomes a follower (paper, section 5.2).
+    ///
+    /// Returns `false` if the term already has a different leader, which would violate Election
+    /// Safety.
     pub(crate) fn accept_leader(&mut self, from: NodeId) -> bool {
         match &self.role {
             RoleState::Leader(_) => return false,
@@ -168,19 +213,21 @@ impl Raft {
         true
     }
 
-    /// Treats a partly received message as a sign of life of the leader. On a slow link a large
-    /// entry takes longer than an election timeout, and heartbeats wait behind it. A member that
-    /// campaigned meanwhile would win without the entry, which would then have to be sent again.
+    /// Treats a partially received message from the leader like a heartbeat.
+    ///
+    /// On a slow link, a large entry can take longer than an election timeout to arrive, and
+    /// heartbeats are stuck behind it. Without this rule, a follower would win an election without
+    /// the entry, and the entry would have to be sent again.
     pub(crate) fn on_partial_message(&mut self, from: NodeId) {
         if self.follower().is_some_and(|follower| follower.leader == Some(from)) {
             self.restart_election_timeout();
-            self.break_silence();
+            self.schedule_keepalive();
         }
     }
 
-    /// Records the round number with which the leader confirms linearizable reads. Returns `true`
-    /// if it is new: it is then answered at once, even if the entries of the same message wait for
-    /// the disk.
+    /// Records the leader's read round (see `reads.rs`), and returns `true` if the round is new.
+    /// The follower responds to a new round immediately, even if the entries in the same message
+    /// are not durable yet.
     fn record_read_round(&mut self, round: u64) -> bool {
         let RoleState::Follower(follower) = &mut self.role else { return false };
         let is_new = round > follower.round;
@@ -188,8 +235,7 @@ impl Raft {
         is_new
     }
 
-    /// Returns the index up to which this follower's log is known to equal that of this term's
-    /// leader.
+    /// Returns the index up to which this follower's log is known to match the current leader's.
     pub(crate) fn verified_index(&self) -> Index {
         self.follower().map_or(Index(0), |follower| follower.verified_index)
     }
@@ -203,9 +249,10 @@ impl Raft {
 }
 
 impl AppendEntries {
-    /// Removes the entries from an `AppendEntries` that are compacted here. They were committed,
-    /// and every later leader has them, so they match without a check (Leader Completeness, paper,
-    /// figure 3).
+    /// Drops the entries up to `start` from this message, because the receiver has compacted them.
+    ///
+    /// Compacted entries are committed, and every later leader has all committed entries, so they
+    /// are known to match (Leader Completeness, paper, figure 3).
     fn skip_to(&mut self, start: LogId) {
         let skipped = start.index.0.saturating_sub(self.prev_log_id.index.0);
         if skipped == 0 {

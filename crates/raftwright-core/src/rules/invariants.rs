@@ -1,20 +1,21 @@
-//! Invariants that hold after every step, each as a sentence followed by its check. They are
-//! checked in debug builds only. The asserts that guard safety are where state changes, and run in
-//! every build.
+//! Invariants that hold after every step of the core.
+//!
+//! These checks run only in debug builds. The assertions that protect Raft's safety properties are
+//! next to the code that changes the state, and run in every build.
 
 use crate::interface::types::{HardState, Index, WriteId};
 use crate::raft::Raft;
-use crate::state::progress::{ProgressState, SendPause};
+use crate::state::progress::{PeerProgress, ProgressState, SendPause};
 use crate::state::role::RoleState;
 
-/// Values of the Raft state before a step, with which the state after it is compared.
+/// Values from before a step, which `check_step_transition` compares with the state after the step.
 pub(crate) struct StateBeforeStep {
     hard_state: HardState,
     commit_index: Index,
     apply_through: Index,
     last_index: Index,
     issued: WriteId,
-    leads: bool,
+    was_leader: bool,
 }
 
 impl Raft {
@@ -25,83 +26,87 @@ impl Raft {
             apply_through: self.apply_through,
             last_index: self.log.last_index(),
             issued: self.pending_writes.last_issued_write_id(),
-            leads: self.is_leader(),
+            was_leader: self.is_leader(),
         }
     }
 
+    /// Checks the invariants that hold for any single state.
     pub(crate) fn check_state_invariants(&self) {
         if !cfg!(debug_assertions) {
             return;
         }
         let last = self.log.last_index();
-        // Only what is committed is applied, and only what is in the log is committed.
+        // Only committed entries are applied, and only entries in the log are committed.
         assert!(self.applied_index <= self.apply_through);
         assert!(self.apply_through <= self.commit_index && self.commit_index <= last);
-        // Only what is applied is compacted.
+        // Only applied entries are compacted.
         assert!(self.log.start().index <= self.apply_through);
-        // The disk holds no more than the log.
+        // The durable index does not exceed the log.
         assert!(self.pending_writes.durable_index() <= last);
-        // Nothing in memory is missing between the tail's start and the end of the log.
+        // The entries in memory are a suffix of the log, and the log's metadata is consistent.
         assert!(self.log.tail_start() <= last.next() && self.log.is_consistent());
-        // No entry is of a term that this member has not seen.
+        // No entry has a term above the current term.
         assert!(self.log.last_log_id().term <= self.term());
-        // The configuration in force is in the log.
+        // The current configuration's index does not exceed the log.
         assert!(self.history.current_index() <= last);
-        // Every change is on its way to the disk when a step ends.
+        // A disk write has been issued for every change by the end of the step.
         assert!(
             self.pending_writes.newest_write_id() == self.pending_writes.last_issued_write_id()
         );
         match &self.role {
             RoleState::Leader(leader) => {
-                // A leader voted for itself, and its term is durable.
+                // A leader has voted for itself, and its term is durable.
                 assert!(self.hard_state.voted_for == Some(self.id));
                 assert!(self.pending_writes.durable_term() >= self.term());
                 assert!(leader.term_start <= last);
-                leader.progress.values().for_each(|progress| self.check_progress(progress));
+                for progress in leader.progress.values() {
+                    self.check_progress(progress);
+                }
             }
-            // Entries that a leader verified are in the log.
+            // The verified index does not exceed the log.
             RoleState::Follower(follower) => assert!(follower.verified_index <= last),
             RoleState::PreCandidate(_) => {}
             RoleState::Candidate(_) => assert!(self.hard_state.voted_for == Some(self.id)),
         }
     }
 
-    fn check_progress(&self, progress: &crate::state::progress::PeerProgress) {
+    fn check_progress(&self, progress: &PeerProgress) {
         let last = self.log.last_index();
-        // The next entry for a peer follows its match, and is at most one beyond the log.
+        // The next index is above the match index, and at most one past the end of the log.
         assert!(progress.match_index < progress.next_index);
         assert!(progress.next_index <= last.next());
-        // The window holds what was sent and not acknowledged; it is empty for a peer that has the
-        // whole log.
+        // The send window contains the unacknowledged messages, so it is empty if the peer has
+        // acknowledged the whole log.
         assert!(progress.inflight.is_consistent());
         let idle = progress.match_index == last;
         assert!(!idle || (progress.inflight.is_empty() && progress.inflight.bytes() == 0));
-        // Only a peer that lacks compacted entries waits for a snapshot.
+        // A peer waits for a snapshot only if it needs compacted entries.
         let lacks = progress.next_index <= self.log.start().index;
         assert!(progress.state != ProgressState::Snapshot || lacks);
-        // Only a probe waits for its answer before more is sent.
+        // The leader waits for a response before sending more entries only while it probes.
         assert!(
             !matches!(progress.pause, Some(SendPause::Answer { .. }))
                 || progress.state == ProgressState::Probe
         );
     }
 
+    /// Checks the invariants that relate the state before a step to the state after it.
     pub(crate) fn check_step_transition(&self, before: &StateBeforeStep) {
         if !cfg!(debug_assertions) {
             return;
         }
         let (old, new) = (before.hard_state, self.hard_state);
-        // Terms only rise.
+        // The term never decreases.
         assert!(new.term >= old.term);
-        // One vote per term, never taken back.
+        // A vote never changes within a term.
         assert!(new.term > old.term || old.voted_for.is_none() || new.voted_for == old.voted_for);
-        // What is committed stays committed, what is applied stays applied.
+        // Committed entries stay committed, and entries released for applying stay released.
         assert!(self.commit_index >= before.commit_index);
         assert!(self.apply_through >= before.apply_through);
-        // Leader Append-Only (paper, figure 3).
-        let leads_on = before.leads && self.is_leader() && new.term == old.term;
-        assert!(!leads_on || self.log.last_index() >= before.last_index);
-        // At most one durable operation per step.
+        // A leader never shortens its log (Leader Append-Only, paper, figure 3).
+        let is_still_leader = before.was_leader && self.is_leader() && new.term == old.term;
+        assert!(!is_still_leader || self.log.last_index() >= before.last_index);
+        // A step issues at most one disk write.
         assert!(self.pending_writes.last_issued_write_id().0 - before.issued.0 <= 1);
     }
 }

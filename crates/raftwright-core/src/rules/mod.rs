@@ -1,4 +1,5 @@
-//! The rules of the paper and the thesis, as methods of [`Raft`](crate::Raft).
+//! The rules of the Raft paper and thesis, implemented as methods of [`Raft`](crate::Raft). The
+//! crate documentation maps each module to its source.
 
 pub(crate) mod change;
 mod damage;

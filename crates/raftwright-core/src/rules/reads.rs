@@ -1,10 +1,23 @@
-//! Linearizable reads without log entries (thesis 6.4). A leader notes its commit index and has a
-//! quorum confirm that it still leads. Then any state machine that has applied everything up to
-//! that index may answer.
+//! Linearizable reads that write nothing to the log, known as ReadIndex (thesis 6.4).
 //!
-//! Every `AppendEntries` carries the number of the newest round, and every answer repeats the
-//! newest number that arrived on its connection. So no message that was sent before a read arrived
-//! can confirm it. Reads that arrive during a round wait for the next one.
+//! A leader cannot simply read its own state machine, because it may have been deposed without
+//! knowing it. It therefore notes its commit index, and then has a quorum confirm that it is still
+//! the leader. After that, any member may serve the read once it has applied the log up to the
+//! noted index.
+//!
+//! A confirmation counts only if it responds to a message that was sent after the read arrived. To
+//! ensure this, the leader numbers its *read rounds*. Every `AppendEntries` carries the latest
+//! round number, and every response echoes the latest number received on its connection. For
+//! example, with three voters:
+//!
+//! 1. Read A arrives while the commit index is 12. The leader starts round 4 and sends heartbeats.
+//! 2. A delayed response for round 3 arrives. It confirms nothing.
+//! 3. Read B arrives. Round 4 started before B, so B must wait for round 5.
+//! 4. A response for round 4 arrives, which makes a quorum together with the leader. A is ready at
+//!    index 12, and round 5 starts.
+//!
+//! A follower sends [`ReadIndex`] to the leader, and serves the read itself once it has applied the
+//! returned index.
 
 use alloc::vec::Vec;
 
@@ -15,31 +28,32 @@ use crate::raft::Raft;
 use crate::state::refusals::RefusedRequest;
 use crate::state::role::{Leader, RoleState};
 
-/// All linearizable reads that are not answered yet.
+/// The linearizable reads that are waiting for their read index.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct PendingReads {
-    /// Term and leader that the reads depend on. When either changes, the reads are refused.
+    /// The term and leader under which the reads were accepted. If either changes, the reads are
+    /// rejected.
     leadership: Option<(Term, NodeId)>,
-    /// Number of the newest round. No number is used twice, not even in a later term.
+    /// Number of the latest read round. Numbers are never reused, not even in a later term.
     pub(crate) round: u64,
     /// Reads that wait for the next round.
     waiting: Vec<ReadRequester>,
-    /// Reads of the current round; empty if there is none.
+    /// Reads that the current round confirms. Empty if no round is in progress.
     in_round: Vec<ReadRequester>,
-    /// Commit index noted for the current round.
+    /// The commit index at the start of the current round.
     index: Index,
     /// Reads that a follower forwards to its leader, oldest first.
     forwarded: Vec<ReadBatch>,
-    /// Number of the last request to the leader.
+    /// Number of the latest `ReadIndex` request to the leader.
     last_request: u64,
 }
 
-/// Sender of a linearizable read, which gets the answer: a client of this member, or a peer.
+/// Who is waiting for the result of a linearizable read.
 #[derive(Clone, Copy, Debug, Hash)]
 enum ReadRequester {
-    /// The caller, with its own number for the read.
+    /// A client of this member, with the number that the caller gave to the read.
     Local(u64),
-    /// A peer, with its own number for the read.
+    /// A peer, with the number of its `ReadIndex` request.
     Peer(NodeId, u64),
 }
 
@@ -56,7 +70,7 @@ impl PendingReads {
         !self.in_round.is_empty()
     }
 
-    /// Replaces the ids of members in the pending reads, for [`Raft::rename`].
+    /// Replaces the member IDs in the pending reads, for [`Raft::rename`].
     #[cfg(feature = "model-check")]
     pub(crate) fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
         let Self {
@@ -78,29 +92,31 @@ impl PendingReads {
 }
 
 impl Raft {
-    // ---- requested ------------------------------------------------------------------------------
+    // ---- accepting reads -----------------------------------------------------------------------
 
+    /// Handles reads from this member's own clients. A leader queues them for the next round, and a
+    /// follower forwards them to its leader.
     pub(crate) fn on_read(&mut self, requests: Vec<u64>) {
         let why = match self.leader() {
             Some(leader) if leader == self.id => match self.handing_over() {
                 Some(to) => ReadRefused::HandingOver { to },
                 None => {
-                    return self
-                        .reads
-                        .waiting
-                        .extend(requests.into_iter().map(ReadRequester::Local));
+                    self.reads.waiting.extend(requests.into_iter().map(ReadRequester::Local));
+                    return;
                 }
             },
             Some(leader) if self.links.get(&leader).is_some_and(|link| link.up) => {
                 self.reads.last_request += 1;
                 let number = self.reads.last_request;
-                return self.reads.forwarded.push(ReadBatch { number, requests, sent: false });
+                self.reads.forwarded.push(ReadBatch { number, requests, sent: false });
+                return;
             }
             leader => ReadRefused::NotLeader { leader },
         };
         self.refuse_reads(&requests, why);
     }
 
+    /// Handles a peer's request for the read index.
     pub(crate) fn on_read_index(&mut self, from: NodeId, asked: ReadIndex) {
         let origin = ReadRequester::Peer(from, asked.request);
         match self.handing_over() {
@@ -113,16 +129,19 @@ impl Raft {
         }
     }
 
-    /// Returns `true` if this leader needs no round for the reads of a peer, because the two are a quorum. The peer
-    /// has sent its request in this term after those reads began, which proves as much as its answer to a round would.
+    /// Returns `true` if the leader can respond to a `ReadIndex` from the peer `from` without a
+    /// round, because the two of them form a quorum.
+    ///
+    /// The peer sent the request in the current term, after its reads began. The request therefore
+    /// confirms the leader just as a response to a round would.
     fn is_confirmed_by_request(&self, from: NodeId) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         self.commit_index >= leader.term_start
             && self.membership().is_quorum(|id| id == self.id || id == from)
     }
 
-    /// Handles the leader's answer to a follower's [`ReadIndex`]. The returned commit index also
-    /// applies here, as far as the own log is known to equal the leader's.
+    /// Handles the leader's response to this follower's [`ReadIndex`]. The returned index is
+    /// committed, so the follower also advances its commit index as far as its log is verified.
     pub(crate) fn on_read_response(&mut self, from: NodeId, response: ReadIndexResponse) {
         let RoleState::Follower(follower) = &self.role else { return };
         let answered = |batch: &ReadBatch| batch.number == response.request && batch.sent;
@@ -140,23 +159,28 @@ impl Raft {
         self.outputs.extend(ready);
     }
 
-    // ---- confirmed ------------------------------------------------------------------------------
+    // ---- confirming reads ----------------------------------------------------------------------
 
+    /// Finishes and starts read rounds on a leader, and sends the waiting reads to the leader on a
+    /// follower.
     pub(crate) fn advance_reads(&mut self) {
         let leadership = self.leader().map(|leader| (self.term(), leader));
         if leadership != self.reads.leadership {
             self.reads.leadership = leadership;
             self.refuse_all_reads();
         }
+
         self.end_read_round();
         self.begin_read_round();
+        // If the leader is the only voter, the new round is already confirmed.
         self.end_read_round();
         self.forward_reads_to_leader();
     }
 
-    /// Starts a round of messages in which a quorum confirms the leader for linearizable reads.
-    /// Reads wait until an entry of the leader's own term is committed, because before that a
-    /// leader does not know what is committed (thesis 6.4, step 1).
+    /// Starts a read round for the waiting reads, unless a round is already in progress.
+    ///
+    /// A new leader does not know which entries are committed until it has committed an entry of
+    /// its own term, so reads wait for that first (thesis 6.4, step 1).
     fn begin_read_round(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         let too_early = self.commit_index < leader.term_start;
@@ -169,9 +193,10 @@ impl Raft {
         reads.index = self.commit_index;
     }
 
-    /// Answers the linearizable reads of a round once a quorum has confirmed the leader. None of
-    /// these members had a later term when it answered, so no later leader had committed anything
-    /// when the round began.
+    /// Releases the reads of the current round once a quorum has confirmed the round.
+    ///
+    /// No member of that quorum was in a later term when it responded. Therefore, no later leader
+    /// can have committed anything before the round began.
     fn end_read_round(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if !self.reads.is_round_pending() || !self.is_confirmed(leader) {
@@ -188,6 +213,7 @@ impl Raft {
         }
     }
 
+    /// Returns `true` if a quorum has responded to the current read round.
     fn is_confirmed(&self, leader: &Leader) -> bool {
         let round = self.reads.round;
         let answered = |id| leader.peers().get(&id).is_some_and(|peer| peer.round >= round);
@@ -197,11 +223,12 @@ impl Raft {
     fn forward_reads_to_leader(&mut self) {
         let RoleState::Follower(follower) = &self.role else { return };
         let term = self.term();
-        // R1: the message contains the term, which must be durable.
+        // The request contains the term, so the term must be durable first (rule R1).
         let may_send = self.pending_writes.durable_term() >= term;
-        let Some(to) = follower.leader.filter(|&id| may_send && self.can_send_to(id)) else {
+        let Some(to) = follower.leader else { return };
+        if !may_send || !self.can_send_to(to) {
             return;
-        };
+        }
         for batch in self.reads.forwarded.iter_mut().filter(|batch| !batch.sent) {
             batch.sent = true;
             let message = Message::ReadIndex(ReadIndex { term, request: batch.number });
@@ -209,10 +236,10 @@ impl Raft {
         }
     }
 
-    // ---- refused --------------------------------------------------------------------------------
+    // ---- rejecting reads -----------------------------------------------------------------------
 
-    /// Refuses all pending linearizable reads because the leadership ended. Reads change nothing,
-    /// so each may be repeated elsewhere.
+    /// Rejects all pending reads because the term or the leader changed. Reads change nothing, so
+    /// clients can safely retry them.
     fn refuse_all_reads(&mut self) {
         let why = ReadRefused::NotLeader { leader: self.leader() };
         let mut origins = core::mem::take(&mut self.reads.in_round);
@@ -225,8 +252,10 @@ impl Raft {
         }
     }
 
-    /// Drops the reads that a peer sent on a closed connection, and refuses those that were sent to
-    /// the leader on a closed connection (rule R13).
+    /// Cleans up the reads that depended on a closed connection with `peer` (rule R13).
+    ///
+    /// If the connection was inbound, the peer's reads are dropped, because they can no longer be
+    /// answered. If it was the outbound connection to the leader, the forwarded reads are rejected.
     pub(crate) fn drop_disconnected_reads(&mut self, peer: NodeId, inbound: bool) {
         let others =
             |origin: &ReadRequester| !matches!(origin, ReadRequester::Peer(id, _) if *id == peer);
@@ -253,6 +282,7 @@ impl Raft {
         }
     }
 
+    /// Responds to a peer's `ReadIndex` once the current term is durable (rule R1).
     pub(crate) fn answer_read(
         &mut self,
         to: NodeId,

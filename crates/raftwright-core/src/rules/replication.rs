@@ -1,5 +1,5 @@
-//! The part of replication that is the same in every role: appending an entry, raising the commit
-//! index, and releasing committed entries for applying.
+//! The parts of log replication that leaders and followers share: appending an entry, advancing the
+//! commit index, and telling the caller which entries to apply.
 
 use alloc::sync::Arc;
 
@@ -8,12 +8,13 @@ use crate::interface::types::{EntryKind, EntryMeta, Index};
 use crate::raft::Raft;
 use crate::state::role::RoleState;
 
-/// Maximum delay in milliseconds before a new commit index is sent in a message of its own, if no
-/// other message carried it.
+/// How long the leader waits for a regular message to carry a new commit index to a follower, in
+/// milliseconds. After that, it sends an extra heartbeat.
 const ANNOUNCE_AFTER_MS: u64 = 10;
 
 impl Raft {
-    /// Appends an entry to this member's log. A configuration takes effect now (thesis 4.1).
+    /// Appends an entry to this member's log and returns its index. If the entry is a
+    /// configuration, it takes effect immediately (thesis 4.1).
     pub(crate) fn append_entry(&mut self, entry: EntryMeta) -> Index {
         let membership = match &entry.kind {
             EntryKind::Membership(membership) => Some(Arc::clone(membership)),
@@ -28,13 +29,13 @@ impl Raft {
         index
     }
 
-    /// Raises the commit index to `index`, unless it is there already. A leader soon tells its
-    /// followers.
+    /// Advances the commit index to `index`, unless it is already that high. A leader also
+    /// schedules a message that tells its followers.
     pub(crate) fn commit_to(&mut self, index: Index) {
         if index <= self.commit_index {
             return;
         }
-        assert!(index <= self.log.last_index(), "only what is in the log is committed");
+        assert!(index <= self.log.last_index(), "commit index {index} exceeds the log");
         self.commit_index = index;
         let soon = self.now + ANNOUNCE_AFTER_MS.min(self.config.heartbeat_interval / 2);
         if let RoleState::Leader(leader) = &mut self.role {
@@ -44,8 +45,8 @@ impl Raft {
         }
     }
 
-    /// Tells the caller which committed entries it may apply. A follower also waits until they are
-    /// durable on its own disk (rule R6).
+    /// Tells the caller which committed entries it may apply. A follower applies an entry only
+    /// after the entry is also durable on its own disk (rule R6).
     pub(crate) fn advance_apply(&mut self) {
         let bound = if self.is_leader() {
             self.commit_index
@@ -61,7 +62,7 @@ impl Raft {
         self.history.drop_unneeded(self.applied_index);
     }
 
-    /// Tells the caller which cluster configuration is now in force.
+    /// Tells the caller which cluster configuration is now in effect.
     pub(crate) fn report_membership(&mut self) {
         self.outputs.push(Output::MembershipChanged {
             index: self.history.current_index(),

@@ -1,29 +1,48 @@
-//! Slow is not down (rule R15). An election needs disks and time itself, so it cannot mend what hits all members
-//! alike. A slow leader yields only to members that do better.
+//! Rules that keep slow disks and stalled processes from causing useless elections (rule R15).
+//!
+//! An election takes time and needs disk writes of its own, so it cannot fix a slowdown that
+//! affects all members. A slow leader therefore gives up leadership only if the other members would
+//! do better. For example, with an election timeout of 1 s:
+//!
+//! - The leader's write has been pending for 1 s, and the followers committed the same entries in 5
+//!   ms. The leader transfers leadership.
+//! - Every member needs 4 s for a write. The followers keep reporting that they have received the
+//!   entries, so the leader stays, although it commits nothing for longer than its progress timeout
+//!   of 3 s.
+//! - All processes are suspended for 5 s. When they resume, they give each other time to send a
+//!   message instead of starting an election.
 
 use crate::interface::types::Time;
 use crate::raft::Raft;
 use crate::state::role::{Leader, RoleState};
 
-/// Factor by which the others must be faster. Among equal disks, one write may take a single sync at one member, and
-/// five at another: it waits for the one before it, and begins a new segment.
-const FASTER: u64 = 6;
+/// How many times slower than the other members the leader's disk must be before the leader gives
+/// up leadership.
+///
+/// The factor is high because latency varies even between equal disks. The same write may take one
+/// fsync on one member and five on another, where it waits for the previous write and starts a new
+/// log segment.
+const SLOWDOWN_FACTOR: u64 = 6;
 
-/// Election timeouts by which the others may be ahead in any case. Without this limit, one very slow commit would
-/// excuse a hung disk for hours.
-const LEAD_MAX: u64 = 10;
+/// How many election timeouts the leader's disk may lag behind the other members, regardless of
+/// [`SLOWDOWN_FACTOR`]. Without this limit, one very slow commit would let a leader with a hung
+/// disk stay for hours.
+const LAG_TIMEOUTS_MAX: u64 = 10;
 
-/// Election timeouts for which slow disks are an excuse while a voter is silent.
+/// For how many election timeouts slow disks excuse a leader's lack of progress while some voter is
+/// unresponsive.
 const STALL_TIMEOUTS: u64 = 5;
 
 impl Raft {
-    /// Returns the time at which a leader compares its disk with the others: from T after the start of a write on.
+    /// Returns the time at which the leader next compares its disk with those of the other members.
+    /// The checks start when a write has been pending for an election timeout.
     pub(crate) fn disk_check_deadline(&self, leader: &Leader) -> Option<Time> {
         let since = self.pending_writes.oldest_write_time()?;
         Some(leader.next_disk_check.max(since + self.config.election_timeout))
     }
 
-    /// Hands leadership over if the others have better disks. Steps down if that has failed.
+    /// Transfers leadership if the other members have much faster disks. If the same write is still
+    /// stuck one election timeout later, the transfer has failed, and the leader steps down.
     pub(crate) fn yield_to_faster_disks(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if self.disk_check_deadline(leader).is_none_or(|due| self.now < due) {
@@ -43,49 +62,67 @@ impl Raft {
         }
     }
 
-    /// Returns `true` if a quorum without this leader commits all its unfinished writes much faster than it makes the
-    /// oldest. One fast follower is not enough, because it would have to wait for a slow disk, too.
+    /// Returns `true` if the other members commit all of the leader's pending writes much faster
+    /// than the leader's disk completes the oldest one.
+    ///
+    /// The comparison uses commit times, so the faster members must form a quorum without the
+    /// leader. A single fast follower is not enough, because as the leader it would also have to
+    /// wait for a slow disk.
     fn is_outpaced(&self) -> bool {
         let own = self.pending_writes.oldest_write_time().map_or(0, |since| self.now - since);
         let others = self.pending_writes.longest_wait_for_commit(self.now);
-        own >= (FASTER * others).min(others + LEAD_MAX * self.config.election_timeout)
+        own >= (SLOWDOWN_FACTOR * others)
+            .min(others + LAG_TIMEOUTS_MAX * self.config.election_timeout)
     }
 
-    /// Excuses a lack of progress if a quorum has the entries, and only waits for its disks.
+    /// Extends the leader's progress timeout if a quorum has received the uncommitted entries and
+    /// is only waiting for its disks. A different leader would have to wait for the same disks.
     pub(crate) fn excuse_slow_disks(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let has_entries = |id| {
             let peer = leader.progress.get(&id);
             id == self.id
-                || peer.is_some_and(|it| it.is_writing || it.match_index > self.commit_index)
+                || peer.is_some_and(|peer| peer.is_writing || peer.match_index > self.commit_index)
         };
-        // A leader with a hung disk cannot read old entries for a voter that lags. Another leader could.
+
+        // A leader whose disk hangs cannot read old entries for a voter that lags behind. Another
+        // leader could, so there is no extension in that case.
         let recently = Time(self.now.0.saturating_sub(self.config.election_timeout));
         let is_starved = |id| leader.answered_since(id, recently) && !has_entries(id);
         let membership = self.history.current();
         let is_obstacle = self.pending_writes.durable_index() <= self.commit_index
             && membership.all_voters().any(is_starved);
-        // A voter that this leader does not reach may have a good disk, and another leader may reach it.
+
+        // A voter that this leader cannot reach may have a fast disk, and another leader may be
+        // able to reach it. The extension is therefore limited while any voter is unresponsive.
         let hears_all =
             membership.all_voters().all(|id| id == self.id || leader.answered_since(id, recently));
         let is_recent =
             self.now < leader.progressed + STALL_TIMEOUTS * self.config.election_timeout;
+
         if membership.is_quorum(has_entries) && !is_obstacle && (hears_all || is_recent) {
             leader.excused = self.now;
         }
     }
 
-    /// Lets a follower answer without its disk if it has been silent for more than a heartbeat interval. A leader that
-    /// keeps sending entries sends no heartbeats, and would take slow disks for a lost quorum.
-    pub(crate) fn break_silence(&mut self) {
+    /// Makes a follower respond to the leader without waiting for its disk, if its last response
+    /// was more than a heartbeat interval ago.
+    ///
+    /// A leader that keeps sending entries sends no heartbeats, and followers acknowledge entries
+    /// only once they are durable. Without this response, the leader would mistake slow disks for a
+    /// lost quorum.
+    pub(crate) fn schedule_keepalive(&mut self) {
         if let RoleState::Follower(follower) = &mut self.role {
             follower.heartbeat_owed |=
                 self.now - follower.answered > self.config.heartbeat_interval;
         }
     }
 
-    /// Gives the others time to speak after this process stood still, because they may have stood still with it. Each
-    /// silence is excused only once, so that a machine that stalls all the time still notices a failure.
+    /// Extends the timeouts after this process was stalled, because the other members may have been
+    /// stalled too and need time to send a message.
+    ///
+    /// The timeouts are extended only once until the other members are heard from again, so a
+    /// machine that stalls constantly still detects a real failure.
     pub(crate) fn on_resumed(&mut self) {
         let soon = self.now + self.config.election_timeout / 2;
         let RoleState::Leader(leader) = &self.role else {

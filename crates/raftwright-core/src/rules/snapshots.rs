@@ -1,10 +1,21 @@
-//! Snapshots that replace a part of the log (paper, section 7; thesis, chapter 5). Each member
-//! compacts its own log. A follower that lacks entries which its leader compacted gets a snapshot,
-//! on a separate connection. The core decides when one is needed and whether to install one that
-//! arrived; the caller handles the files.
+//! Log compaction and snapshot installation (paper, section 7; thesis, chapter 5).
 //!
-//! A snapshot is bound to its leader's term like any other message. Otherwise, entries that a later
-//! leader committed could be confirmed to an earlier one, which would count them as its own.
+//! Each member compacts its own log. If a follower needs entries that the leader has compacted, the
+//! leader sends it a snapshot over a separate connection. The core decides when a snapshot is
+//! needed and whether to install one that has arrived. The caller handles the files.
+//!
+//! For example, the leader has compacted its log up to index 100, and a follower's log ends at
+//! index 40:
+//!
+//! 1. The leader's core emits `SendSnapshot`, and sends the follower only heartbeats for now.
+//! 2. The follower's caller stores the file durably and passes `InstallSnapshot`.
+//! 3. The follower's core discards its log and emits `SnapshotInstalled`. Once the log reset is
+//!    durable, it acknowledges index 100.
+//! 4. The leader continues with entry 101.
+//!
+//! The term rule applies to a snapshot as it does to any message. Otherwise, a follower could
+//! install a snapshot from a later leader and then acknowledge its index to an earlier leader,
+//! which would take that as a match with its own, different entries.
 
 use alloc::sync::Arc;
 
@@ -26,15 +37,22 @@ impl Raft {
             return;
         }
         let safe = self.applied_index.min(self.pending_writes.durable_index());
-        assert!(through.index <= safe, "{through} is not applied and durable");
-        assert_eq!(self.log.term_at(through.index), Ok(through.term), "{through} is another's");
+        assert!(
+            through.index <= safe,
+            "cannot compact the log: entry {through} is not applied and durable"
+        );
+        assert_eq!(
+            self.log.term_at(through.index),
+            Ok(through.term),
+            "cannot compact the log: entry {through} is not in it"
+        );
         self.log.compact(through);
     }
 
     // ---- sending -------------------------------------------------------------------------------
 
-    /// Continues to send entries to a peer that confirmed a snapshot. If its log does not continue
-    /// there, its answer tells where it does.
+    /// Resumes sending entries to a peer that acknowledged a snapshot. The first message is a
+    /// probe, so the leader finds out if the peer's log does not end where the snapshot does.
     pub(crate) fn on_snapshot_sent(&mut self, peer: NodeId, through: Index) {
         let last_index = self.log.last_index();
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -43,6 +61,7 @@ impl Raft {
         }
     }
 
+    /// Schedules another attempt to send a snapshot to `peer`, at the next heartbeat.
     pub(crate) fn on_snapshot_failed(&mut self, peer: NodeId) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&peer) else { return };
@@ -53,7 +72,7 @@ impl Raft {
         }
     }
 
-    /// Counts bytes of a snapshot that a peer received as progress of the leader (rule R15).
+    /// Counts the progress of a snapshot transfer to a voter as progress for the leader (rule R15).
     pub(crate) fn on_snapshot_progress(&mut self, peer: NodeId) {
         let now = self.now;
         let votes = self.history.current().is_voter(peer);
@@ -66,9 +85,11 @@ impl Raft {
 
     // ---- installing ----------------------------------------------------------------------------
 
-    /// Installs a snapshot: "If existing log entry has same index and term as snapshot's last
-    /// included entry, retain log entries following it; discard the entire log; reset state machine
-    /// using snapshot contents" (paper, figure 13, steps 6 to 8).
+    /// Installs a snapshot from the leader, or rejects it.
+    ///
+    /// "If existing log entry has same index and term as snapshot's last included entry, retain log
+    /// entries following it; discard the entire log; reset state machine using snapshot contents"
+    /// (paper, figure 13, steps 6 to 8).
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, term: Term, snapshot: Snapshot) {
         let at = snapshot.at;
         if let Err(why) = self.check_snapshot(from, term, &snapshot) {
@@ -78,8 +99,9 @@ impl Raft {
             return self.outputs.push(Output::SnapshotRefused { at, why });
         }
         self.restart_election_timeout();
-        // Matching entries that are not durable were not confirmed to any leader, and may go as
-        // well.
+
+        // Keep the log only if the snapshot's last entry is in it and is durable. Otherwise, even
+        // matching entries may be discarded, because no leader was sent an acknowledgment for them.
         let durable = self.pending_writes.durable_index() >= at.index;
         let kept = durable && self.log.term_at(at.index) == Ok(at.term);
         if kept {
@@ -89,6 +111,8 @@ impl Raft {
             self.pending_writes.record_log_reset(at);
         }
         self.outputs.push(Output::SnapshotInstalled { at, kept });
+
+        // The snapshot replaces the state machine and brings its own configuration.
         self.apply_through = at.index;
         self.applied_index = at.index;
         if self.history.install_snapshot(
@@ -98,18 +122,19 @@ impl Raft {
         ) {
             self.report_membership();
         }
+
         if let RoleState::Follower(follower) = &mut self.role {
             let beyond = if kept { follower.verified_index } else { Index(0) };
             follower.verified_index = at.index.max(beyond);
-            // R9: a snapshot is confirmed like entries, so only once the log's new beginning is
-            // durable.
+            // A snapshot is acknowledged like entries, so the acknowledgment waits until the log
+            // reset is durable (rule R9).
             follower.owed = follower.owed.max(Some(at.index));
         }
         self.commit_to(at.index);
     }
 
-    /// Checks a snapshot that a leader sent; returns an error if it must not be installed. Adopts a
-    /// newer term of the sender.
+    /// Returns an error if a snapshot must not be installed. Also applies the term rule, so this
+    /// member adopts the sender's term if it is newer.
     fn check_snapshot(
         &mut self,
         from: NodeId,
@@ -121,6 +146,7 @@ impl Raft {
         if from == self.id || is_far || !is_valid_snapshot(term, snapshot) {
             return Err(SnapshotRefused::Senseless);
         }
+
         if term < self.term() {
             return Err(SnapshotRefused::StaleTerm { term: self.term() });
         }
@@ -130,6 +156,7 @@ impl Raft {
         if !self.accept_leader(from) {
             return Err(SnapshotRefused::Senseless);
         }
+
         if let Some(index) = self.contradicted_by(at) {
             self.report_contradiction(from, index);
             return Err(SnapshotRefused::Senseless);
@@ -137,6 +164,7 @@ impl Raft {
         if at.index <= self.commit_index {
             return Err(SnapshotRefused::NotNewer { commit_index: self.commit_index });
         }
+        // A leader's snapshot must agree with the entries that the same leader sent earlier.
         if at.index <= self.verified_index() && self.log.term_at(at.index) != Ok(at.term) {
             return Err(SnapshotRefused::Senseless);
         }
@@ -145,13 +173,14 @@ impl Raft {
 
     // ---- accessors -----------------------------------------------------------------------------
 
-    /// Returns the last compacted log entry; the log begins after it.
+    /// Returns the last compacted entry. The log begins after this entry.
     #[must_use]
     pub const fn log_start(&self) -> LogId {
         self.log.start()
     }
 
-    /// Returns the term of an entry, or of the last compacted one; zero before the first entry.
+    /// Returns the term of the entry at `index`. The term of the last compacted entry is also
+    /// available, and index 0 has term 0.
     ///
     /// # Errors
     /// Returns [`NoTerm`] if the entry was compacted or does not exist yet.
@@ -159,8 +188,11 @@ impl Raft {
         self.log.term_at(index)
     }
 
-    /// Returns the configuration for a snapshot at `index`: the newest at or below it, with the
-    /// index of its entry. Available from the last index reported as applied on.
+    /// Returns the configuration to store in a snapshot at `index`, together with its log index.
+    /// This is the latest configuration at or below `index`.
+    ///
+    /// The result may be `None` if `index` is below the last index that the caller reported as
+    /// applied.
     #[must_use]
     pub fn membership_at(&self, index: Index) -> Option<(Index, &Arc<Membership>)> {
         self.history.as_of(index)

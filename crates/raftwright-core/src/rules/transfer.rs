@@ -1,6 +1,8 @@
-//! Leadership transfer (thesis 3.10): the leader stops taking proposals, brings the target up to
-//! date, and tells it to campaign at once. If the target has not taken over within T, the leader
-//! continues as before.
+//! Leadership transfer (thesis 3.10).
+//!
+//! The leader stops accepting proposals, brings the target's log up to date, and then sends
+//! `TimeoutNow`, which makes the target start an election immediately. If the target has not taken
+//! over within an election timeout, the leader cancels the transfer and resumes normal operation.
 
 use crate::interface::message::Message;
 use crate::interface::output::Output;
@@ -10,9 +12,13 @@ use crate::state::links::can_send_to;
 use crate::state::role::{Leader, RoleState, Transfer};
 
 impl Raft {
+    /// Handles a request to transfer leadership. The request is ignored if a transfer is already in
+    /// progress.
     pub(crate) fn on_transfer(&mut self, to: Option<NodeId>) {
-        if !self.is_leader() || to == Some(self.id) {
-            let to = to.filter(|_| self.is_leader());
+        if !self.is_leader() {
+            return self.outputs.push(Output::TransferEnded { to: None, told: false });
+        }
+        if to == Some(self.id) {
             return self.outputs.push(Output::TransferEnded { to, told: false });
         }
         if self.handing_over().is_none() && !self.start_transfer(to) {
@@ -20,11 +26,15 @@ impl Raft {
         }
     }
 
-    /// Starts a leadership transfer unless one is under way. Returns `false` if there is no
+    /// Starts a leadership transfer to the voter `to`, or to the best successor if `to` is `None`.
+    /// A transfer that is already in progress continues unchanged. Returns `false` if there is no
     /// suitable target.
     pub(crate) fn start_transfer(&mut self, to: Option<NodeId>) -> bool {
-        let named = to.filter(|id| self.membership().voters.contains(id) && *id != self.id);
-        let target = if to.is_some() { named } else { self.best_successor() };
+        let target = match to {
+            Some(id) if self.membership().voters.contains(&id) && id != self.id => Some(id),
+            Some(_) => None,
+            None => self.best_successor(),
+        };
         let deadline = self.now + self.config.election_timeout;
         let RoleState::Leader(leader) = &mut self.role else { return false };
         if let Some(to) = target
@@ -35,8 +45,8 @@ impl Raft {
         target.is_some()
     }
 
-    /// Returns the best target for a leadership transfer: the reachable voter with the longest
-    /// match; in a joint configuration, one of the new half.
+    /// Returns the reachable voter with the highest match index, preferring the lowest ID in a tie.
+    /// In a joint configuration, only the new voters are considered.
     fn best_successor(&self) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let voters = self.membership().voters.iter().copied();
@@ -46,7 +56,7 @@ impl Raft {
         })
     }
 
-    /// Tells the target of a leadership transfer to campaign as soon as it has the whole log.
+    /// Sends `TimeoutNow` to the target of the transfer as soon as the target has the whole log.
     pub(crate) fn advance_transfer(&mut self) {
         let last_index = self.log.last_index();
         let RoleState::Leader(leader) = &mut self.role else { return };
@@ -66,8 +76,9 @@ impl Raft {
         }
     }
 
-    /// Ends the pending membership requests of a leader that steps down. If it was transferring
-    /// leadership, starts to wait for the new leader.
+    /// Cleans up after this member lost leadership. Reports the outcome of waiting membership
+    /// requests as unknown. If a transfer was in progress, starts waiting to learn who the new
+    /// leader is.
     pub(crate) fn end_leadership(&mut self, was: Leader) {
         let leader = self.leader();
         for waiting in was.waiting {
@@ -76,7 +87,7 @@ impl Raft {
         self.successor_by = was.transfer.map(|transfer| transfer.deadline.max(self.now + 1));
     }
 
-    /// Reports the end of a transfer when a former leader learns the new leader.
+    /// Reports the result of a transfer once this former leader knows the new leader.
     pub(crate) fn report_successor(&mut self) {
         if self.successor_by.is_some()
             && let Some(leader) = self.leader()

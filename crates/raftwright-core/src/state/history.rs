@@ -1,5 +1,7 @@
-//! Configurations in the log. The newest is in force, committed or not; a truncation restores the
-//! one before (thesis 4.1).
+//! Tracks the cluster configurations in the log.
+//!
+//! The latest configuration is in effect, whether or not it is committed. If its entry is
+//! truncated, the previous configuration takes effect again (thesis 4.1).
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -8,11 +10,11 @@ use alloc::vec::Vec;
 use crate::interface::membership::Membership;
 use crate::interface::types::Index;
 
-/// The cluster configurations in the log, by the index of their entry. Older ones are kept because
-/// a truncation may restore them.
+/// The cluster configurations in the log, each with the index of its entry. Older configurations
+/// are kept because a truncation may restore them.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct MembershipHistory {
-    /// All configurations but the newest.
+    /// All configurations except the newest, oldest first.
     older: VecDeque<(Index, Arc<Membership>)>,
     newest: (Index, Arc<Membership>),
 }
@@ -32,13 +34,13 @@ impl MembershipHistory {
         self.newest.0
     }
 
-    /// Returns the cluster configuration before the newest, as long as a truncation could restore
-    /// it.
+    /// Returns the configuration before the newest one, or `None` if it has been dropped because no
+    /// truncation can restore it.
     pub(crate) fn previous(&self) -> Option<&Arc<Membership>> {
         self.older.back().map(|(_, membership)| membership)
     }
 
-    /// Returns the cluster configuration in force at the log index `index`.
+    /// Returns the configuration in effect at the log index `index`, with the index of its entry.
     pub(crate) fn as_of(&self, index: Index) -> Option<(Index, &Arc<Membership>)> {
         core::iter::once(&self.newest)
             .chain(self.older.iter().rev())
@@ -47,13 +49,16 @@ impl MembershipHistory {
     }
 
     pub(crate) fn push(&mut self, index: Index, membership: Arc<Membership>) {
-        assert!(index > self.newest.0, "configurations rise along the log");
+        assert!(
+            index > self.newest.0,
+            "configuration at index {index} must come after the current one"
+        );
         let before = core::mem::replace(&mut self.newest, (index, membership));
         self.older.push_back(before);
     }
 
-    /// Removes the cluster configurations whose entries are at or above `from`. Returns `true` if
-    /// the configuration in force changed.
+    /// Removes the configurations whose entries are at or above `from`. Returns `true` if the
+    /// current configuration changed.
     pub(crate) fn truncate_from(&mut self, from: Index) -> bool {
         let mut changed = false;
         while self.newest.0 >= from
@@ -65,15 +70,15 @@ impl MembershipHistory {
         changed
     }
 
-    /// Returns all cluster configurations, to replace member ids in [`crate::Raft::rename`].
+    /// Returns all configurations, so that [`crate::Raft::rename`] can replace their member IDs.
     #[cfg(feature = "model-check")]
     pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Arc<Membership>> {
         self.older.iter_mut().chain(core::iter::once(&mut self.newest)).map(|(_, m)| m)
     }
 
-    /// Replaces all cluster configurations at or below `index` by that of a snapshot. Those above
-    /// are removed too, unless `keeps` is `true`. Returns `true` if the configuration in force
-    /// changed.
+    /// Replaces all configurations at or below `index` with `base`, the configuration of a
+    /// snapshot. Later configurations are kept only if `keeps` is `true`. Returns `true` if the
+    /// current configuration changed.
     pub(crate) fn install_snapshot(
         &mut self,
         index: Index,
@@ -94,8 +99,8 @@ impl MembershipHistory {
         self.newest != before
     }
 
-    /// Removes old cluster configurations that no truncation can restore: all before the newest at
-    /// or below `index`.
+    /// Drops the configurations that are older than the one in effect at the committed index
+    /// `index`. No truncation can restore them.
     pub(crate) fn drop_unneeded(&mut self, index: Index) {
         if self.older.is_empty() {
             return;

@@ -1,35 +1,46 @@
-//! Metadata of the log: the first index of each term, and the size and kind of each entry in the
-//! tail that is still in memory. Never a payload.
+//! The core's view of the Raft log, which contains metadata but no payloads.
+//!
+//! The core must know the term of every entry, but a log can have millions of entries. Terms change
+//! rarely, so only the first index of each term is stored. Sizes and kinds are stored only for the
+//! *tail*: the most recent entries, whose payloads the caller keeps in memory.
+//!
+//! ```text
+//! index   1  2  3 | 4  5  6  7  8  9
+//! term    1  1  1 | 1  2  2  2  5  5
+//!       compacted |          '-----'  tail
+//!
+//! start = 3@1    term_starts = [(4, 1), (5, 2), (8, 5)]    last = 9    sizes = those of 7, 8, 9
+//! ```
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use crate::interface::types::{EntryKind, EntryMeta, Index, LogId, NoTerm, Term};
 
-/// Index, term, size and kind of the log's entries, without their payloads, which the core does not
-/// need.
+/// The index and term of every log entry, and the size and kind of the entries in memory.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct LogMetadata {
-    /// Last compacted entry; the log begins after it.
+    /// Last compacted entry. The log begins after this entry.
     start: LogId,
-    /// First index of each term: `(first index, term)`, both rising. The cost of a term lookup is
-    /// logarithmic in the number of elections.
+    /// The first index of each term, as `(first index, term)` in ascending order. Looking up a term
+    /// is a binary search, so its cost is logarithmic in the number of elections.
     term_starts: Vec<(Index, Term)>,
     last: Index,
-    /// Sizes of the entries in memory; the last one belongs to `last`.
+    /// Sizes of the entries in memory, in bytes. The last element belongs to the entry at `last`.
     sizes: VecDeque<u32>,
-    /// Entries in memory that are not plain commands.
+    /// The no-op and configuration entries in memory. All other entries in memory are commands.
     non_commands: BTreeMap<Index, EntryKind>,
+    /// The sum of `sizes`.
     bytes: u64,
 }
 
 /// Result of comparing the entries of an `AppendEntries` with the follower's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryComparison {
-    /// Number of leading entries that the log already has.
+    /// Number of entries at the start of the message that the log already contains.
     pub(crate) known: usize,
-    /// `true` if the log has an entry of another term at the first new index. That entry and all
-    /// after it must be removed (paper, figure 2, `AppendEntries` step 3).
+    /// `true` if the log has an entry with a different term at the first new index. That entry and
+    /// all later entries must be removed (paper, figure 2, `AppendEntries` step 3).
     pub(crate) conflict: bool,
 }
 
@@ -53,12 +64,12 @@ impl LogMetadata {
         LogId { term, index: self.last }
     }
 
-    /// Returns the index of the first log entry whose payload must still be in memory.
+    /// Returns the index of the first log entry whose payload the caller must keep in memory.
     pub(crate) fn tail_start(&self) -> Index {
         Index(self.last.0 + 1 - self.sizes.len() as u64)
     }
 
-    /// Returns the term of the entry at `index`; zero before the first entry.
+    /// Returns the term of the entry at `index`. Index 0 has term 0.
     pub(crate) fn term_at(&self, index: Index) -> Result<Term, NoTerm> {
         if index < self.start.index {
             return Err(NoTerm::Compacted);
@@ -71,14 +82,18 @@ impl LogMetadata {
         Ok(newest.map_or(self.start.term, |(_, term)| *term))
     }
 
-    /// Returns log entries from `first` on, as many as are in memory and fit into `bytes_max`, and
-    /// their total size. Returns at least one entry if `first` is in memory.
+    /// Returns as many entries from `first` on as fit into `bytes_max`, and their total size.
+    ///
+    /// If the entry at `first` is in memory, it is returned even if it exceeds the limit. If it is
+    /// not in memory, the result is empty.
     pub(crate) fn entries(&self, first: Index, bytes_max: u64) -> (Vec<EntryMeta>, u64) {
-        let begin =
-            first.0.checked_sub(self.tail_start().0).and_then(|at| usize::try_from(at).ok());
-        let Some(begin) = begin.filter(|begin| *begin < self.sizes.len()) else {
+        let tail_start = self.tail_start();
+        if first < tail_start || first > self.last {
             return (Vec::new(), 0);
-        };
+        }
+
+        // The offset is less than `sizes.len()`, so it fits into a `usize`.
+        let begin = (first.0 - tail_start.0) as usize;
         let (mut count, mut bytes) = (0, 0);
         for size in self.sizes.range(begin..) {
             let size = u64::from(*size);
@@ -87,7 +102,8 @@ impl LogMetadata {
             }
             (count, bytes) = (count + 1, bytes + size);
         }
-        // Terms and kinds are looked up once, not for each entry.
+
+        // Walk the terms and kinds alongside the entries, instead of searching for each entry.
         let mut term = self.term_at(first).unwrap_or_default();
         let begun = self.term_starts.partition_point(|(start, _)| *start <= first);
         let mut later_terms = self.term_starts.iter().skip(begun).peekable();
@@ -98,8 +114,10 @@ impl LogMetadata {
             if let Some((_, next)) = later_terms.next_if(|(start, _)| *start == index) {
                 term = *next;
             }
-            let kind = non_commands.next_if(|(at, _)| **at == index);
-            let kind = kind.map_or(EntryKind::Command, |(_, kind)| kind.clone());
+            let kind = match non_commands.next_if(|(at, _)| **at == index) {
+                Some((_, kind)) => kind.clone(),
+                None => EntryKind::Command,
+            };
             entries.push(EntryMeta { term, size, kind });
             index = index.next();
         }
@@ -108,7 +126,11 @@ impl LogMetadata {
 
     pub(crate) fn append(&mut self, entry: EntryMeta) -> Index {
         let last_term = self.last_log_id().term;
-        assert!(entry.term >= last_term, "terms never fall along a log");
+        assert!(
+            entry.term >= last_term,
+            "term {} must not follow term {last_term} in the log",
+            entry.term
+        );
         self.last = self.last.next();
         if entry.term > last_term || self.term_starts.is_empty() {
             self.term_starts.push((self.last, entry.term));
@@ -121,7 +143,7 @@ impl LogMetadata {
         self.last
     }
 
-    /// Removes the log entry at `from` and all after it.
+    /// Removes the log entry at `from` and all later entries.
     pub(crate) fn truncate_from(&mut self, from: Index) {
         while self.last >= from && self.last > Index(0) {
             if let Some(size) = self.sizes.pop_back() {
@@ -136,12 +158,13 @@ impl LogMetadata {
         self.term_starts.truncate(kept);
     }
 
-    /// Removes the log entry at `through` and all before it, because a snapshot covers them. The
-    /// term of `through` remains known.
+    /// Removes the entry `through` and all earlier entries, because a snapshot covers them. The
+    /// term of `through` remains available.
     pub(crate) fn compact(&mut self, through: LogId) {
         let compacted = self.term_starts.partition_point(|(first, _)| *first <= through.index);
         let newest = self.term_starts.drain(..compacted).next_back();
         let next = through.index.next();
+        // If the last removed term continues after `through`, it now starts at `next`.
         if let Some((_, term)) = newest
             && next <= self.last
             && self.term_starts.first().is_none_or(|(first, _)| *first > next)
@@ -159,8 +182,8 @@ impl LogMetadata {
         *self = Self::restore(at, at.index, Vec::new());
     }
 
-    /// Removes the oldest log entries from memory while the entries there take more than
-    /// `bytes_max` in total, but none above `limit`. They remain on disk.
+    /// Evicts the oldest entries from memory until the rest fits into `bytes_max`. Entries above
+    /// `limit` are never evicted. Evicted entries remain on disk.
     pub(crate) fn evict_oldest_entries(&mut self, limit: Index, bytes_max: u64) {
         while self.bytes > bytes_max && self.tail_start() <= limit && !self.sizes.is_empty() {
             self.pop_front();
@@ -177,8 +200,8 @@ impl LogMetadata {
         }
     }
 
-    /// Compares received `entries` with the follower's entries after `prev`, to find those that are
-    /// new and those that conflict.
+    /// Compares received `entries` with this log's entries after `prev`, and finds the first entry
+    /// that is new or conflicts.
     pub(crate) fn compare_entries(&self, prev: Index, entries: &[EntryMeta]) -> EntryComparison {
         let mut index = prev;
         for (known, entry) in entries.iter().enumerate() {
@@ -192,10 +215,17 @@ impl LogMetadata {
         EntryComparison { known: entries.len(), conflict: false }
     }
 
-    /// Returns the last entry at or below `id.index` whose term is at most `id.term`, or "before
-    /// the log" if that entry is compacted. A follower answers a conflict with it, and the leader
-    /// resumes from its own such entry: entries between cannot match, because terms never fall
-    /// along a log (paper, end of section 5.3).
+    /// Returns the last entry at or below `id.index` whose term is at most `id.term`, or `0@0` if
+    /// that entry was compacted.
+    ///
+    /// This lets a leader skip whole terms when it searches for the point where two logs agree
+    /// (paper, end of section 5.3). If another log contains `id`, none of its earlier entries has a
+    /// higher term than `id`. The entries of this log between the result and `id.index` do have
+    /// higher terms, so they cannot match.
+    ///
+    /// A follower uses this function to compute the hint in a rejection, and the leader applies it
+    /// again to that hint. For example, if the follower's terms are `1 1 3 3 3` and the leader
+    /// sends `prev_log_id = 5@2`, the hint is `2@1`.
     pub(crate) fn last_at_or_below(&self, id: LogId) -> LogId {
         let mut index = id.index.min(self.last);
         for &(first, term) in self.term_starts.iter().rev() {
@@ -211,22 +241,25 @@ impl LogMetadata {
         if at_start { self.start } else { LogId::default() }
     }
 
-    /// Returns `true` if the candidate's log is at least as up-to-date as this one: "The voter
-    /// denies its vote if its own log is more up-to-date than that of the candidate". The later
-    /// last term wins, then the longer log (paper, section 5.4.1).
+    /// Returns `true` if a candidate whose log ends at `candidate` is at least as up to date as
+    /// this log.
+    ///
+    /// "The voter denies its vote if its own log is more up-to-date than that of the candidate"
+    /// (paper, section 5.4.1). The log whose last entry has the later term is more up to date. If
+    /// the terms are equal, the longer log is. [`LogId`] is ordered in exactly this way.
     pub(crate) fn is_up_to_date(&self, candidate: LogId) -> bool {
         candidate >= self.last_log_id()
     }
 
-    /// Returns the kinds of the log entries that are not plain commands, to replace member ids in
-    /// [`crate::Raft::rename`].
+    /// Returns the kinds of the no-op and configuration entries, so that [`crate::Raft::rename`]
+    /// can replace their member IDs.
     #[cfg(feature = "model-check")]
     pub(crate) fn non_commands_mut(&mut self) -> impl Iterator<Item = &mut EntryKind> {
         self.non_commands.values_mut()
     }
 
-    /// Checks the log's metadata: terms rise and begin within the log, and an empty tail has no
-    /// bytes.
+    /// Returns `true` if `term_starts` is in ascending order and within the log, and an empty tail
+    /// has zero bytes.
     pub(crate) fn is_consistent(&self) -> bool {
         let starts = &self.term_starts;
         let rising = starts.windows(2).all(|w| matches!(w, [a, b] if a.0 < b.0 && a.1 < b.1));

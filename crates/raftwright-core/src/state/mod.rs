@@ -1,4 +1,13 @@
-//! The parts of a member's state.
+//! The data structures that make up a member's Raft state.
+//!
+//! - `role`: the state that belongs to a follower, candidate or leader
+//! - `log` and `history`: this member's log, and the configurations in it
+//! - `pending_writes`: which disk writes are durable
+//! - `progress`: the leader's view of each peer's log
+//! - `links`: the connections to peers
+//! - `quorum`: counting majorities
+//! - `refusals`: recently rejected requests, for diagnostics
+//! - `normal_form`: support for model checking
 
 pub(crate) mod history;
 pub(crate) mod links;

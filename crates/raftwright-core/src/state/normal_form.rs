@@ -1,17 +1,29 @@
-//! Normal form of a member: members that differ only in details without effect become equal.
-//! Searches use it to visit every state once ([`Raft::normalize`]), and every state up to the names
-//! of its members once ([`Raft::rename`]).
+//! Support for model checking: reduces a member's state to a normal form.
 //!
-//! The normal form drops the clock, the random numbers, and numbers that only count. A search that
-//! runs members in this form controls time by the argument of [`Raft::step`]. At zero, the leader
-//! has just sent something, the election timeout is due, and so is every heartbeat. One election
-//! timeout later, a member no longer refuses votes because of its leader; three later, a leader has
-//! lost its quorum. Each of these may then happen at any time. This allows more than real clocks
-//! do, and never less as far as the messages between members are concerned. Not covered are a disk
-//! that hangs for longer than an election timeout, and a leader that hands over because of its slow
-//! disk: both only make a member do less.
+//! A model checker should visit each state only once, but many states differ only in details that
+//! do not affect behavior. [`Raft::normalize`] erases those details: the clock, the random number
+//! generator and sequence numbers. For example, a member that waits for write 8 after write 7
+//! completed becomes equal to one that waits for write 3 after write 2. [`Raft::rename`] lets the
+//! checker also merge states that differ only in which member has which ID.
 //!
-//! All fields are named here, so that the compiler demands a decision about each new one.
+//! # Time
+//!
+//! A normalized member's clock is at zero, and the checker chooses what happens next through the
+//! `now` argument of [`Raft::step`]. With T as the election timeout:
+//!
+//! | `now` | Effect |
+//! |---|---|
+//! | 0 | The leader has just been heard from. The election timeout and all heartbeats are due. |
+//! | T | A follower no longer rejects votes because its leader is alive. |
+//! | 3 T | A leader has lost its quorum. |
+//!
+//! The checker can pick any of these at any step. As far as the messages between members are
+//! concerned, this allows every behavior that real clocks allow, and more. Two cases are not
+//! covered: a disk that hangs for longer than T, and a leader that transfers leadership because its
+//! disk is slow. Both only make a member do less.
+//!
+//! The functions here destructure structs without `..`, so that adding a field is a compile error
+//! until someone decides how to handle it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -28,16 +40,18 @@ use crate::state::progress::{PeerProgress, PeerRemoval, SendPause};
 use crate::state::refusals::Refusals;
 use crate::state::role::{Campaign, CatchUp, Leader, RoleState, Transfer};
 
-/// One-to-one mapping from old to new member ids.
+/// A one-to-one mapping from old to new member IDs.
 type Names<'a> = &'a dyn Fn(NodeId) -> NodeId;
 
-/// Upper limit of the numbers that pending reads from the log have in normal form: each has the id
-/// of the peer that it is for, which waits for no other read. New reads get numbers above this.
-const FREE_READ: u64 = 1 << 32;
+/// The highest `ReadLog` request number that is reserved for the normal form.
+///
+/// A peer waits for at most one log read, so the normal form uses the peer's ID as the number of
+/// that read. New reads get numbers above this limit, which avoids collisions.
+const RESERVED_READ_MAX: u64 = 1 << 32;
 
-/// Hashes everything except the settings, which do not change, the refusals, which decide nothing,
-/// and the outputs, which are empty between steps. Members that behave alike have equal hashes only
-/// after [`Raft::normalize`].
+/// Hashes the whole state except the settings (which are constant), the recorded rejections (which
+/// affect no decision) and the outputs (which are empty between steps). Equivalent members have
+/// equal hashes only after [`Raft::normalize`].
 impl Hash for Raft {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Self {
@@ -73,8 +87,11 @@ impl Hash for Raft {
 }
 
 impl Raft {
-    /// Brings this member's state into a normal form, so that a model checker recognises equivalent
-    /// states. At the times named in the module's description, the member behaves as before.
+    /// Reduces this member's state to a normal form, so that a model checker recognizes equivalent
+    /// states.
+    ///
+    /// This resets the clock to zero. The member behaves as before when it is stepped at the times
+    /// that the documentation of `state/normal_form.rs` lists.
     pub fn normalize(&mut self) {
         let timeout = self.config.election_timeout;
         let Self {
@@ -120,12 +137,12 @@ impl Raft {
             }
             RoleState::Leader(leader) => {
                 normalize_leader(leader, timeout);
-                *log_reads = FREE_READ;
+                *log_reads = RESERVED_READ_MAX;
             }
         }
     }
 
-    /// Replaces the ids of all members in this member's state.
+    /// Replaces every member ID in this member's state.
     pub fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
         let Self {
             id,
@@ -155,8 +172,12 @@ impl Raft {
         *id = names(*id);
         config.id = *id;
         *voted_for = voted_for.map(names);
-        log.non_commands_mut().for_each(|kind| kind.rename(names));
-        history.all_mut().for_each(|membership| *membership = rename_membership(membership, names));
+        for kind in log.non_commands_mut() {
+            kind.rename(names);
+        }
+        for membership in history.all_mut() {
+            *membership = rename_membership(membership, names);
+        }
         for PendingReply { to, message, until: _ } in pending_replies {
             *to = names(*to);
             message.rename(names);
@@ -211,9 +232,14 @@ fn rename_role(role: &mut RoleState, names: Names<'_>) {
 }
 
 impl Message {
-    /// Drops what the receiver does not use: the reason for refusing a vote, the last index of a
-    /// follower, which only postpones a timeout, and a commit index beyond what the message verifies. A search that relies on this
-    /// should be run once without it, to confirm that it is true.
+    /// Erases the parts of a message that do not affect the receiver's decisions:
+    ///
+    /// - the reason for rejecting a vote;
+    /// - a follower's last index, which only postpones a timeout;
+    /// - the part of the commit index that exceeds the entries which the message verifies.
+    ///
+    /// A search that relies on this function should be run once without it, to confirm that the
+    /// erased parts really have no effect.
     pub fn normalize(&mut self) {
         match self {
             Self::PreVoteResponse(response) | Self::RequestVoteResponse(response) => {
@@ -231,7 +257,7 @@ impl Message {
         }
     }
 
-    /// Replaces the ids of all members in this message.
+    /// Replaces every member ID in this message.
     pub fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
         match self {
             Self::PreVoteResponse(response) | Self::RequestVoteResponse(response) => {
@@ -242,7 +268,9 @@ impl Message {
                 }
             }
             Self::AppendEntries(append) => {
-                append.entries.iter_mut().for_each(|entry| entry.kind.rename(names));
+                for entry in &mut append.entries {
+                    entry.kind.rename(names);
+                }
             }
             Self::ReadIndexResponse(response) => match &mut response.result {
                 Err(ReadRefused::NotLeader { leader: Some(id) })
@@ -259,7 +287,7 @@ impl Message {
 }
 
 impl EntryKind {
-    /// Replaces the ids of all members in this entry.
+    /// Replaces every member ID in this entry.
     pub fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
         if let Self::Membership(membership) = self {
             *membership = rename_membership(membership, names);
@@ -268,13 +296,13 @@ impl EntryKind {
 }
 
 impl WriteId {
-    /// Returns the write id of a disk write counted from `start`; zero for write ids up to it.
+    /// Returns this write ID relative to `start`, saturating at zero.
     pub(crate) const fn counted_from(self, start: Self) -> Self {
         Self(self.0.saturating_sub(start.0))
     }
 }
 
-/// Removes duplicates from the pending replies to peers and sorts the rest, so that equivalent
+/// Renumbers, deduplicates and sorts the responses that wait for the disk, so that equivalent
 /// states are equal.
 fn normalize_replies(replies: &mut Vec<PendingReply>, durable: WriteId) {
     let mut kept: Vec<PendingReply> = Vec::new();
@@ -294,15 +322,15 @@ fn normalize_replies(replies: &mut Vec<PendingReply>, durable: WriteId) {
     *replies = kept;
 }
 
-/// Removes refused votes from a candidate's state, so that equivalent states are equal: they only
-/// make a round end sooner.
+/// Removes the rejected votes from a candidate's state, so that equivalent states are equal.
+/// Rejections only make a round time out sooner.
 fn normalize_campaign(campaign: &mut Campaign, durable: WriteId) {
     let Campaign { votes, asked: _, transfer: _, ready } = campaign;
-    votes.retain(|_, in_favour| *in_favour);
+    votes.retain(|_, granted| *granted);
     *ready = ready.counted_from(durable);
 }
 
-/// Resets the times in a leader's state as if every peer had just answered, so that equivalent
+/// Resets the times in a leader's state as if every peer had just responded, so that equivalent
 /// states are equal.
 fn normalize_leader(leader: &mut Leader, timeout: u64) {
     let Leader {
@@ -323,7 +351,7 @@ fn normalize_leader(leader: &mut Leader, timeout: u64) {
     *next_disk_check = Time(0);
     *excused = Time(0);
     if let Some(transfer) = transfer {
-        // Not zero: at that time the transfer is still under way.
+        // Use 1 instead of 0, so that the transfer has not expired at time zero.
         transfer.deadline = Time(1);
     }
     if let Some(CatchUp { id: _, round_end: _, round_started, progressed }) = catch_up {
@@ -337,8 +365,8 @@ fn normalize_leader(leader: &mut Leader, timeout: u64) {
     }
 }
 
-/// Clears a peer's send window, which a small cluster never fills, and resets fields that contain
-/// times or only save messages, so that equivalent states are equal.
+/// Normalizes the leader's state for one peer. Clears the send window, which a small model never
+/// fills, and resets the fields that hold times or only avoid redundant messages.
 fn normalize_progress(progress: &mut PeerProgress, timeout: u64) {
     let PeerProgress {
         match_index: _,
@@ -364,8 +392,8 @@ fn normalize_progress(progress: &mut PeerProgress, timeout: u64) {
     (*answered, *received_part_at, *sent, *commit_sent) = (Some(Time(0)), None, None, Index(0));
     match removal {
         Some(PeerRemoval { at: _, until }) => *until = Time(10 * timeout),
-        // Only used after the removal of the peer: what it reported before is below the entry that
-        // removes it.
+        // The peer's commit index matters only after the peer is removed. Any value that it
+        // reported earlier is below the entry that removes it, and so is equivalent to zero.
         None => *commit_index = Index(0),
     }
 }

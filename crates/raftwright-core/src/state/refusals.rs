@@ -1,7 +1,9 @@
-//! Recent refusals and the numbers behind them, for diagnosis only: no decision depends on them.
+//! Records recently rejected requests, to help an operator see why a cluster makes no progress. No
+//! decision of the core depends on this record.
 //!
-//! Refusals repeat: a candidate that lacks entries asks again with every timeout. So similar
-//! refusals are counted, and only the numbers of the last one are kept.
+//! Rejections tend to repeat. For example, a candidate whose log is behind asks again after every
+//! timeout. Rejections of the same kind are therefore counted, and only the details of the latest
+//! one are kept.
 
 use alloc::collections::VecDeque;
 
@@ -9,52 +11,51 @@ use crate::interface::message::{AppendResult, ReadRefused, RequestVote, VoteRefu
 use crate::interface::types::{LogId, NodeId, Term, Time};
 use crate::raft::Raft;
 
-/// Maximum number of different refusals that are kept: more than a cluster of usual size can cause.
+/// Maximum number of different kinds of rejection that are kept. A cluster of typical size produces
+/// fewer.
 pub const REFUSALS_MAX: usize = 32;
 
-/// The most recent refusals of requests, one of each kind, latest last; they help to explain why a
-/// cluster makes no progress.
+/// The most recent rejected requests, with one record for each kind of rejection.
 #[derive(Clone, Debug)]
 pub struct Refusals<T> {
     kept: VecDeque<RepeatedRefusal<T>>,
 }
 
-/// A refused request, and the number of times that a similar one was refused.
+/// The latest rejection of one kind, and how often that kind has occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepeatedRefusal<T> {
-    /// The latest refusal.
+    /// The latest rejection.
     pub what: T,
-    /// Number of similar refusals.
+    /// Number of rejections of this kind.
     pub count: u64,
-    /// Time of the first one.
+    /// Time of the first rejection.
     pub first: Time,
-    /// Time of the last one.
+    /// Time of the latest rejection.
     pub last: Time,
 }
 
-/// Comparison of refused requests that ignores the numbers in them, such as terms and indexes.
+/// Compares rejections by kind, ignoring details such as terms and indexes.
 pub trait SameKind {
-    /// Returns `true` if the refusals are of the same kind, so that the later one replaces the
-    /// other.
+    /// Returns `true` if both rejections are of the same kind and should share one record.
     fn is_same_kind(&self, other: &Self) -> bool;
 }
 
-/// A peer's request that this member refused, with the member's state at that time.
+/// A peer's request that this member rejected, with this member's state at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// Peer that sent the request.
     pub from: NodeId,
     /// Term of this member.
     pub term: Term,
-    /// Last entry of this member.
+    /// Last entry of this member's log.
     pub last_log_id: LogId,
     /// Leader, as far as this member knew.
     pub leader: Option<NodeId>,
-    /// The request and the reason for refusing it.
+    /// The request and the reason for rejecting it.
     pub what: RefusedRequest,
 }
 
-/// A peer's refused request, such as a request for a vote, with the reason.
+/// A rejected request, with the reason for the rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
@@ -65,21 +66,21 @@ pub enum RefusedRequest {
         pre: bool,
         /// The request.
         request: RequestVote,
-        /// Reason for the refusal.
+        /// Reason for the rejection.
         why: VoteRefusal,
     },
     /// An `AppendEntries`.
     Append {
         /// Term of the sender.
         term: Term,
-        /// Log id of the entry before the sent ones.
+        /// Index and term of the entry before the sent entries.
         prev_log_id: LogId,
-        /// Reason for the refusal; never a match.
+        /// Reason for the rejection. It is never [`AppendResult::Match`].
         result: AppendResult,
     },
     /// A request for the index that a read must wait for.
     Read {
-        /// Reason for the refusal.
+        /// Reason for the rejection.
         why: ReadRefused,
     },
 }
@@ -91,7 +92,8 @@ impl<T> Default for Refusals<T> {
 }
 
 impl<T: SameKind> Refusals<T> {
-    /// Records a refused request for later diagnosis.
+    /// Records a rejection. If the list is full, the kind that occurred least recently is
+    /// dropped.
     pub fn note(&mut self, now: Time, what: T) {
         let known = self.kept.iter().position(|kept| kept.what.is_same_kind(&what));
         let (count, first) = match known.and_then(|at| self.kept.remove(at)) {
@@ -104,7 +106,7 @@ impl<T: SameKind> Refusals<T> {
         self.kept.push_back(RepeatedRefusal { what, count, first, last: now });
     }
 
-    /// Returns all recorded refusals, the latest last.
+    /// Returns the recorded rejections, with the most recent one last.
     pub fn iter(&self) -> impl Iterator<Item = &RepeatedRefusal<T>> {
         self.kept.iter()
     }
@@ -135,7 +137,7 @@ impl SameKind for RefusedRequest {
 }
 
 impl Raft {
-    /// Returns the recent refusals of this member to its peers.
+    /// Returns the requests from peers that this member has recently rejected.
     #[must_use]
     pub const fn refusals(&self) -> &Refusals<Refused> {
         &self.refusals

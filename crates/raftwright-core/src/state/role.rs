@@ -1,5 +1,7 @@
-//! Roles of a member, each with its own state. The state of a leader exists only while the member
-//! leads.
+//! The roles of a member and the state that belongs to each role.
+//!
+//! The state of a role exists only while the member has that role, so nothing from an earlier
+//! election or leadership can carry over.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -9,8 +11,7 @@ use crate::interface::output::RoleKind;
 use crate::interface::types::{Index, NodeId, RequestId, Time, WriteId};
 use crate::state::progress::PeerProgress;
 
-/// Role of a member, with the state that belongs to it (paper, figure 4; the pre-candidate is from
-/// thesis 9.6).
+/// A member's role with its state (paper, figure 4). The pre-candidate role is from thesis 9.6.
 #[derive(Clone, Debug, Hash)]
 pub(crate) enum RoleState {
     Follower(Follower),
@@ -19,82 +20,91 @@ pub(crate) enum RoleState {
     Leader(Box<Leader>),
 }
 
-/// State of a follower: how far its log equals the leader's, and the answers that it still has to
+/// State of a follower: how far its log matches the leader's, and which responses it still has to
 /// send.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Follower {
     pub(crate) leader: Option<NodeId>,
-    /// Index up to which the log is known to equal that of this term's leader.
+    /// Index up to which the log is known to match the current leader's.
     pub(crate) verified_index: Index,
-    /// Highest match that was reported to the leader.
+    /// Highest index that was acknowledged to the leader.
     pub(crate) acked: Index,
-    /// Last index of the entries that arrived on this connection and are not acknowledged yet.
+    /// Highest index of the entries that arrived on the current connection and still need an
+    /// acknowledgment, if there are any.
     pub(crate) owed: Option<Index>,
-    /// `true` if the leader is owed an answer that does not wait for the disk, as for a heartbeat.
+    /// `true` if the leader must be sent a response without waiting for the disk, for example to a
+    /// heartbeat.
     pub(crate) heartbeat_owed: bool,
-    /// Time of the last acknowledgement, or at which this member became a follower.
+    /// Time of the last acknowledgment. Initially, the time at which this member became a follower.
     pub(crate) answered: Time,
-    /// Newest round of reads that arrived on this connection.
+    /// Latest read round that arrived on the current connection.
     pub(crate) round: u64,
-    /// Highest commit index that the leader returned for a read or a write. The log here may not reach it yet.
+    /// Highest commit index learned from the leader's responses to forwarded reads and writes. It
+    /// may exceed this follower's log.
     pub(crate) leader_commit: Index,
 }
 
-/// One round in which a candidate or pre-candidate asks for votes.
+/// State of a candidate or pre-candidate during one round of voting.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Campaign {
-    /// Answers by member; `true` means in favour.
+    /// The response of each member: `true` if it granted its vote.
     pub(crate) votes: BTreeMap<NodeId, bool>,
-    /// Members that were asked on their present connection.
+    /// Members that were sent the request on their current connection.
     pub(crate) asked: BTreeSet<NodeId>,
-    /// `true` if the old leader asked this member to campaign.
+    /// `true` if the election is part of a leadership transfer.
     pub(crate) transfer: bool,
-    /// Write id that must be durable before other members are asked and the own vote counts (rule
+    /// The write that must be durable before the candidate requests votes and counts its own (rule
     /// R2).
     pub(crate) ready: WriteId,
 }
 
-/// State of a leader: replication to its peers, and a pending leadership transfer or membership
-/// change.
+/// State of a leader: replication to its peers, its timeouts, and any leadership transfer or
+/// membership change in progress.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Leader {
     pub(crate) progress: BTreeMap<NodeId, PeerProgress>,
-    /// Index of the no-op that began the term.
+    /// Index of the no-op entry that the leader appended at the start of its term.
     pub(crate) term_start: Index,
-    /// Time from which the silence of peers counts: the election, or the end of a suspension.
+    /// Time of the election, or of the last resume after a stall. The leader treats every peer as
+    /// if it had responded at this time.
     pub(crate) since: Time,
-    /// Time of the last progress of this leadership (rule R15).
+    /// Time at which the leader last committed an entry or got closer to committing one (rule R15).
     pub(crate) progressed: Time,
-    /// Last time at which no other leader would have made progress either.
+    /// Last time at which slow disks explained the lack of progress, so that a different leader
+    /// would have done no better. The progress timeout also restarts from this time.
     pub(crate) excused: Time,
-    /// Time at which followers are sent a new commit index, unless another message carries it
-    /// before.
+    /// Time at which the leader sends the new commit index in an extra heartbeat, unless other
+    /// messages have carried it by then.
     pub(crate) announce: Option<Time>,
     pub(crate) transfer: Option<Transfer>,
-    /// Start time of the stalled write that already caused an attempt to transfer leadership.
+    /// Issue time of the slow write for which the leader has already tried to transfer leadership.
     pub(crate) slow_write: Option<Time>,
-    /// Earliest time at which the own disk is compared with the others again.
+    /// Earliest time at which the leader compares its disk with those of the other members again.
     pub(crate) next_disk_check: Time,
-    /// `true` if this leader has no vote in the next configuration and already tried to hand over.
+    /// `true` if the pending change removes or demotes this leader, and the leader has already
+    /// tried to transfer leadership.
     pub(crate) tried_transfer: bool,
     pub(crate) catch_up: Option<CatchUp>,
     pub(crate) waiting: Vec<WaitingChangeRequest>,
 }
 
-/// A leadership transfer under way (thesis 3.10).
+/// A leadership transfer in progress (thesis 3.10).
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
     pub(crate) deadline: Time,
+    /// `true` once the target has been sent `TimeoutNow`.
     pub(crate) told: bool,
 }
 
-/// A learner that receives the log before it becomes a voter (thesis 4.2.1).
+/// Progress of a learner that must catch up with the log before it becomes a voter (thesis 4.2.1).
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct CatchUp {
     pub(crate) id: NodeId,
+    /// The current round is complete when the learner has acknowledged this index.
     pub(crate) round_end: Index,
     pub(crate) round_started: Time,
+    /// Time at which the learner last made progress.
     pub(crate) progressed: Time,
 }
 
@@ -102,8 +112,8 @@ pub(crate) struct CatchUp {
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct WaitingChangeRequest {
     pub(crate) request: RequestId,
-    /// Request that began the pending change: this one, unless another request asked for the same
-    /// change first.
+    /// The request that started the change. It differs from `request` if another request asked for
+    /// the same change first.
     pub(crate) begun_by: RequestId,
 }
 

@@ -1,5 +1,5 @@
-//! Tests of a single member that receives its inputs by hand: timeouts, refusals, and other rules
-//! that are difficult to test in a whole cluster.
+//! Tests that drive a single member with handwritten inputs. They cover timeouts, rejections and
+//! other rules that are hard to test in a whole cluster.
 
 mod quorum;
 mod refusals;
@@ -22,7 +22,7 @@ struct One {
     raft: Raft,
     now: u64,
     write_id: WriteId,
-    /// True if every write is durable at once.
+    /// `true` if every write becomes durable immediately.
     syncs: bool,
 }
 
@@ -44,7 +44,7 @@ impl One {
         one
     }
 
-    /// Returns a member that has already been in term 1.
+    /// Returns a member that has restarted in term 1.
     fn seasoned(count: u64) -> Self {
         let hard_state = HardState { term: Term(1), voted_for: None };
         Self::of(count, Recovered { hard_state, ..Recovered::default() })
@@ -96,8 +96,8 @@ impl One {
         self.step(Input::Timer)
     }
 
-    /// Advances the time and fires all timers on the way. The given peers answer every append at
-    /// once.
+    /// Advances the clock and fires the timers that become due. The peers in `answering` respond to
+    /// every `AppendEntries` immediately.
     fn pass(&mut self, millis: u64, answering: &[NodeId], matched: Index) -> Vec<Output> {
         let (end, mut all) = (self.now + millis, Vec::new());
         while self.raft.next_deadline().is_some_and(|at| at.0 <= end) {
@@ -492,7 +492,7 @@ fn refusals_are_recorded_with_their_details() {
         one.receive(N2, Message::RequestVote(request));
     }
     one.now += 10;
-    // Refuses an old leader.
+    // The member rejects a heartbeat from the leader of an old term.
     one.heartbeat(N3, 2);
     let kept: Vec<_> = one.raft.refusals().iter().cloned().collect();
     let own = LogId::new(2, 3);
@@ -510,7 +510,8 @@ fn refusals_are_recorded_with_their_details() {
     assert_eq!(
         kept,
         [
-            // The refusals are recorded at once, although the answers still wait for the disk.
+            // The rejections are recorded immediately, although the responses still wait for the
+            // disk.
             RepeatedRefusal { what: refused(N2, vote), count: 3, first, last },
             RepeatedRefusal {
                 what: refused(N3, append),

@@ -1,4 +1,4 @@
-//! Compares the counting of majorities with obvious, slow versions of it. A failure names the seed.
+//! Compares quorum counting with simple, slow reference implementations. A failure prints its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -54,8 +54,8 @@ fn has_majority(voters: &BTreeSet<NodeId>, values: &[u64], level: u64) -> bool {
     2 * reached > voters.len()
 }
 
-/// Checks every input up to a size: the commit index is the highest value that a majority has
-/// reached, in each half if there are two.
+/// Checks all small inputs exhaustively. The commit index must be the highest value that a majority
+/// has reached, or both majorities in a joint configuration.
 #[test]
 fn quorum_is_right_for_every_small_input() {
     let mut inputs = 0;
@@ -71,8 +71,8 @@ fn quorum_is_right_for_every_small_input() {
         assert_eq!(agreed, expected, "{membership} {values:?}");
         inputs += 1;
     };
-    // One half: up to seven voters with four values each. Two halves: any two subsets of up to
-    // four.
+    // Simple configurations: up to seven voters, each with one of four values. Joint
+    // configurations: any two subsets of up to four members.
     for n in 1..=7_u32 {
         let all: BTreeSet<NodeId> = (1..=u64::from(n)).map(NodeId).collect();
         for code in 0..4_u64.pow(n) {

@@ -1,4 +1,4 @@
-//! The list of recent refusals.
+//! Tests of `Refusals`, the list of recently rejected requests.
 
 use raftwright_core::{REFUSALS_MAX, Refusals, RepeatedRefusal, SameKind, Time};
 
@@ -36,7 +36,7 @@ fn the_ring_does_not_grow() {
     }
     assert_eq!(refusals.iter().count(), REFUSALS_MAX);
     assert_eq!(kept(&refusals)[0].0, 3);
-    // A known refusal does not displace another one.
+    // Repeating a kind of rejection that is already listed does not evict another kind.
     refusals.note(Time(many), Note(3, "again"));
     assert_eq!(kept(&refusals)[0].0, 4);
     assert_eq!(kept(&refusals)[REFUSALS_MAX - 1], (3, "again", 2, 3, many));

@@ -1,4 +1,4 @@
-//! The command `assert` of a script, which checks the state of members.
+//! The `assert` command of the golden scripts, which checks the state of members.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(crate) fn check(node: &Node, now: Time, facts: &[(String, String)]) -> Resul
     Ok(())
 }
 
-/// A number that can be compared with a range `LOW..HIGH`, including both ends.
+/// Returns the numeric value of `key`, for comparison with an inclusive range `LOW..HIGH`.
 fn number(key: &str, raft: &Raft, now: Time) -> Result<u64, String> {
     match key {
         "term" => Ok(raft.hard_state().term.0),

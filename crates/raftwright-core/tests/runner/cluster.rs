@@ -1,4 +1,5 @@
-//! The cluster of a script. The script decides the order of all events.
+//! The in-memory cluster on which a golden script runs. Nothing happens on its own: the script
+//! decides the order of all events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use super::network::{Envelope, Network};
 use super::node::{Entry, Node, Read};
 use super::safety::Safety;
 
-/// A line of output. Summaries contain only weighty lines.
+/// A line of output. A summary contains only the lines that are marked `weighty`.
 pub(crate) struct Line {
     pub(crate) text: String,
     pub(crate) weighty: bool,
 }
 
-/// The members and their surroundings.
+/// The members of the cluster, with their network and clock.
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
@@ -28,32 +29,33 @@ pub(crate) struct Cluster {
     pub(crate) seed: u64,
     pub(crate) safety: Safety,
     pub(crate) lines: Vec<Line>,
-    /// True if the state machines apply entries at once. Otherwise the script does it.
+    /// `true` if the state machines apply entries immediately. Otherwise, the script reports
+    /// applied entries.
     pub(crate) applies_itself: bool,
-    /// Members whose writes end only with the command `persist`.
+    /// Members whose disks hang. Their writes complete only through the `persist` command.
     pub(crate) hung: BTreeSet<NodeId>,
-    /// Members whose answers hide their unwritten entries.
+    /// Members whose responses hide their unwritten entries.
     pub(crate) starved: BTreeSet<NodeId>,
     payloads: u64,
-    /// The number of the last read.
+    /// Number of the latest linearizable read.
     reads: u64,
 }
 
-/// Data that belongs to an input, but that the core does not receive.
+/// Data that accompanies an input but that the core does not see, such as payloads.
 #[derive(Default)]
 struct Baggage {
     /// The first index and the entries of the current message.
     received: Option<(u64, Vec<Entry>)>,
     /// Sizes of the proposed commands.
     proposed: Vec<u32>,
-    /// True if the entries come from the disk and not from memory.
+    /// `true` if the entries were read from disk instead of memory.
     from_disk: bool,
 }
 
 type Done = Result<(), String>;
 
-/// Limit for the events of one command. If it is reached, the members exchange messages without
-/// end.
+/// Maximum number of events for one command. Reaching it means that the members are exchanging
+/// messages in an endless loop.
 const EVENTS_MAX: usize = 20_000;
 
 impl Cluster {
@@ -73,7 +75,8 @@ impl Cluster {
         self.lines.push(Line { text, weighty });
     }
 
-    /// Creates the initial members n1 to n`voters`, and learners after them. All are stopped.
+    /// Creates `voters` initial voters, starting at n1, followed by `learners` learners. All
+    /// members start out stopped.
     pub(crate) fn create_members(&mut self, voters: u64, learners: u64, config: &Config) {
         let member =
             |id: u64| Member { address: format!(":{}", 9990 + id), incarnation: id.into() };
@@ -106,8 +109,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The connection that `dialler` established to `peer` opens or closes. Both members are
-    /// informed.
+    /// Opens or closes the connection from `dialler` to `peer`, and notifies both members.
     pub(crate) fn link(&mut self, dialler: NodeId, peer: NodeId, up: bool) -> Done {
         let changed = if up {
             self.network.up.insert((dialler, peer))
@@ -137,7 +139,7 @@ impl Cluster {
         self.step_with(id, Input::Propose { sizes }, &baggage)
     }
 
-    /// Clients of a member start reads.
+    /// Starts `count` linearizable reads at a member.
     pub(crate) fn read(&mut self, id: NodeId, count: u64) -> Done {
         let requests: Vec<u64> = (self.reads + 1..=self.reads + count).collect();
         self.reads += count;
@@ -161,8 +163,8 @@ impl Cluster {
         self.step_with(envelope.to, input, &baggage)
     }
 
-    /// Answers the oldest read of the log, with at most `count` entries. `skew` makes their terms
-    /// wrong.
+    /// Responds to a member's oldest `ReadLog` request with at most `count` entries. A nonzero
+    /// `skew` makes their terms wrong.
     pub(crate) fn answer_read(&mut self, id: NodeId, count: usize, skew: u64) -> Done {
         let node = self.node_mut(id)?;
         let Some(Read { request, first, last, bytes_max }) = node.reads.pop_front() else {
@@ -276,7 +278,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a write. It must continue the previous one.
+    /// Starts a disk write, after checking that it follows on from the previous write.
     fn submit(&mut self, id: NodeId, persist: Persist) -> Done {
         let node = self.node_mut(id)?;
         let commit = node.raft.as_ref().map_or(Index(0), |raft| raft.commit_index());
@@ -325,7 +327,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the message with the payloads of its entries, if it may be sent now.
+    /// Attaches the entries' payloads to a message, after checking that the message may be sent
+    /// now.
     fn envelope(
         &self,
         from: NodeId,
@@ -342,7 +345,7 @@ impl Cluster {
         Ok(Envelope { from, to, message, payloads })
     }
 
-    /// Completes writes up to a write id, at most `count`, and informs the core.
+    /// Completes at most `count` writes up to the write ID `upto`, and notifies the core.
     pub(crate) fn persist(&mut self, id: NodeId, upto: Option<u64>, count: usize) -> Done {
         let node = self.node_mut(id)?;
         let mut done = None;
@@ -356,7 +359,8 @@ impl Cluster {
         done.map_or(Ok(()), |write_id| self.step(id, Input::Persisted(write_id)))
     }
 
-    /// Delivers messages and completes writes and reads of these members until none are left.
+    /// Delivers messages and completes disk writes and log reads for these members until none are
+    /// left.
     pub(crate) fn stabilize(&mut self, ids: &[NodeId]) -> Done {
         for _ in 0..EVENTS_MAX {
             let among = |e: &Envelope| ids.contains(&e.from) && ids.contains(&e.to);
@@ -387,8 +391,8 @@ impl Cluster {
         }
     }
 
-    /// Advances the time and fires every deadline on the way. If `lively` is true, messages and
-    /// writes take no time.
+    /// Advances the clock and fires the timers that become due. If `lively` is `true`, messages are
+    /// delivered and writes complete instantly.
     pub(crate) fn pass(&mut self, millis: u64, lively: bool) -> Done {
         let end = self.now + millis;
         for _ in 0..EVENTS_MAX {
@@ -409,7 +413,7 @@ impl Cluster {
         Err("the timers fire without end".to_owned())
     }
 
-    /// Advances the time to the deadline of a member, and fires it.
+    /// Advances the clock to a member's next deadline and fires that member's timer.
     pub(crate) fn timeout(&mut self, id: NodeId) -> Done {
         let raft = self.node(id)?.raft.as_ref().ok_or_else(|| format!("{id} is down"))?;
         let deadline = raft.next_deadline().ok_or_else(|| format!("{id} has no deadline"))?;
@@ -418,7 +422,7 @@ impl Cluster {
     }
 }
 
-/// The payloads for the entries of a message.
+/// Returns the payloads for the entries of a message.
 fn payloads_of(node: &Node, append: &AppendEntries, from_disk: bool) -> Result<Vec<u64>, String> {
     let id = node.id();
     let first = append.prev_log_id.index.0 + 1;

@@ -2,12 +2,15 @@
 
 use super::parse::{At, Id, Ids, Terms};
 
-/// A command of a script. The other options of `cluster` are fields of `Config`.
+/// A command in a golden script. A command in parentheses runs without printing its output.
 #[derive(Clone, Debug, goldenscript::Command)]
 pub(crate) enum Command {
-    /// Creates a cluster of n1 to nN. The members run and are connected, unless `stopped` is given.
-    /// `leader=n1` elects this member and waits until all messages are processed. With
-    /// `apply=manual`, the script applies the entries.
+    /// Creates a cluster with the members n1 to nN, which are running and connected unless
+    /// `stopped` is given.
+    ///
+    /// `leader=n1` elects n1 and processes all resulting messages. With `apply=manual`, the script
+    /// must report applied entries with `applied`. The options from `append_bytes_max` on set the
+    /// `Config` fields of the same name.
     Cluster {
         word: Option<String>,
         #[arg(key)]
@@ -31,10 +34,11 @@ pub(crate) enum Command {
         #[arg(key)]
         join_timeout: Option<u64>,
     },
-    /// Sets the data on the disk of a stopped member: `disk n1 term=3 vote=n2 log="1 1 2x5"`.
+    /// Sets the contents of a stopped member's disk: `disk n1 term=3 vote=n2 log="1 1 2x5"`. The
+    /// log lists the term of each entry, and `2x5` stands for five entries of term 2.
     Disk {
         id: Id,
-        /// The log may have reached this far before it was damaged.
+        /// The last entry that the log may have contained before corruption shortened it.
         #[arg(key)]
         lost: Option<At>,
         #[arg(key)]
@@ -46,29 +50,31 @@ pub(crate) enum Command {
         #[arg(key)]
         commit: Option<u64>,
     },
-    /// Starts stopped members from their disks. Without names, it starts all of them.
+    /// Starts stopped members from their disks. Without arguments, it starts all stopped members.
     Restart(#[arg(pos, many, optional)] Vec<Id>),
-    /// Starts a member that was added later, with an empty disk.
+    /// Starts a new member with an empty disk.
     Join(Id),
-    /// Kills a member. Unfinished writes are lost, and its connections close. With `kept=2`, the
-    /// two oldest unfinished writes have reached the disk. With `silent`, the other members do not
-    /// notice the crash.
+    /// Kills a member. Its unfinished writes are lost and its connections close.
+    ///
+    /// With `kept=2`, the two oldest unfinished writes reach the disk. With `silent`, the other
+    /// members do not notice the crash.
     Crash {
         id: Id,
         word: Option<String>,
         #[arg(key)]
         kept: Option<usize>,
     },
-    /// Advances the time and fires every deadline on the way. No messages are delivered, and no
-    /// writes end.
+    /// Advances the clock by this many milliseconds and fires the timers that become due. No
+    /// messages are delivered and no writes complete.
     Tick(u64),
-    /// Advances the time while messages and writes take no time. The output is a summary without
-    /// messages and writes.
+    /// Advances the clock by this many milliseconds, delivering messages and completing writes
+    /// instantly. The output is a summary that omits messages and writes.
     Run(u64),
-    /// Advances the time to the deadline of a member, and fires it.
+    /// Advances the clock to a member's next deadline and fires that member's timer.
     Timeout(Id),
-    /// Delivers messages in flight: those to a member, those from a member, the oldest `n`, or only
-    /// the one at position `nth` (from 0). With `copy`, the messages remain in flight.
+    /// Delivers messages that are in flight. The arguments select the messages to a member, those
+    /// `from` a member, the oldest `n`, or the one at position `nth` (counted from 0). With `copy`,
+    /// the messages also remain in flight.
     Deliver {
         to: Option<Id>,
         word: Option<String>,
@@ -91,14 +97,15 @@ pub(crate) enum Command {
     },
     /// Prints the messages in flight.
     Flight,
-    /// Separates each group from the others and from all members that are not named:
-    /// `partition n1,n2`.
+    /// Partitions the network. Each group is isolated from the other groups and from all members
+    /// that are not listed: `partition n1,n2`.
     Partition(Vec<Ids>),
-    /// Cuts one direction only.
+    /// Drops all messages from the first member to the second, but not those in the other
+    /// direction.
     Cut(Id, Id),
-    /// Ends all partitions. The connections are still the same.
+    /// Heals all partitions. Connections are not reset.
     Heal,
-    /// Completes writes: all, those up to a write id, or the oldest `n`.
+    /// Completes disk writes: all of them, those up to the write ID `upto`, or the oldest `n`.
     Persist {
         id: Option<Id>,
         #[arg(key)]
@@ -106,27 +113,28 @@ pub(crate) enum Command {
         #[arg(key)]
         n: Option<usize>,
     },
-    /// The writes of these members end only with `persist` and their name.
+    /// Makes the disks of these members hang. Their writes complete only through a `persist`
+    /// command that names the member.
     Hang(Vec<Id>),
-    /// Like `hang`, and their answers do not show the unwritten entries, as if those had not arrived.
+    /// Like `hang`, but the members' responses also hide their unwritten entries, as if the entries
+    /// had not arrived.
     Starve(Vec<Id>),
-    /// The process of a member continues after all have stood still for this time.
+    /// Stalls all processes for this many milliseconds, and then resumes the given member.
     Resume(Id, u64),
-    /// The disks of these members work again.
+    /// Makes the disks of these members work again.
     Unhang(Vec<Id>),
-    /// Delivers messages and completes writes and reads until none are left, for these members or
-    /// for all.
+    /// Delivers messages and completes disk writes and log reads until none are left. It applies to
+    /// the given members, or to all members.
     Stabilize(#[arg(pos, many, optional)] Vec<Id>),
-    /// Opens or closes the connection that the first member established to the second: `up` or
-    /// `down`.
+    /// Opens (`up`) or closes (`down`) the connection from the first member to the second.
     Link(Id, Id, String),
-    /// The second member refused a connection from the first.
+    /// Tells the first member that its attempt to connect to the second was refused.
     Refused(Id, Id),
-    /// The socket from the first member to the second accepts data: `yes` or `no`.
+    /// Sets whether the socket from the first member to the second is writable: `yes` or `no`.
     Writable(Id, Id, String),
-    /// The first member has received a part of a message from the second.
+    /// Tells the first member that part of a message from the second has arrived.
     Arriving(Id, Id),
-    /// The socket from the first member to the second has accepted entries.
+    /// Tells the first member that its socket to the second has accepted entries.
     Sent {
         id: Id,
         peer: Id,
@@ -143,7 +151,7 @@ pub(crate) enum Command {
         #[arg(key)]
         size: Option<u32>,
     },
-    /// Starts reads at a member. They are numbered automatically.
+    /// Starts linearizable reads at a member. The reads are numbered automatically.
     Read {
         id: Id,
         #[arg(key)]
@@ -156,8 +164,8 @@ pub(crate) enum Command {
         #[arg(key)]
         keep: Option<u64>,
     },
-    /// Completes the transfer of a snapshot from the first member to the second: the newest one or
-    /// that at `at`, in the term of the first member or in `term`.
+    /// Delivers a snapshot from the first member to the second. By default, this is the sender's
+    /// newest snapshot, sent in its current term. `at` and `term` override that.
     Install {
         from: Id,
         to: Id,
@@ -166,8 +174,8 @@ pub(crate) enum Command {
         #[arg(key)]
         term: Option<u64>,
     },
-    /// Informs the first member about the result of its snapshot: `snapshot n1 n3 sent through=5`,
-    /// `failed` or `taken`.
+    /// Reports the state of a snapshot transfer to its sender: `snapshot n1 n3 sent through=5`,
+    /// `failed`, or `taken` if the peer has received more bytes.
     Snapshot {
         id: Id,
         peer: Id,
@@ -175,11 +183,12 @@ pub(crate) enum Command {
         #[arg(key)]
         through: Option<u64>,
     },
-    /// The state machine has applied all entries up to this index.
+    /// Reports that a member's state machine has applied all entries up to this index.
     Applied(Id, u64),
-    /// Reports again that all writes up to a write id are durable.
+    /// Reports for a second time that all writes up to this write ID are durable.
     Persisted(Id, u64),
-    /// Answers the oldest read of the member's log, with at most `n` entries, or with `wrong` ones.
+    /// Responds to a member's oldest `ReadLog` request with at most `n` entries. With `wrong`, the
+    /// entries have incorrect terms.
     #[command(name = "read-log")]
     ReadLog {
         id: Id,
@@ -187,7 +196,7 @@ pub(crate) enum Command {
         #[arg(key)]
         n: Option<usize>,
     },
-    /// Requests to add a member: `add n1 9994 request=1`.
+    /// Asks a member to add a server: `add n1 9994 request=1`.
     Add {
         id: Id,
         address: String,
@@ -196,21 +205,21 @@ pub(crate) enum Command {
         #[arg(key)]
         incarnation: Option<u128>,
     },
-    /// Requests to remove a member.
+    /// Asks the first member to remove the second.
     Remove {
         id: Id,
         peer: Id,
         #[arg(key)]
         request: u128,
     },
-    /// Requests to make a voter a learner.
+    /// Asks the first member to demote the second to a learner.
     Demote {
         id: Id,
         peer: Id,
         #[arg(key)]
         request: u128,
     },
-    /// Requests to replace a member with the server at an address.
+    /// Asks the first member to replace the second with the server at an address.
     Replace {
         id: Id,
         peer: Id,
@@ -220,7 +229,8 @@ pub(crate) enum Command {
         #[arg(key)]
         incarnation: Option<u128>,
     },
-    /// Requests to change the address of a member. Its incarnation stays the same.
+    /// Asks the first member to change the address of the second. The incarnation stays the same
+    /// unless one is given.
     Update {
         id: Id,
         peer: Id,
@@ -230,18 +240,18 @@ pub(crate) enum Command {
         #[arg(key)]
         incarnation: Option<u128>,
     },
-    /// Requests a new id for the server of a damaged member.
+    /// Asks the first member to give a new ID to the server of the second, whose log is corrupt.
     Readmit {
         id: Id,
         peer: Id,
         #[arg(key)]
         request: u128,
     },
-    /// Gives up the lost entries of a member.
+    /// Accepts the loss of a member's corrupt entries, as an operator would.
     AcceptLoss(Id),
-    /// Requests a leadership transfer.
+    /// Asks the first member to transfer leadership to the second, or to the best successor.
     Transfer(Id, Option<Id>),
-    /// Delivers an invented message: `inject n2 n1 append term=2 prev=1@1 entries="2 2" commit=1`.
+    /// Delivers a forged message: `inject n2 n1 append term=2 prev=1@1 entries="2 2" commit=1`.
     Inject {
         from: Id,
         to: Id,
@@ -266,11 +276,11 @@ pub(crate) enum Command {
     },
     /// Prints one line for each member.
     Status(#[arg(pos, many, optional)] Vec<Id>),
-    /// Prints the log of each member, as in memory.
+    /// Prints the in-memory log of each member.
     Log(#[arg(pos, many, optional)] Vec<Id>),
     /// Prints the data that each member would find after a crash.
     Durable(#[arg(pos, many, optional)] Vec<Id>),
-    /// Prints the configuration in force at each member.
+    /// Prints the current configuration of each member.
     Membership(#[arg(pos, many, optional)] Vec<Id>),
     /// Checks the state of members: `assert n1 n2 role=follower commit=3`. See `assertion.rs`.
     Assert(Vec<Id>, #[arg(key, many)] Vec<(String, String)>),

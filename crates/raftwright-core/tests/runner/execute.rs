@@ -89,7 +89,7 @@ pub(crate) fn run(cluster: &mut Cluster, command: &Command) -> Result<bool, Stri
     Ok(false)
 }
 
-/// Runs a command that holds up a disk or a process, or lets it go on.
+/// Runs a command that stalls or resumes a disk or a process.
 fn run_delay_command(cluster: &mut Cluster, command: &Command) -> Done {
     match command.clone() {
         Command::Hang(ids) => cluster.hung.extend(ids.iter().map(|id| id.0)),
@@ -173,7 +173,7 @@ fn start_all(cluster: &mut Cluster) -> Done {
     stopped.into_iter().try_for_each(|id| cluster.start(id))
 }
 
-/// The named members, or all running ones.
+/// Returns the given members, or all running members if none are given.
 fn named(cluster: &Cluster, ids: &[Id]) -> Vec<NodeId> {
     if ids.is_empty() { cluster.running() } else { ids.iter().map(|id| id.0).collect() }
 }
@@ -223,7 +223,7 @@ fn run_member_command(cluster: &mut Cluster, command: &Command) -> Done {
     }
 }
 
-/// Removes messages in flight, or copies them.
+/// Selects messages in flight, and either removes or copies them.
 fn select_messages(
     cluster: &mut Cluster,
     to: Option<Id>,
@@ -276,7 +276,7 @@ fn run_network_command(cluster: &mut Cluster, command: &Command) -> Done {
     }
 }
 
-/// Runs a command that is a single input of a member.
+/// Runs a command that maps to a single input for one member.
 fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
     let (id, input) = match command.clone() {
         Command::Refused(id, Id(peer)) => (id, Input::Refused { peer }),
@@ -333,7 +333,7 @@ fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
     cluster.step(id.0, input)
 }
 
-/// The member at a port. The default for its incarnation is the port.
+/// Returns the member at a port number. Its incarnation defaults to the port number.
 fn member(address: &str, incarnation: Option<u128>) -> Member {
     let incarnation = incarnation.or_else(|| address.parse().ok()).unwrap_or(0);
     Member { address: format!(":{address}"), incarnation }

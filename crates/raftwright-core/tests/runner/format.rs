@@ -1,5 +1,5 @@
-//! The text form of members, logs and messages in the output of a script. It is based on that of
-//! the core, with shorter forms for some values.
+//! Formats members, logs and messages for the output of a golden script. The format is the core's
+//! own, except that some values are abbreviated.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -29,7 +29,7 @@ pub(crate) fn learners(membership: &Membership) -> BTreeSet<NodeId> {
     membership.members.keys().filter(|id| !votes(id)).copied().collect()
 }
 
-/// The terms of the entries in a log. `n` marks a no-op, and `m` a configuration.
+/// Formats a log as the terms of its entries. `n` marks a no-op and `m` a configuration.
 pub(crate) fn log(entries: &[Entry]) -> String {
     let mut tokens: Vec<(String, usize)> = Vec::new();
     for entry in entries {
@@ -50,7 +50,7 @@ pub(crate) fn log(entries: &[Entry]) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// One line about a member, and for a leader one line for each peer.
+/// Formats the status of a member as one line. For a leader, adds one line per peer.
 pub(crate) fn status(node: &Node) -> String {
     let Some(raft) = &node.raft else { return format!("{} down", node.id()) };
     let status = raft.status();
@@ -74,7 +74,7 @@ fn span(first: LogId, last: LogId) -> String {
     if first == last { format!("{first}") } else { format!("{}..{last}", first.index) }
 }
 
-/// The entries after `prev`, such as `3@1 4..7@2`.
+/// Formats the entries that follow `prev`, such as `3@1 4..7@2`.
 fn entries(prev: LogId, entries: &[EntryMeta]) -> String {
     let mut spans: Vec<(LogId, LogId)> = Vec::new();
     for (entry, index) in entries.iter().zip(prev.index.0 + 1..) {
@@ -94,7 +94,7 @@ fn append(append: &AppendEntries) -> String {
     format!("AppendEntries term={term} prev={prev} [{entries}] commit={commit}{round}")
 }
 
-/// A message with its entries as ranges.
+/// Formats a message, with its entries as ranges.
 pub(crate) fn message(message: &Message) -> String {
     if let Message::AppendEntries(entries) = message {
         append(entries)
@@ -103,7 +103,8 @@ pub(crate) fn message(message: &Message) -> String {
     }
 }
 
-/// An output. Request ids are small numbers here, although real ones are long and random.
+/// Formats an output. Request IDs are printed as small numbers, although real ones are long and
+/// random.
 pub(crate) fn output(output: &Output) -> String {
     match output {
         Output::Send { to, message: sent } => format!("→ {to}  {}", message(sent)),

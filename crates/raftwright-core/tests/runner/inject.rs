@@ -1,4 +1,4 @@
-//! The command `inject` of a script, which delivers invented messages.
+//! The `inject` command of the golden scripts, which delivers a message that no member sent.
 
 use raftwright_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Index, Message, ReadIndex,
@@ -10,7 +10,7 @@ use super::command::Command;
 use super::network::Envelope;
 use super::parse::invented_payload;
 
-/// Delivers an invented message. Afterwards, checks that depend on the log of its sender are
+/// Delivers a forged message. From then on, the safety checks that depend on a sender's log are
 /// disabled.
 pub(crate) fn inject(cluster: &mut Cluster, command: &Command) -> Result<(), String> {
     let Command::Inject {

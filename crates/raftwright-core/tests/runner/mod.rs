@@ -1,5 +1,5 @@
-//! Runs golden scripts: executes each command on a cluster in memory, and prints the outputs of the
-//! core.
+//! The runner for the golden scripts. It executes each command on an in-memory cluster and prints
+//! the outputs of the members' cores.
 
 mod assertion;
 mod cluster;
@@ -21,7 +21,7 @@ use goldenscript::Context;
 use cluster::Cluster;
 use command::Command;
 
-/// The cluster of a script, and its complete output for error messages.
+/// State of a running script: its cluster, and a transcript to show if a command fails.
 #[derive(Default)]
 struct Script {
     cluster: Cluster,
@@ -50,7 +50,8 @@ fn generate(input: &str) -> std::io::Result<String> {
     output.map_err(|error| std::io::Error::other(format!("{error}\n{}", script.transcript)))
 }
 
-/// Runs the script twice, checks that the outputs are equal, and compares them with the file.
+/// Runs the script twice to check that it is deterministic, and then compares its output with the
+/// file.
 pub(crate) fn check(path: &Path) -> std::io::Result<()> {
     let input = std::fs::read_to_string(path)?;
     let (first, second) = (generate(&input)?, generate(&input)?);

@@ -1,5 +1,4 @@
-//! The network of a script: messages in flight, connections, and pairs of members that are
-//! separated.
+//! The simulated network of a golden script: messages in flight, connections and partitions.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +15,8 @@ pub(crate) struct Envelope {
 }
 
 impl Envelope {
-    /// The connection of the message, as (dialler, listener). A response uses the connection of its
-    /// request.
+    /// Returns the connection that carries the message, as `(dialer, listener)`. A response uses
+    /// the connection of its request.
     pub(crate) const fn connection(&self) -> (NodeId, NodeId) {
         if self.message.is_response() { (self.to, self.from) } else { (self.from, self.to) }
     }
@@ -27,9 +26,9 @@ impl Envelope {
 #[derive(Default)]
 pub(crate) struct Network {
     pub(crate) flight: Vec<Envelope>,
-    /// The open connections, as (dialler, listener).
+    /// The open connections, as `(dialer, listener)`.
     pub(crate) up: BTreeSet<(NodeId, NodeId)>,
-    /// Directed pairs whose messages are lost, although the connection seems to be open.
+    /// The `(from, to)` pairs whose messages are silently dropped while the connection stays open.
     pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -55,7 +54,7 @@ impl Network {
         self.up.remove(&(dialler, peer))
     }
 
-    /// Cuts one direction between two members. Its messages in flight are lost.
+    /// Drops all messages from `from` to `to`, including those already in flight.
     pub(crate) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
         self.flight.retain(|envelope| (envelope.from, envelope.to) != (from, to));

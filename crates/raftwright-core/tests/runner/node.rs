@@ -1,4 +1,5 @@
-//! A member of a script's cluster: the core, the log in memory, and the disk.
+//! One member of a golden script's cluster: its Raft core, its in-memory log and its simulated
+//! disk.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use raftwright_core::{
     Recovered, Term, Time, WriteId,
 };
 
-/// An entry with a number that stands for its payload. Two entries are the same only if all fields
-/// are equal.
+/// A log entry, with a number that stands in for its payload. The number distinguishes different
+/// entries with the same metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) meta: EntryMeta,
@@ -21,21 +22,22 @@ pub(crate) struct Entry {
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) log: Vec<Entry>,
-    /// A lower bound of the commit index. Every write contains it (rule R10).
+    /// A lower bound for the commit index, which is stored with every write (rule R10).
     pub(crate) commit_hint: u64,
-    /// The last compacted entry. `log` still contains the entries up to it, but only for
-    /// comparisons.
+    /// The last compacted entry. `log` still contains the compacted entries, but only so that the
+    /// safety checks can compare them.
     pub(crate) log_start: LogId,
-    /// The complete snapshots, by their last index.
+    /// The last index of each complete snapshot.
     pub(crate) snapshots: BTreeSet<u64>,
 }
 
-/// A write in progress. Later changes of the log do not affect its entries.
+/// A disk write in progress. It has its own copy of the entries, so later changes to the log do not
+/// affect it.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) persist: Persist,
     pub(crate) entries: Vec<Entry>,
-    /// The entries that the snapshot of a reset contains.
+    /// If the write resets the log, the entries that the snapshot covers.
     pub(crate) below: Vec<Entry>,
     pub(crate) commit_hint: u64,
 }
@@ -49,11 +51,11 @@ pub(crate) struct Read {
     pub(crate) bytes_max: u64,
 }
 
-/// A member.
+/// A member of the cluster, running or stopped.
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) initial_members: Arc<Membership>,
-    /// `None` after a crash.
+    /// The Raft core, or `None` while the member is stopped.
     pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
     pub(crate) writes: VecDeque<Write>,
@@ -61,10 +63,10 @@ pub(crate) struct Node {
     /// The log in memory. Only outputs of the core change it.
     pub(crate) log: Vec<Entry>,
     pub(crate) applied: u64,
-    /// True if the member is leader at this point of its outputs.
+    /// `true` if the member is the leader according to the outputs processed so far.
     pub(crate) leads: bool,
     pub(crate) last_write_id: WriteId,
-    /// The last index that was written since the start.
+    /// Index of the last log entry that the writes submitted so far leave on disk.
     pub(crate) handed_over: u64,
     pub(crate) lost_through: Option<LogId>,
     starts: u64,
@@ -106,7 +108,8 @@ impl Node {
         self.raft = Some(Raft::restore(self.config.clone(), recovered, seed, now));
     }
 
-    /// The newest snapshot whose last entry the log contains or directly follows.
+    /// Returns the index of the newest snapshot whose last entry is in the log or immediately
+    /// before it, or zero if there is none.
     fn snapshot_index(&self) -> u64 {
         let (start, last) = (self.disk.log_start.index.0, self.disk.log.len() as u64);
         self.disk.snapshots.range(start..=last).next_back().copied().unwrap_or(0)
@@ -138,8 +141,8 @@ impl Node {
         }
     }
 
-    /// Stops the member and discards its unfinished writes. The oldest `kept` of them have reached
-    /// the disk without a confirmation.
+    /// Stops the member and discards its unfinished writes, except that the oldest `kept` of them
+    /// reach the disk without being confirmed.
     pub(crate) fn crash(&mut self, kept: usize) {
         for _ in 0..kept {
             self.write_one();
@@ -149,7 +152,7 @@ impl Node {
         self.reads.clear();
     }
 
-    /// Completes the oldest write. Returns its write id.
+    /// Completes the oldest write and returns its ID.
     pub(crate) fn write_one(&mut self) -> Option<WriteId> {
         let write = self.writes.pop_front()?;
         if let Some(hard_state) = write.persist.hard_state {
@@ -194,7 +197,7 @@ impl Node {
         self.writes.push_back(Write { persist, entries, below, commit_hint });
     }
 
-    /// The entry at an index of the log in memory.
+    /// Returns the entry at `index` in the in-memory log.
     pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
         index.checked_sub(1).and_then(|offset| self.log.get(offset as usize))
     }
@@ -203,7 +206,7 @@ impl Node {
         last_log_id(&self.log)
     }
 
-    /// The configuration in force, according to the log in memory.
+    /// Returns the current configuration according to the in-memory log.
     pub(crate) fn membership(&self) -> &Arc<Membership> {
         let latest = self.log.iter().rev().find_map(|entry| match &entry.meta.kind {
             EntryKind::Membership(membership) => Some(membership),
@@ -213,7 +216,7 @@ impl Node {
     }
 }
 
-/// The last entry of a log.
+/// Returns the index and term of the last entry of a log.
 pub(crate) fn last_log_id(log: &[Entry]) -> LogId {
     let term = log.last().map_or(Term(0), |entry| entry.meta.term);
     LogId { term, index: Index(log.len() as u64) }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use raftwright_core::{EntryKind, EntryMeta, LogId, NodeId, Term};
 
-/// `n1`
+/// A member ID, such as `n1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Id(pub(crate) NodeId);
 
@@ -17,7 +17,7 @@ impl FromStr for Id {
     }
 }
 
-/// `n1,n2`
+/// A list of member IDs, such as `n1,n2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ids(pub(crate) Vec<NodeId>);
 
@@ -30,7 +30,7 @@ impl FromStr for Ids {
     }
 }
 
-/// `3@1`: index 3, term 1.
+/// A log ID, such as `3@1` for index 3 and term 1.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct At(pub(crate) LogId);
 
@@ -46,7 +46,8 @@ impl FromStr for At {
     }
 }
 
-/// The terms of a log, such as `1 1 4x3`. All entries are commands.
+/// The terms of a log's entries, such as `1 1 4x3`, where `4x3` stands for three entries of term 4.
+/// All entries are commands.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Terms(pub(crate) Vec<EntryMeta>);
 
@@ -66,7 +67,8 @@ impl FromStr for Terms {
     }
 }
 
-/// The payload of an invented entry. The same entry always has the same payload.
+/// Returns the payload for an entry that a script made up. The same index and term always produce
+/// the same payload.
 pub(crate) const fn invented_payload(index: u64, term: Term) -> u64 {
     (term.0 + 1) * 1_000_000 + index
 }

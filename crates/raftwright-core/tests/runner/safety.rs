@@ -1,5 +1,6 @@
-//! Checks of the properties in figure 3 of the paper, and of the durability rules. They use the
-//! logs and disks of the members, and do not rely on the state that the core reports.
+//! Checks Raft's safety properties (paper, figure 3) and the durability rules while a golden script
+//! runs. The checks use the members' logs and disks, so they do not depend on what the core reports
+//! about itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,17 +9,16 @@ use raftwright_core::{AppendResult, Index, Membership, Message, NoTerm, NodeId, 
 
 use super::node::{Entry, Node, last_log_id};
 
-/// The history of the cluster so far.
+/// The history of the cluster that the safety checks need.
 #[derive(Default)]
 pub(crate) struct Safety {
     leaders: BTreeMap<Term, NodeId>,
     pub(crate) committed: Vec<Entry>,
     /// For each committed entry, the term of the first member that knew about the commit.
     committed_in: Vec<Term>,
-    /// The commit index at the start of each read.
+    /// For each read, the commit index at the time when the read started.
     reads: BTreeMap<u64, u64>,
-    /// True if the script has delivered invented messages, which do not match the log of their
-    /// sender.
+    /// `true` if the script has injected forged messages, which need not match their sender's log.
     pub(crate) invented: bool,
 }
 
@@ -29,8 +29,9 @@ fn check(holds: bool, what: impl FnOnce() -> String) -> Checked {
 }
 
 impl Safety {
-    /// Election safety: at most one leader in a term. Leader completeness: the leader has all
-    /// entries that were committed in earlier terms. Its vote for itself is durable (rule R2).
+    /// Checks a newly elected leader. It must be the only leader of its term (Election Safety),
+    /// have all entries committed in earlier terms (Leader Completeness), and have a durable vote
+    /// for itself (rule R2).
     pub(crate) fn on_leader(&mut self, node: &Node, term: Term) -> Checked {
         let id = node.id();
         let first = *self.leaders.entry(term).or_insert(id);
@@ -45,8 +46,8 @@ impl Safety {
         })
     }
 
-    /// Checks after every step: the state of the core matches its outputs, committed entries stay
-    /// committed, and the logs match. `before` is the configuration before the step.
+    /// Checks after every step that the core's state matches its outputs, that committed entries
+    /// stay committed, and that the logs match. `before` is the configuration before the step.
     pub(crate) fn after_step(
         &mut self,
         nodes: &BTreeMap<NodeId, Node>,
@@ -60,8 +61,8 @@ impl Safety {
         log_matching(nodes)
     }
 
-    /// State machine safety. Entries that a leader commits are on the disks of a quorum at this
-    /// moment.
+    /// Checks State Machine Safety, and that the entries which a leader commits are on the disks of
+    /// a quorum at that moment.
     fn committed_by(
         &mut self,
         nodes: &BTreeMap<NodeId, Node>,
@@ -91,7 +92,7 @@ impl Safety {
         Ok(())
     }
 
-    /// Checks if a message may be sent now, according to rules R1 to R3.
+    /// Checks that rules R1 to R3 allow a message to be sent now.
     pub(crate) fn may_leave(
         &self,
         nodes: &BTreeMap<NodeId, Node>,
@@ -132,7 +133,8 @@ impl Safety {
         }
     }
 
-    /// Rule R3: an acknowledged entry is durable at the follower, and equal to that of the leader.
+    /// Checks that an acknowledged entry is durable on the follower and equal to the leader's entry
+    /// (rule R3).
     fn may_ack(
         &self,
         nodes: &BTreeMap<NodeId, Node>,
@@ -160,7 +162,7 @@ impl Safety {
         self.reads.extend(requests.iter().map(|request| (*request, committed)));
     }
 
-    /// Linearizability: a read sees all entries that were committed when it started.
+    /// Checks linearizability: a read must see all entries that were committed when it started.
     pub(crate) fn may_read(&mut self, request: u64, index: u64) -> Checked {
         let committed = self.reads.remove(&request);
         let committed = committed.ok_or_else(|| format!("read {request} is answered twice"))?;
@@ -169,8 +171,8 @@ impl Safety {
         })
     }
 
-    /// Rule R6: a follower applies only committed entries that are on its own disk. A leader
-    /// applies committed entries.
+    /// Checks that a member applies only committed entries, and that a follower also has them on
+    /// its own disk (rule R6).
     pub(crate) fn may_apply(&self, node: &Node, raft: &Raft, through: u64) -> Checked {
         let id = node.id();
         check(through > node.applied, || format!("{id} applies {through} again"))?;
@@ -184,7 +186,8 @@ fn is_leader_of(raft: &Raft, term: Term) -> bool {
     raft.is_leader() && raft.hard_state().term == term
 }
 
-/// Returns true if `holds` is true for a majority of each configuration in force.
+/// Returns `true` if `holds` is true for a majority of the voters and, in a joint configuration,
+/// also for a majority of the old voters.
 fn decided(membership: &Membership, holds: &dyn Fn(&NodeId) -> bool) -> bool {
     let majority = |voters: &BTreeSet<NodeId>| {
         voters.iter().filter(|voter| holds(voter)).count() * 2 > voters.len()
@@ -221,7 +224,7 @@ fn agrees(node: &Node, raft: &Raft) -> Checked {
     })
 }
 
-/// Log matching: two logs with a common entry are equal up to this entry.
+/// Checks Log Matching: two logs that share an entry are equal up to that entry.
 fn log_matching(nodes: &BTreeMap<NodeId, Node>) -> Checked {
     let logs: Vec<(NodeId, &[Entry])> =
         nodes.values().flat_map(|n| [(n.id(), &n.log[..]), (n.id(), &n.disk.log[..])]).collect();

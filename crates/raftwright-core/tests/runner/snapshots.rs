@@ -1,4 +1,5 @@
-//! Snapshots in a script: writing one with a compaction, and installing it at another member.
+//! Snapshots in golden scripts: taking one and compacting the log, and installing one on another
+//! member.
 
 use std::sync::Arc;
 
@@ -24,8 +25,8 @@ impl Cluster {
         self.step(id, Input::Compacted { through })
     }
 
-    /// Completes the transfer of the sender's newest snapshot, or of the one at `at`. The receiver
-    /// is told that it comes from the leader of `term`.
+    /// Delivers the sender's newest snapshot, or the snapshot at index `at`. The receiver is told
+    /// that the sender is the leader of `term`.
     pub(crate) fn install(
         &mut self,
         from: NodeId,
