@@ -1,25 +1,25 @@
-//! Measures the physical limit of a replicated write on this machine: a leader and two followers
-//! that only do what every replicated log must do. Run it with
-//! `cargo run --release -p raftwright-log --example floor`.
+//! Measures the lowest latency that a replicated write can have on this machine. It runs a leader
+//! and two followers that do only the network and disk work that every replicated log needs. Run it
+//! with `cargo run --release -p raftwright-log --example floor`.
 //!
-//! A client sends requests of 300 bytes over TCP and receives answers of 32 bytes. The leader sends
-//! the records of all requests that it has read to both followers, writes them into a file of
-//! zeros, syncs, and waits for one acknowledgement. A follower acknowledges after its own write and
-//! sync. One commit is in progress at a time. The program uses threads and blocking sockets,
-//! without checksums and without a state machine.
+//! A client sends 300-byte requests over TCP and receives 32-byte responses. The leader batches all
+//! requests that it has read, sends their records to both followers, writes them to a zero-filled
+//! file, calls fsync, and waits for one acknowledgement. A follower acknowledges after its own
+//! write and fsync. Only one commit is in progress at a time. The benchmark uses threads and
+//! blocking sockets, and has no checksums and no state machine.
 //!
 //! | flag | meaning |
 //! |---|---|
-//! | `--clients N` | requests in progress; with 0 the leader creates them itself |
-//! | `--connections N` | connections that they share, at least one |
-//! | `--batch N` | records in each request |
-//! | `--bytes N` | bytes in each record, in addition to a header of 16 |
-//! | `--spin-us N` | microseconds of polling before a thread sleeps |
+//! | `--clients N` | concurrent requests; with 0, the leader generates the requests itself |
+//! | `--connections N` | connections that the requests share, at least one |
+//! | `--batch N` | records per request |
+//! | `--bytes N` | bytes per record, in addition to a 16-byte header |
+//! | `--spin-us N` | microseconds of busy polling before a thread sleeps |
 //! | `--seconds N` | duration of the measurement |
-//! | `--no-sync` | do not use the disk |
+//! | `--no-sync` | skip the fsync |
 //! | `--dir PATH` | directory for the files |
 
-#![allow(clippy::print_stdout, missing_docs, reason = "the program prints its measurements")]
+#![allow(clippy::print_stdout, missing_docs, reason = "the benchmark prints its measurements")]
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -70,10 +70,11 @@ fn main() -> Outcome<()> {
     }
     let journal = Journal::new(&directory.path().join("0"), &settings)?;
     let pairs = (0..settings.connections).map(|_| pair()).collect::<io::Result<Vec<_>>>()?;
-    let (doors, asked): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
-    let of_client = settings.clone();
-    let client = (settings.clients > 0).then(|| thread::spawn(move || ask(&asked, &of_client)));
-    let cpu = processor();
+    let (connections, client_ends): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
+    let client_settings = settings.clone();
+    let client = (settings.clients > 0)
+        .then(|| thread::spawn(move || run_client(&client_ends, &client_settings)));
+    let cpu = cpu_time();
     let begun = Instant::now();
     thread::spawn({
         let time = settings.time;
@@ -82,16 +83,16 @@ fn main() -> Outcome<()> {
             OVER.store(true, Ordering::Relaxed);
         }
     });
-    let mut commits = lead(&doors, &acks, journal, &settings)?;
-    // The client ends when its connections are closed.
-    drop(doors);
+    let mut commits = lead(&connections, &acks, journal, &settings)?;
+    // The client thread exits when its connections are closed.
+    drop(connections);
     let elapsed = begun.elapsed().as_secs_f64();
-    let cpu = (processor() - cpu).as_secs_f64() * 1e6 / commits.times.len() as f64;
+    let cpu = (cpu_time() - cpu).as_secs_f64() * 1e6 / commits.times.len() as f64;
     let rounds = commits.times.len() as f64 / elapsed;
-    let (half, most) = quantiles(&mut commits.times);
+    let (p50, p99) = quantiles(&mut commits.times);
     println!(
-        "clients {} over {} batch {} bytes {} spin {}: {rounds:.0} commits/s {:.0} records/s, commit \
-         p50 {half} p99 {most} us, {cpu:.0} us of processor each",
+        "clients {} over {} batch {} bytes {} spin {}: {rounds:.0} commits/s {:.0} records/s, \
+         commit p50 {p50} p99 {p99} us, {cpu:.0} us of CPU time each",
         settings.clients,
         settings.connections,
         settings.batch,
@@ -100,9 +101,9 @@ fn main() -> Outcome<()> {
         commits.records as f64 / elapsed,
     );
     if let Some(client) = client {
-        let mut times = client.join().map_err(|_| "the client ended")??;
-        let (half, most) = quantiles(&mut times);
-        println!("  as the client sees it: p50 {half} p99 {most} us");
+        let mut times = client.join().map_err(|_| "the client thread panicked")??;
+        let (p50, p99) = quantiles(&mut times);
+        println!("  client latency: p50 {p50} p99 {p99} us");
     }
     Ok(())
 }
@@ -120,7 +121,7 @@ fn settings() -> Outcome<Settings> {
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or(format!("{word} wants a value"));
+        let mut value = || words.next().ok_or(format!("{word} requires a value"));
         match &word[..] {
             "--clients" => settings.clients = value()?.parse()?,
             "--connections" => settings.connections = value()?.parse::<usize>()?.max(1),
@@ -130,13 +131,13 @@ fn settings() -> Outcome<Settings> {
             "--seconds" => settings.time = Duration::from_secs_f64(value()?.parse()?),
             "--dir" => settings.dir = value()?.into(),
             "--no-sync" => settings.sync = false,
-            _ => return Err(format!("{word}: no such flag").into()),
+            _ => return Err(format!("unknown flag {word}").into()),
         }
     }
     Ok(settings)
 }
 
-/// A durable file of zeros. When it is full, writing continues at its beginning.
+/// A preallocated, zero-filled file that stands in for the log. Writes wrap around at its end.
 struct Journal {
     file: File,
     sync: bool,
@@ -154,7 +155,7 @@ impl Journal {
         Ok(Self { file, sync: settings.sync, end: 0 })
     }
 
-    /// Writes whole pages and syncs.
+    /// Pads `bytes` to whole pages, writes them, and calls fsync unless `--no-sync` is set.
     fn append(&mut self, bytes: &mut Vec<u8>) -> io::Result<()> {
         bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
         if self.end + bytes.len() as u64 > FILE_BYTES {
@@ -173,32 +174,34 @@ struct Commits {
     records: u64,
 }
 
+/// Runs the leader until the measurement is over or the client disconnects.
 fn lead(
-    doors: &[TcpStream],
+    connections: &[TcpStream],
     followers: &[TcpStream],
     mut journal: Journal,
     settings: &Settings,
 ) -> io::Result<Commits> {
     let record = settings.bytes + HEADER_BYTES;
     let mut commits = Commits::default();
-    let mut requests: Vec<_> = doors.iter().map(|_| Stream::default()).collect();
+    let mut requests: Vec<_> = connections.iter().map(|_| Stream::default()).collect();
     let mut acks = [Stream::default(), Stream::default()];
     let (mut round, mut body) = (0_u64, Vec::new());
     while !OVER.load(Ordering::Relaxed) {
-        // The number of requests from each connection.
-        let mut asked = Vec::new();
+        // The position of each readable connection, and the number of requests read from it.
+        let mut received = Vec::new();
         if settings.clients > 0 {
-            for at in wait(doors, settings.spin)? {
-                if requests[at].read(&mut &doors[at], REQUEST_BYTES, Duration::ZERO)? == 0 {
+            for at in wait(connections, settings.spin)? {
+                if requests[at].read(&mut &connections[at], REQUEST_BYTES, Duration::ZERO)? == 0 {
                     return Ok(commits);
                 }
-                asked.push((at, requests[at].take_whole(REQUEST_BYTES)));
+                received.push((at, requests[at].take_whole(REQUEST_BYTES)));
             }
         }
-        let many = if asked.is_empty() { 1 } else { asked.iter().map(|(_, many)| many).sum() };
+        let count =
+            if received.is_empty() { 1 } else { received.iter().map(|(_, count)| count).sum() };
         let begun = Instant::now();
         round += 1;
-        let bytes = many * settings.batch * record;
+        let bytes = count * settings.batch * record;
         body.clear();
         body.extend_from_slice(&round.to_le_bytes());
         body.extend_from_slice(&(bytes as u64).to_le_bytes());
@@ -215,16 +218,16 @@ fn lead(
             }
         }
         commits.times.push(begun.elapsed());
-        commits.records += (many * settings.batch) as u64;
-        for (at, many) in asked {
-            (&doors[at]).write_all(&vec![1; many * REPLY_BYTES])?;
+        commits.records += (count * settings.batch) as u64;
+        for (at, count) in received {
+            (&connections[at]).write_all(&vec![1; count * REPLY_BYTES])?;
         }
     }
     Ok(commits)
 }
 
-/// Runs a follower. Everything that it reads at once becomes one write, one sync and one
-/// acknowledgement. It ends when the socket is closed.
+/// Runs a follower until its socket is closed. All messages that have arrived are batched into one
+/// write, one fsync and one acknowledgement.
 fn follow(mut leader: TcpStream, mut journal: Journal, spin: Duration) -> io::Result<()> {
     let mut stream = Stream::default();
     let mut body = Vec::new();
@@ -244,17 +247,18 @@ fn follow(mut leader: TcpStream, mut journal: Journal, spin: Duration) -> io::Re
     }
 }
 
-/// Runs the client. It keeps this number of requests in progress, distributed over the connections.
-fn ask(servers: &[TcpStream], settings: &Settings) -> Outcome<Vec<Duration>> {
+/// Runs the client, and returns the latency of each request. It keeps `settings.clients` requests
+/// in flight, spread over the connections.
+fn run_client(servers: &[TcpStream], settings: &Settings) -> Outcome<Vec<Duration>> {
     let mut times = Vec::new();
     let mut replies: Vec<_> = servers.iter().map(|_| Stream::default()).collect();
     let mut since = vec![VecDeque::new(); servers.len()];
     let share = |at: usize| (settings.clients + servers.len() - 1 - at) / servers.len();
     let mut owed: Vec<_> = (0..servers.len()).map(|at| (at, share(at))).collect();
     loop {
-        for (at, many) in owed.drain(..) {
-            since[at].extend(std::iter::repeat_n(Instant::now(), many));
-            if (&servers[at]).write_all(&vec![1; many * REQUEST_BYTES]).is_err() {
+        for (at, count) in owed.drain(..) {
+            since[at].extend(std::iter::repeat_n(Instant::now(), count));
+            if (&servers[at]).write_all(&vec![1; count * REQUEST_BYTES]).is_err() {
                 return Ok(times);
             }
         }
@@ -263,22 +267,22 @@ fn ask(servers: &[TcpStream], settings: &Settings) -> Outcome<Vec<Duration>> {
             if read.unwrap_or(0) == 0 {
                 return Ok(times);
             }
-            let many = replies[at].take_whole(REPLY_BYTES);
-            times.extend(since[at].drain(..many).map(|since| since.elapsed()));
-            owed.push((at, many));
+            let count = replies[at].take_whole(REPLY_BYTES);
+            times.extend(since[at].drain(..count).map(|since| since.elapsed()));
+            owed.push((at, count));
         }
     }
 }
 
-/// Bytes of a stream that were read but not processed yet.
+/// Buffers the bytes that were read from a socket but not processed yet.
 #[derive(Default)]
 struct Stream {
     bytes: Vec<u8>,
 }
 
 impl Stream {
-    /// Reads until the stream has at least this number of bytes. Returns their number, or zero at
-    /// the end of the stream.
+    /// Reads until at least `least` bytes are buffered. Returns the number of buffered bytes, or
+    /// zero if the socket was closed.
     fn read(
         &mut self,
         stream: &mut (impl Read + std::os::fd::AsFd),
@@ -300,12 +304,14 @@ impl Stream {
         Ok(self.bytes.len())
     }
 
+    /// Consumes all complete messages of `each` bytes, and returns how many there were.
     fn take_whole(&mut self, each: usize) -> usize {
         let whole = self.bytes.len() / each;
         self.bytes.drain(..whole * each);
         whole
     }
 
+    /// Consumes all complete 8-byte numbers, and returns the last one.
     fn last_u64(&mut self) -> Option<u64> {
         let whole = self.bytes.len() / 8 * 8;
         let last = self.bytes.get(whole.checked_sub(8)?..whole)?.try_into().ok()?;
@@ -313,7 +319,8 @@ impl Stream {
         Some(u64::from_le_bytes(last))
     }
 
-    /// Moves one message of the leader to the end of `body`. Returns its number.
+    /// Moves the leader's next message to the end of `body`, and returns its round number. Returns
+    /// `None` if the message has not arrived completely.
     fn take_message(&mut self, body: &mut Vec<u8>) -> Option<u64> {
         let field = |at: usize| {
             let bytes = self.bytes.get(at..at + 8)?.try_into().ok()?;
@@ -327,7 +334,7 @@ impl Stream {
     }
 }
 
-/// Waits until some streams have data. Returns their positions.
+/// Waits until at least one stream is readable, and returns the positions of the readable streams.
 fn wait(streams: &[impl std::os::fd::AsFd], spin: Duration) -> io::Result<Vec<usize>> {
     let mut fds: Vec<_> = streams.iter().map(|stream| PollFd::new(stream, PollFlags::IN)).collect();
     let begun = Instant::now();
@@ -342,6 +349,7 @@ fn wait(streams: &[impl std::os::fd::AsFd], spin: Duration) -> io::Result<Vec<us
     }
 }
 
+/// Returns both ends of a new loopback TCP connection.
 fn pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let near = TcpStream::connect(listener.local_addr()?)?;
@@ -352,14 +360,15 @@ fn pair() -> io::Result<(TcpStream, TcpStream)> {
     Ok((near, far))
 }
 
+/// Returns the median and the 99th percentile, in microseconds.
 fn quantiles(times: &mut [Duration]) -> (u128, u128) {
     times.sort_unstable();
     let at = |part: f64| times.get((times.len() as f64 * part) as usize);
     (at(0.5).map_or(0, Duration::as_micros), at(0.99).map_or(0, Duration::as_micros))
 }
 
-/// The processor time of this process.
-fn processor() -> Duration {
+/// Returns the CPU time that this process has used.
+fn cpu_time() -> Duration {
     let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(spent).unwrap_or_default()
 }

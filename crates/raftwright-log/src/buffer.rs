@@ -1,10 +1,21 @@
-//! The tail of the log in memory. Each entry's bytes are stored once and shared by reference with
-//! the code that sends, writes or applies them.
+//! Keeps the newest log entries in memory, in encoded form.
 //!
-//! A *piece* is a run of encoded entries in one ref-counted buffer. Own appends collect in an open
-//! piece, which the next `slice` closes, so that a batch is sent as one slice. Consecutive small
-//! pieces are copied into one when they reach 64 KiB: a peer that lags then gets few slices, and a
-//! few bytes do not keep a large receive buffer in memory.
+//! An entry is sent to followers, written to disk and applied. To avoid a copy for each of these
+//! steps, its bytes are stored once and shared by reference.
+//!
+//! The entries are stored in *pieces*. A piece is a reference-counted buffer with consecutive
+//! encoded entries. A follower stores each received batch as one piece. A leader appends its own
+//! entries to the *open* piece, which is frozen when its bytes are first shared:
+//!
+//! ```text
+//! append 7, 8, 9    pieces: [4 5 6]            open: [7 8 9]
+//! slice(7, 9)       pieces: [4 5 6] [7 8 9]    open: []        returns one slice
+//! slice(5, 8)       returns two slices: [5 6] and [7 8]
+//! ```
+//!
+//! Consecutive small pieces are copied into a single piece when they add up to 64 KiB. A lagging
+//! follower can then be served with few slices, and a small entry does not keep a large receive
+//! buffer alive.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -14,14 +25,16 @@ use raftwright_core::{Index, Term};
 
 use crate::format::entry::{self, Entry, Kind};
 
-/// Smallest allocation for own appends, in bytes; only a larger entry gets more.
+/// Size of an allocation for the open piece, in bytes. An entry that is larger gets an allocation
+/// of its own size.
 const OPEN_PIECE_BYTES: usize = 256 * 1024;
-/// Size below which a piece is small, in bytes: small pieces are joined.
+/// Pieces smaller than this many bytes count as small, and are eventually joined.
 const SMALL_PIECE_BYTES: usize = 16 * 1024;
-/// Total size at which small pieces are joined, in bytes.
+/// Consecutive small pieces are joined when they add up to this many bytes.
 const JOIN_BYTES: usize = 64 * 1024;
 
-/// The newest entries of the log in memory, in encoded form: from index `first` to before `next`.
+/// The newest log entries in memory, in encoded form. It holds the indexes from [`Self::first`] up
+/// to, but not including, [`Self::next`].
 #[derive(Debug)]
 pub struct LogBuffer {
     pieces: VecDeque<Piece>,
@@ -33,7 +46,7 @@ pub struct LogBuffer {
     small_tail_bytes: usize,
 }
 
-/// Consecutive encoded entries in one buffer, which is shared once it does not change any more.
+/// Consecutive encoded entries in one buffer. The buffer is shared only after it is frozen.
 #[derive(Clone, Debug)]
 struct Piece<B = Bytes> {
     first: Index,
@@ -50,7 +63,8 @@ impl LogBuffer {
         Self { pieces: VecDeque::new(), open, first: next, bytes: 0, small_tail_bytes: 0 }
     }
 
-    /// Returns the index of the oldest entry in the log buffer; if it is empty, the next index.
+    /// Returns the index of the oldest entry in the buffer, or [`Self::next`] if the buffer is
+    /// empty.
     #[must_use]
     pub fn first(&self) -> Index {
         self.first
@@ -74,8 +88,8 @@ impl LogBuffer {
         let index = self.next();
         let length = entry::encoded_len(parts.iter().map(|part| part.len()).sum());
         if self.open.bytes.capacity() - self.open.bytes.len() < length {
-            // Growing a piece would copy it. Closing an empty piece costs nothing, and the new one
-            // may reuse the memory of earlier pieces that are no longer referenced.
+            // Growing the open piece would copy it, so start a new one. The new piece may reuse the
+            // memory of earlier pieces that are no longer referenced.
             self.close_open_piece();
             self.open.bytes.reserve(length.max(OPEN_PIECE_BYTES));
         }
@@ -86,17 +100,19 @@ impl LogBuffer {
         index
     }
 
-    /// Appends entries that were decoded from exactly these bytes.
+    /// Appends entries that are already encoded. `entries` must have been decoded from exactly
+    /// `bytes`.
     ///
     /// # Panics
-    /// If the entries do not continue the buffer, or `bytes` are not their encoding: a broken
-    /// invariant of the caller, whose log would diverge silently.
+    /// If the first entry does not have the index [`Self::next`], or if the length of `bytes` does
+    /// not match the entries. Either is a bug in the caller that would otherwise make the log
+    /// diverge silently.
     pub fn append_encoded(&mut self, entries: &[Entry], bytes: Bytes) {
         let Some(head) = entries.first() else {
-            assert!(bytes.is_empty(), "bytes without entries");
+            assert!(bytes.is_empty(), "encoded bytes were passed without their entries");
             return;
         };
-        assert_eq!(head.index, self.next(), "entries must continue the buffer");
+        assert_eq!(head.index, self.next(), "the first entry must have the buffer's next index");
         self.close_open_piece();
         let mut starts = Vec::with_capacity(entries.len());
         let mut at = 0;
@@ -104,15 +120,16 @@ impl LogBuffer {
             starts.push(offset_as_u32(at));
             at += entry::encoded_len(entry.payload.len());
         }
-        assert_eq!(at, bytes.len(), "the bytes must be those of the entries");
+        assert_eq!(at, bytes.len(), "the encoded length must match the entries");
         let first = head.index;
         self.bytes += at as u64;
         self.open.first = Index(first.0 + entries.len() as u64);
         self.push_piece(Piece { first, starts, bytes });
     }
 
-    /// Removes all entries at and above the index `from` from the log buffer. The next entry then
-    /// gets this index, even if it is below the oldest entry in the buffer.
+    /// Removes all entries with an index of `from` or higher. The next appended entry then gets the
+    /// index `from`, even if `from` is below the oldest entry in the buffer. Does nothing if `from`
+    /// is beyond the last entry.
     pub fn truncate_from(&mut self, from: Index) {
         if from >= self.next() {
             return;
@@ -130,8 +147,8 @@ impl LogBuffer {
         self.small_tail_bytes = 0;
     }
 
-    /// Removes all entries below the index `below` from the log buffer, to free memory. Slices that
-    /// were returned earlier stay valid.
+    /// Removes all entries with an index lower than `below`, to free memory. Slices that were
+    /// returned earlier stay valid.
     pub fn evict_below(&mut self, below: Index) {
         if below <= self.first {
             return;
@@ -150,8 +167,8 @@ impl LogBuffer {
         }
     }
 
-    /// Returns the encoded bytes of the entries `first` to `last` in a few shared slices, without
-    /// copying. Returns `None` if some of them are not in memory.
+    /// Returns the encoded entries `first..=last` as a few shared slices, without copying. Returns
+    /// `None` if any of these entries is not in the buffer.
     pub fn slice(&mut self, first: Index, last: Index) -> Option<Vec<Bytes>> {
         if last < first {
             return Some(Vec::new());
@@ -183,8 +200,9 @@ impl LogBuffer {
         entry::decode_first_entry(&bytes)
     }
 
-    /// Returns entries of the log buffer from `first` up to `last`, as many as are in one
-    /// contiguous buffer. Checksums are not verified again: entries were checked on arrival.
+    /// Returns the entries from `first` up to at most `last`. It stops early at the end of the
+    /// piece of memory that contains `first`, so call it again for the rest. Checksums are not
+    /// verified, because that was done when the entries arrived.
     pub fn read(&mut self, first: Index, last: Index) -> impl Iterator<Item = Entry> {
         if last >= self.open.first {
             self.close_open_piece();
@@ -195,7 +213,7 @@ impl LogBuffer {
         entry::split_checked_entries(bytes)
     }
 
-    /// Closes the buffer to which new entries are appended, so that its bytes can be shared.
+    /// Freezes the open piece so that its bytes can be shared, and starts a new, empty one.
     fn close_open_piece(&mut self) {
         if self.open.starts.is_empty() {
             return;
@@ -210,8 +228,7 @@ impl LogBuffer {
         self.push_piece(piece);
     }
 
-    /// Adds a closed buffer of encoded entries. Joins the last small ones once they are large
-    /// enough together.
+    /// Appends a frozen piece. Joins the small pieces at the end if they add up to [`JOIN_BYTES`].
     fn push_piece(&mut self, piece: Piece) {
         let length = piece.bytes.len();
         self.pieces.push_back(piece);
@@ -243,11 +260,11 @@ impl<B: Deref<Target = [u8]>> Piece<B> {
         Index(self.first.0 + self.starts.len() as u64)
     }
 
-    /// Returns the byte offset of the entry `index` in this buffer of encoded entries; for the
-    /// index after the last entry, the length of the buffer.
+    /// Returns the byte offset of the entry `index` in this piece. For an index after the last
+    /// entry, returns the length of the piece.
     fn offset_of_entry(&self, index: Index) -> usize {
-        let place = usize::try_from(index.0.saturating_sub(self.first.0)).unwrap_or(usize::MAX);
-        self.starts.get(place).map_or(self.bytes.len(), |start| *start as usize)
+        let position = usize::try_from(index.0.saturating_sub(self.first.0)).unwrap_or(usize::MAX);
+        self.starts.get(position).map_or(self.bytes.len(), |start| *start as usize)
     }
 }
 
@@ -263,25 +280,23 @@ impl Piece {
         self.bytes.truncate(keep);
     }
 
-    /// Removes the entries below the index `below` from this buffer of encoded entries, and returns
-    /// their size in bytes.
+    /// Removes the entries with an index lower than `below`, and returns their size in bytes.
     fn evict_below(&mut self, below: Index) -> u64 {
         if below <= self.first {
             return 0;
         }
-        let drop = self.offset_of_entry(below);
-        self.starts.retain(|start| *start as usize >= drop);
+        let evicted = self.offset_of_entry(below);
+        self.starts.retain(|start| *start as usize >= evicted);
         for start in &mut self.starts {
-            *start -= offset_as_u32(drop);
+            *start -= offset_as_u32(evicted);
         }
-        self.bytes = self.bytes.slice(drop..);
+        self.bytes = self.bytes.slice(evicted..);
         self.first = below;
-        drop as u64
+        evicted as u64
     }
 }
 
-/// Converts the offset of an entry within its buffer to 32 bits. Buffers are far smaller than 4
-/// GiB.
+/// Converts the offset of an entry in its piece to `u32`. Pieces are far smaller than 4 GiB.
 fn offset_as_u32(at: usize) -> u32 {
     u32::try_from(at).expect("a piece is far smaller than 4 GiB")
 }

@@ -1,4 +1,4 @@
-//! Errors of opening, writing and reading. Every message says what failed and why.
+//! The errors of opening, writing and reading the log and the snapshots.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,15 +14,15 @@ const TOO_OLD: &str =
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// Durable data is damaged. It is never repaired silently, because the part to cut away could
-    /// be what a client was promised.
-    #[error("{}: damaged at byte {offset}: {what}{}", file.display(), affected_indexes(*first, *last))]
+    /// Data that was durable is corrupt or missing. The log is never silently truncated to fix
+    /// this, because the truncated part could contain acknowledged writes.
+    #[error("{}: corrupt at byte {offset}: {what}{}", file.display(), affected_indexes(*first, *last))]
     Damaged {
-        /// Damaged file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Byte offset of the damage.
+        /// Byte offset of the corruption, or 0 if it affects the whole file.
         offset: u64,
-        /// Description of the damage.
+        /// Description of the corruption.
         what: String,
         /// First affected log index, if known.
         first: Option<Index>,
@@ -39,7 +39,7 @@ pub enum OpenError {
         /// Error of the operating system.
         source: io::Error,
     },
-    /// The disk is full. Nothing was changed: trying again later is safe.
+    /// The disk is full. Nothing was changed, so it is safe to retry later.
     #[error("{}: no space for a log segment of {bytes} bytes", path.display())]
     NoSpace {
         /// File that was to be created.
@@ -52,17 +52,17 @@ pub enum OpenError {
     Locked {
         /// Lock file.
         path: PathBuf,
-        /// Id of the other process, if the lock file has it yet.
+        /// ID of the other process, if it has already written it to the lock file.
         pid: Option<u32>,
-        /// Address that the other process serves, if the lock file has it yet.
+        /// Address of the other process, if it has already written it to the lock file.
         address: Option<String>,
     },
-    /// The directory contains foreign files and no NODE file.
-    #[error("{}: has no NODE file, but files that are not ours ({})", dir.display(), names(found))]
+    /// The directory has no `NODE` file, but contains unrecognized files.
+    #[error("{}: has no NODE file, but contains unrecognized files ({})", dir.display(), names(found))]
     ForeignFiles {
         /// The directory.
         dir: PathBuf,
-        /// Names of some of the foreign files.
+        /// Names of some of the unrecognized files.
         found: Vec<String>,
     },
     /// The log belongs to another member or cluster.
@@ -82,23 +82,24 @@ pub enum OpenError {
         /// File in the older format.
         file: PathBuf,
     },
-    /// A newer version of the program wrote the file.
-    #[error("{}: written in format {version}, newer than this program knows", file.display())]
+    /// The file was written by a newer version, in a format that this version cannot read.
+    #[error("{}: written in format {version}, which is too new for this version", file.display())]
     TooNew {
         /// File in the newer format.
         file: PathBuf,
         /// Version or feature of the format.
         version: String,
     },
-    /// The directory is not in state member, so it has no log.
-    #[error("{}: this directory is not a member's, so it has no log", dir.display())]
+    /// The directory is new, or its member was removed, so there is no log to open.
+    #[error("{}: cannot open the log, because this server is not a member of a cluster", dir.display())]
     NotMember {
         /// The directory.
         dir: PathBuf,
     },
 }
 
-/// Returns the conversion for the error of an operation on a file.
+/// Returns a function for `map_err` that adds the file `name` and the operation `doing` to an I/O
+/// error.
 pub(crate) fn io_error(
     disk: &dyn Disk,
     name: &str,
@@ -107,21 +108,22 @@ pub(crate) fn io_error(
     move |source| OpenError::Io { doing, path: disk.path(name), source }
 }
 
-/// Returns the error for a file that is damaged as a whole.
+/// Returns the error for corruption that affects the file `name` as a whole.
 pub(crate) fn damage_error(disk: &dyn Disk, name: &str, what: impl Into<String>) -> OpenError {
     let (file, what) = (disk.path(name), what.into());
     OpenError::Damaged { file, offset: 0, what, first: None, last: None }
 }
 
-/// A data directory or a snapshot does not name the state machine of this program.
+/// A data directory or a snapshot was written for a different state machine than the one that this
+/// process runs.
 #[derive(Debug, Error)]
-#[error("{}: belongs to {}, and this program runs the state machine {expected:?}", path.display(), state_machine_text(found.as_deref()))]
+#[error("{}: belongs to {}, but this binary runs the state machine {expected:?}", path.display(), state_machine_text(found.as_deref()))]
 pub struct OtherStateMachine {
     /// The directory or file.
     pub path: PathBuf,
-    /// Name that it contains, if any.
+    /// Name of the state machine that is stored in the directory or file, if any.
     pub found: Option<String>,
-    /// Name of this program's state machine.
+    /// Name of the state machine that this process runs.
     pub expected: &'static str,
 }
 
@@ -136,16 +138,16 @@ impl OtherStateMachine {
 }
 
 fn state_machine_text(name: Option<&str>) -> String {
-    name.map_or_else(
-        || "a state machine without a name".into(),
-        |name| format!("the state machine {name:?}"),
-    )
+    match name {
+        Some(name) => format!("the state machine {name:?}"),
+        None => "a state machine without a name".into(),
+    }
 }
 
 /// Reason why a write to the log failed.
 #[derive(Debug, Error)]
 pub enum WriteError {
-    /// The disk is full. Nothing of this call was written: trying it again is safe.
+    /// The disk is full. Nothing was written, so it is safe to retry the call.
     #[error("{}: no space for a log segment of {bytes} bytes", path.display())]
     NoSpace {
         /// File that was to be created.
@@ -153,8 +155,8 @@ pub enum WriteError {
         /// Size of the file in bytes.
         bytes: u64,
     },
-    /// A write or sync failed. The contents of the disk are unknown until the log is opened again:
-    /// the process must end. Every later call returns this error too.
+    /// A write or fsync failed. The contents of the disk are unknown until the log is opened again,
+    /// so the process must exit. All later calls return this error too.
     #[error("the log cannot be written any more: {0}")]
     Failed(io::Error),
 }
@@ -162,20 +164,20 @@ pub enum WriteError {
 /// Reason why an entry cannot be read from the log on disk.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// The entry is not in the log on disk at present.
+    /// The entry is not currently in the log on disk.
     #[error("entry {index} is not in the log on disk")]
     Missing {
         /// Index of the entry.
         index: Index,
     },
-    /// The data on the disk is damaged.
-    #[error("{}: damaged at byte {offset}: {what}", file.display())]
+    /// The data on disk is corrupt.
+    #[error("{}: corrupt at byte {offset}: {what}", file.display())]
     Corrupt {
-        /// Damaged file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Byte offset of the damage.
+        /// Byte offset of the corruption.
         offset: u64,
-        /// Description of the damage.
+        /// Description of the corruption.
         what: String,
     },
     /// The operating system returned an error.
@@ -191,14 +193,14 @@ pub enum ReadError {
 /// Reason why a snapshot cannot be written, read or received. The log itself is not affected.
 #[derive(Debug, Error)]
 pub enum SnapshotError {
-    /// The data on the disk is damaged.
-    #[error("{}: damaged at byte {offset}: {what}", file.display())]
+    /// The data on disk is corrupt.
+    #[error("{}: corrupt at byte {offset}: {what}", file.display())]
     Damaged {
-        /// Damaged file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Byte offset of the damage.
+        /// Byte offset of the corruption, or 0 if it affects the whole file.
         offset: u64,
-        /// Description of the damage.
+        /// Description of the corruption.
         what: String,
     },
     /// The file has an older format, which this version cannot read. Nothing was changed.
@@ -207,8 +209,8 @@ pub enum SnapshotError {
         /// File in the older format.
         file: PathBuf,
     },
-    /// A newer version of the program wrote the file.
-    #[error("{}: written in format {version}, newer than this program knows", file.display())]
+    /// The file was written by a newer version, in a format that this version cannot read.
+    #[error("{}: written in format {version}, which is too new for this version", file.display())]
     TooNew {
         /// File in the newer format.
         file: PathBuf,
@@ -226,15 +228,16 @@ pub enum SnapshotError {
     /// The snapshot holds the data of another state machine.
     #[error(transparent)]
     OtherStateMachine(#[from] OtherStateMachine),
-    /// The contents are undamaged, but the reader cannot use them.
-    #[error("{}: the file is intact, but this program cannot restore it: {source}", file.display())]
+    /// The file is intact, but the code that reads its contents rejected them.
+    #[error("{}: the file is intact, but this version cannot restore it: {source}", file.display())]
     Unusable {
         /// File of the snapshot.
         file: PathBuf,
         /// Reason why the contents cannot be used.
         source: io::Error,
     },
-    /// No snapshot was written, because the state machine cannot encode its state, or cannot restore the result.
+    /// No snapshot was written, because the state machine failed to encode its state, or failed to
+    /// restore what it had encoded.
     #[error("the state machine cannot take a snapshot: {source}")]
     Unencodable {
         /// Error of the state machine.
@@ -270,7 +273,7 @@ pub enum SpareSegmentError {
         bytes: u64,
     },
     /// The operating system returned another error.
-    #[error("{}: cannot make a log segment: {source}", path.display())]
+    #[error("{}: cannot create a log segment: {source}", path.display())]
     Io {
         /// File that was to be created.
         path: PathBuf,
@@ -284,25 +287,25 @@ impl From<SpareSegmentError> for OpenError {
         match error {
             SpareSegmentError::NoSpace { path, bytes } => Self::NoSpace { path, bytes },
             SpareSegmentError::Io { path, source } => {
-                Self::Io { doing: "make a log segment", path, source }
+                Self::Io { doing: "create a log segment", path, source }
             }
         }
     }
 }
 
-/// Returns `true` if an input/output error means that the disk or the user's quota is full.
+/// Returns `true` if an I/O error means that the disk is full or the user's disk quota is exceeded.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Lists file names for an error message, escaped: they may contain control characters for a
-/// terminal.
+/// Formats file names for an error message. The names are escaped, because they may contain
+/// terminal control characters.
 fn names(found: &[String]) -> String {
     found.iter().map(|name| name.escape_debug().to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Describes the log indexes that damage affects, as the end of a message.
+/// Formats the range of log indexes that a corruption affects, as a suffix for the error message.
 fn affected_indexes(first: Option<Index>, last: Option<Index>) -> String {
     match (first, last) {
         (Some(first), Some(last)) if first < last => format!(" (log indexes {first} to {last})"),
@@ -322,7 +325,8 @@ fn holder_text(pid: Option<u32>, address: Option<&str>) -> String {
 }
 
 impl SnapshotError {
-    /// Converts the error for a state machine. [`SnapshotReader::unusable`](crate::SnapshotReader::unusable) converts it back.
+    /// Converts this error to an `io::Error` that can be passed to a state machine.
+    /// [`SnapshotReader::unusable`](crate::SnapshotReader::unusable) converts it back.
     pub(crate) fn into_io(self) -> io::Error {
         match self {
             Self::Io { source, .. } => source,

@@ -1,22 +1,39 @@
-//! The durable log: the persistent state of a member of a raft cluster, on a [`Disk`].
+//! The persistent state of a Raft member: its write-ahead log (WAL), its snapshots and its
+//! identity. All I/O goes through the [`Disk`] trait.
 //!
-//! Below [`member/`](layout), a data directory holds `NODE` (its identity), `LOCK`, `SHOWN`, `STARTS`, the log in
-//! `wal/NN.seg`, and snapshots in `snap/`, which replace the log below them. The log is one stream
-//! of blocks in segments, which are filled with zeros once and then reused. Entries, term and vote,
-//! truncations and the starts of peers are all in this stream, so that one sync makes a whole group
-//! commit durable. `docs/reference/disk-format.md` describes the bytes.
+//! The files are in the subdirectory [`member/`](layout) of the data directory:
 //!
-//! - [`DataDir`] opens a directory; [`DataDir::open_log`] recovers the log in it.
-//! - [`LogWriter`] makes writes durable, many in one sync. After its first failure all calls fail.
-//! - [`LogReader`] reads entries during writes; [`SpareMaker`] makes segments ahead of need.
-//! - [`Snapshots`] writes, reads, sends and receives snapshots, which share their state files.
-//! - [`StateFiles`] creates the files of a state machine that snapshots only list.
-//! - [`LogBuffer`] holds the tail of the log in memory, encoded, each entry once.
-//! - [`inspect`] reads a directory without changing it, even while a server uses it.
+//! ```text
+//! NODE         the identity of the directory and its member
+//! LOCK         locked by the process that is using the directory
+//! SHOWN        the log index up to which the state machine's output was printed
+//! STARTS       a list of the server's earlier startups
+//! wal/NN.seg   the segments of the log
+//! snap/        snapshots, which replace the compacted part of the log
+//! ```
 //!
-//! **Invariants.** A synced page is not written again while its segment is in use. Durable data
-//! that is missing is an error, never a shorter log. Only [`RealDisk`] has a thread and a clock, and
-//! the same calls with the same seed write the same bytes.
+//! The log is a single stream of blocks, stored in segment files that are preallocated with zeros
+//! and recycled after compaction. The stream contains the entries, the term and vote, truncations,
+//! and the last known boot of each peer. A single fsync therefore makes a whole group commit
+//! durable. `docs/reference/disk-format.md` specifies the format.
+//!
+//! - [`DataDir`] opens a directory, and [`DataDir::open_log`] recovers its log.
+//! - [`LogWriter`] makes a batch of writes durable with one fsync. After an I/O error, all further
+//!   writes fail.
+//! - [`LogReader`] reads entries, concurrently with the writer.
+//! - [`SpareMaker`] preallocates segment files in the background.
+//! - [`Snapshots`] writes, reads, sends and receives snapshots.
+//! - [`StateFiles`] creates a state machine's immutable files, which snapshots list and share
+//!   instead of containing their data.
+//! - [`LogBuffer`] keeps the newest entries in memory.
+//! - [`inspect`] reads a directory without changing it, even while a server is using it.
+//!
+//! # Invariants
+//!
+//! - A page that was synced is never rewritten until its segment file is recycled.
+//! - If durable data is missing, opening the log fails. The log is never silently shortened.
+//! - The crate is deterministic: the same calls with the same seed write the same bytes. Only
+//!   [`RealDisk`] uses a thread and a clock.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 

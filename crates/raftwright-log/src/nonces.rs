@@ -1,5 +1,5 @@
-//! Random numbers for salts, nonces and incarnations, which only have to differ. The same seed
-//! gives the same numbers.
+//! Generates random numbers for salts, nonces and directory incarnations. These only need to be
+//! unique, not cryptographically secure. The same seed produces the same numbers.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -9,14 +9,14 @@ use raftwright_core::Random;
 pub(crate) struct NonceGenerator(Random);
 
 impl NonceGenerator {
-    /// Creates a generator of random numbers. With a seed they are repeatable; without one the seed
-    /// comes from the operating system's randomness.
+    /// Creates a generator. If `seed` is `None`, it is seeded from the operating system's
+    /// randomness.
     pub(crate) fn new(seed: Option<u64>) -> Self {
         let seed = seed.unwrap_or_else(|| RandomState::new().hash_one(std::process::id()));
         Self(Random::new(seed))
     }
 
-    /// Returns the next random number; never zero, which stands for "none" in the file formats.
+    /// Returns the next random number. It is never 0, because 0 means "none" in the file formats.
     pub(crate) fn next_u64(&mut self) -> u64 {
         loop {
             let number = self.0.next_u64();

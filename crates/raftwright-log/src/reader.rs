@@ -1,5 +1,5 @@
-//! Reads entries back from the disk during writes. Every block is verified as at open: data that
-//! fails verification is an error, and never becomes an append to a peer.
+//! Reads entries back from the log on disk, concurrently with the writer. Every block is verified
+//! as it is at startup, so corrupt data causes an error and is never sent to a follower.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::format::segment::segment_name;
 use crate::write::catalog::{BlockLocation, SegmentUse};
 use crate::write::spares::SharedLogState;
 
-/// Reads entries from the log on disk, also while the log is written. Cloning is cheap.
+/// Reads entries from the log on disk, even while the log is being written. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct LogReader {
     pub(crate) shared: Arc<SharedLogState>,
@@ -22,15 +22,15 @@ pub struct LogReader {
 /// Consecutive log entries together with their encoded bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// Decoded and verified entries, contiguous. Their payloads share the memory of `bytes`.
+    /// Consecutive entries, decoded and verified. Their payloads share the memory of `bytes`.
     pub entries: Vec<Entry>,
     /// The encoding of exactly these entries, as on disk and on the wire.
     pub bytes: Vec<Bytes>,
 }
 
 impl Chunk {
-    /// Returns the encoded log entries `first` to `last`, or `None` if the chunk does not contain
-    /// them all.
+    /// Returns the encoded entries `first..=last`, or `None` if the chunk does not contain all of
+    /// them.
     #[must_use]
     pub fn encoded_entries(&self, first: Index, last: Index) -> Option<Vec<Bytes>> {
         let base = self.entries.first()?.index;
@@ -61,9 +61,14 @@ impl Chunk {
 }
 
 impl LogReader {
-    /// Reads log entries from `first` up to `last` from the disk, limited by the end of the log and
-    /// by about `bytes_max` encoded bytes; returns at least one. The caller checks terms, because a
-    /// truncation may happen at the same time.
+    /// Reads the entries `first..=last` from disk. It stops early at the end of the log or after
+    /// about `bytes_max` encoded bytes, but always returns at least one entry.
+    ///
+    /// The log may be truncated concurrently, so the caller must check the terms of the entries.
+    ///
+    /// # Errors
+    /// [`ReadError::Missing`] if the entry `first` is not in the log on disk. The other variants
+    /// report corruption and I/O errors.
     pub fn read(&self, first: Index, last: Index, bytes_max: u64) -> Result<Chunk, ReadError> {
         let mut range = Chunk::default();
         let mut next = first;
@@ -78,7 +83,7 @@ impl LogReader {
             let Some((at, segment)) = found else { break };
             let body = match self.read_block(&at, &segment) {
                 Err(error) if self.is_current(&segment) => return Err(error),
-                // The segment was compacted meanwhile, and taken into use again.
+                // The segment was compacted during the read, and its file may have been recycled.
                 Err(_) => break,
                 Ok(body) => body,
             };
@@ -94,6 +99,7 @@ impl LogReader {
         Ok(range)
     }
 
+    /// Returns `true` if `segment` is still part of the log.
     fn is_current(&self, segment: &SegmentUse) -> bool {
         let catalog = self.shared.catalog();
         catalog
@@ -102,8 +108,8 @@ impl LogReader {
             .is_some_and(|now| now.segment_seq == segment.segment_seq)
     }
 
-    /// Adds the requested entries of a log block to the result; returns `true` once the byte limit
-    /// is reached.
+    /// Appends those entries of a block that are within `first..=last` to `range`. Returns `true`
+    /// if the byte limit was reached.
     fn take_entries(
         &self,
         at: &BlockLocation,
@@ -115,12 +121,12 @@ impl LogReader {
     ) -> Result<bool, ReadError> {
         let (mut begin, mut end) = (body.len(), 0);
         let mut done = false;
-        for (place, raw) in (0..at.count).zip(RawEntries::new(body)) {
+        for (position, raw) in (0..at.count).zip(RawEntries::new(body)) {
             let raw = raw.map_err(|error| self.corrupt_block_error(at, error.to_string()))?;
             let index = raw.head.index;
-            if index != Index(at.first.0 + u64::from(place)) {
+            if index != Index(at.first.0 + u64::from(position)) {
                 return Err(
-                    self.corrupt_block_error(at, format!("holds entry {index} in a wrong place"))
+                    self.corrupt_block_error(at, format!("unexpected entry {index} in the block"))
                 );
             }
             if index < first || index > last {
@@ -140,7 +146,9 @@ impl LogReader {
         if begin < end {
             range.bytes.push(body.slice(begin..end));
         } else if !done {
-            return Err(self.corrupt_block_error(at, format!("does not hold entry {first}")));
+            return Err(
+                self.corrupt_block_error(at, format!("the block does not contain entry {first}"))
+            );
         }
         Ok(done)
     }
@@ -155,13 +163,15 @@ impl LogReader {
         if count != block.len() {
             return Err(corrupt("the file ends within this block"));
         }
-        let header = BlockHeader::decode(&block, at.offset())
-            .map(|(header, _)| header)
-            .filter(|header| {
-                header.segment_seq == segment.segment_seq && header.salt == segment.salt
-            })
-            .filter(|header| header.first == at.first)
-            .ok_or_else(|| corrupt("not the block that was written here"))?;
+        let is_expected = |header: &BlockHeader| {
+            header.segment_seq == segment.segment_seq
+                && header.salt == segment.salt
+                && header.first == at.first
+        };
+        let header = match BlockHeader::decode(&block, at.offset()) {
+            Some((header, _)) if is_expected(&header) => header,
+            _ => return Err(corrupt("the block's header is invalid or is that of another block")),
+        };
         header.decode_body(block).ok_or_else(|| corrupt("body checksum mismatch"))
     }
 

@@ -1,4 +1,8 @@
-//! Damaged files, which a repair moves to `damaged-ID/`. That is a data directory for the tools that only read.
+//! Moves corrupt files aside when a member is repaired.
+//!
+//! A member with a corrupt log is repaired by rejoining the cluster under a new ID, with an empty
+//! log. Its old log and snapshots are moved to `damaged-<old ID>/`, together with a copy of `NODE`.
+//! The read-only tools can open that directory like any other data directory.
 
 use std::io;
 
@@ -15,15 +19,17 @@ use crate::snapshot::SNAPSHOT_DIR;
 const PREFIX: &str = "damaged-";
 
 impl DataDir {
-    /// Moves the log and the snapshots aside, and gives the directory to the member `new`. After a crash in between,
-    /// the directory is still that of the old member, and its log counts as damaged.
+    /// Moves the log and the snapshots aside, and assigns the directory to the member `new`. If a
+    /// crash interrupts the move, the directory still has the old member's identity, and its log is
+    /// treated as corrupt.
     ///
     /// # Panics
-    /// Unless this is the directory of a member, and `new` is the same server with a later id.
+    /// If the directory is not in the member state, or if `new` does not have the same incarnation
+    /// and a higher ID.
     pub fn begin_again_as(&mut self, new: MemberIdentity) -> io::Result<()> {
         let NodeState::Member(old) = &self.node.state else { panic!("only a member has a log") };
-        assert!(new.id > old.id, "an id never outlives its votes");
-        assert_eq!(new.incarnation, old.incarnation, "a directory keeps its incarnation");
+        assert!(new.id > old.id, "an empty log needs a new ID, or the member could vote twice");
+        assert_eq!(new.incarnation, old.incarnation, "a directory's incarnation must not change");
         let disk = &*self.disk;
         let copy = copy_name(old.id);
         disk.create_dir(&copy)?;
@@ -34,7 +40,7 @@ impl DataDir {
             disk.create_dir(dir)?;
             disk.create_dir(&aside)?;
             disk.sync_dir(&copy)?;
-            // The last process may have left names that are not durable.
+            // The previous process may have left directory entries that are not durable yet.
             disk.sync_dir(dir)?;
             for name in disk.list(dir)?.iter().filter(|name| *name != GUARD_NAME) {
                 disk.rename(&format!("{dir}/{name}"), &format!("{aside}/{name}"))?;
@@ -45,12 +51,12 @@ impl DataDir {
         let node = NodeFile { state: NodeState::Member(new), epoch: 0, ..self.node.clone() };
         write_node(disk, &node)?;
         self.node = node;
-        // It remembers which files it has verified.
+        // Drop the cached `Snapshots`, because it holds state about the files that were just moved.
         self.snapshots.take();
         Ok(())
     }
 
-    /// Returns the number of finished repairs whose damaged files are still there.
+    /// Returns the number of completed repairs whose corrupt files are still kept in the directory.
     pub fn repairs(&self) -> io::Result<usize> {
         let mut copies = damaged_copies(&*self.disk)?;
         if let NodeState::Member(me) = &self.node.state {
@@ -60,18 +66,19 @@ impl DataDir {
     }
 }
 
-/// Refuses the log of a member whose files are partly moved aside. The rest could look like a whole, shorter log.
+/// Returns an error if a repair of member `id` was interrupted while it moved files aside. The
+/// remaining files could otherwise be mistaken for a complete but shorter log.
 pub(crate) fn refuse_interrupted_repair(disk: &dyn Disk, id: NodeId) -> Result<(), OpenError> {
     let copies = damaged_copies(disk).map_err(io_error(disk, ".", "list"))?;
     let copy = copy_name(id);
     if copies.contains(&copy) {
-        let what = format!("a repair has begun to move the log to {copy}");
+        let what = format!("a repair started moving the log to {copy} and has not finished");
         return Err(damage_error(disk, WAL_DIR, what));
     }
     Ok(())
 }
 
-/// Returns the names of the directories in which repairs have kept damaged files.
+/// Returns the names of the directories to which repairs have moved corrupt files.
 pub(super) fn damaged_copies(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list(".")?;
     names.retain(|name| name.starts_with(PREFIX));

@@ -1,9 +1,10 @@
-//! The place of a member's files within the directory that the user names.
+//! Locates a member's files within the data directory that the user specifies.
 //!
-//! They are in `DIR/member/`, so `DIR` may be a mount point, belong to another user, and hold other files.
+//! The files are in `DIR/member/` rather than in `DIR` itself. `DIR` may therefore be a mount
+//! point, be owned by another user, and contain unrelated files.
 //!
-//! A restore, a recovery or an import replaces `member/` as a whole. If a crash interrupts the replacement, [`settle`]
-//! completes it at the next start.
+//! A restore, a recovery or an import replaces `member/` as a whole. If a crash interrupts the
+//! replacement, [`settle`] completes it at the next startup.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,30 +19,35 @@ use crate::error::{OpenError, io_error};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::snapshot::SNAPSHOT_DIR;
 
-/// Name of the directory with the member's files.
+/// Name of the subdirectory that contains the member's files.
 pub const MEMBER_DIR: &str = "member";
-/// Name of a directory that is to replace [`MEMBER_DIR`], or that [`swap_member_dir`] has replaced.
+/// Name of the subdirectory that is prepared to replace [`MEMBER_DIR`]. After [`swap_member_dir`],
+/// it contains the old files.
 pub const NEW_MEMBER_DIR: &str = "member.new";
-/// Name of the new directory during a swap that needs several steps.
+/// Temporary name of the new directory on file systems that cannot swap two directories atomically.
 const SWAPPING_DIR: &str = "member.swapping";
 
-/// Where a data directory can have a file NODE. Version 0.4.0 could leave one in `member.moving`.
+/// The subdirectories that can contain a `NODE` file. Version 0.4.0 could leave one in
+/// `member.moving`.
 const NODE_PLACES: [&str; 4] = [".", MEMBER_DIR, SWAPPING_DIR, "member.moving"];
 
-/// A file in `snap/`, where etcd has its database. Without it, etcd would create an empty store among our files after
-/// a rollback, and serve that. Programs that start etcd also look for it.
+/// Name of a guard file in `snap/`, at the path where etcd keeps its database. If an operator rolls
+/// back to etcd, the file keeps etcd from creating an empty store in this directory and serving it.
+/// Tools that launch etcd also check whether the file exists.
 pub(super) const GUARD_NAME: &str = "db";
 const GUARD_TEXT: &str = "This is no database, and no backup. The data is in the other files of this directory, which \
                           raft has written. This file keeps etcd from starting here with an empty store.\n";
 
-/// Returns the directory with the files of the member whose data directory is `dir`. It may not exist yet.
+/// Returns the directory that contains the member's files, given the data directory `dir`. This is
+/// normally `dir/member`, which may not exist yet.
 #[must_use]
 pub fn member_dir(dir: &Path) -> PathBuf {
     if has_member_files(dir) { dir.to_owned() } else { dir.join(MEMBER_DIR) }
 }
 
 impl RealDisk {
-    /// Opens the files of the member whose data directory is `dir`, for reading only. Without any, opens `dir` itself.
+    /// Opens the member's files in the data directory `dir` read-only. If there is no member
+    /// directory, opens `dir` itself.
     pub fn open_data_dir_read_only(dir: &Path) -> io::Result<Self> {
         let files = member_dir(dir);
         Self::open_read_only(if files.is_dir() { &files } else { dir })
@@ -54,20 +60,24 @@ pub fn is_data_dir(dir: &Path) -> bool {
     NODE_PLACES.iter().any(|place| dir.join(place).join(NODE_NAME).exists())
 }
 
-/// Returns `true` if the member's files are in `dir` itself, because the user has named `member/` or a copy of it. A log
-/// counts even if NODE is lost: the server must not start empty beside it.
+/// Returns `true` if the member's files are directly in `dir`, which happens if the user passes
+/// `member/` or a copy of it. Log segments are enough even if `NODE` is missing, because the server
+/// must not start with an empty log next to them.
 fn has_member_files(dir: &Path) -> bool {
-    let mut log = fs::read_dir(dir.join(WAL_DIR)).into_iter().flatten().flatten();
-    let has_log = log.any(|file| file.file_name().to_str().and_then(segment_number).is_some());
+    let is_segment =
+        |file: fs::DirEntry| file.file_name().to_str().and_then(segment_number).is_some();
+    let has_log =
+        fs::read_dir(dir.join(WAL_DIR)).is_ok_and(|files| files.flatten().any(is_segment));
     has_log || dir.join(NODE_NAME).exists()
 }
 
-/// Checks that no older version has written this data directory. It only reads, so call it before anything is changed.
+/// Checks that the data directory is not in the format of an older version. It only reads, so call
+/// it before changing anything.
 ///
 /// # Errors
-/// [`OpenError::TooOld`]. Any other fault of the directory is reported when the directory is opened.
+/// Only [`OpenError::TooOld`]. Other problems are reported later, when the directory is opened.
 pub fn refuse_older_format(dir: &Path) -> Result<(), OpenError> {
-    // An interrupted import would continue with the files that it has prepared in `member.new`.
+    // Check `member.new` too, because an interrupted import would resume with the files there.
     for place in NODE_PLACES.into_iter().chain([NEW_MEMBER_DIR]) {
         if let Ok(disk) = RealDisk::open_read_only(dir.join(place).components().as_path())
             && let Err(error @ OpenError::TooOld { .. }) = read_node(&disk)
@@ -81,11 +91,15 @@ pub fn refuse_older_format(dir: &Path) -> Result<(), OpenError> {
 /// Completes an interrupted [`swap_member_dir`]. Call it before the directory is opened.
 ///
 /// # Errors
-/// The directory has an older format, or its files cannot be renamed.
+/// If the directory has an older format, or if a rename fails.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     refuse_older_format(dir)?;
     if dir.join(SWAPPING_DIR).exists() {
-        let failed = |source| OpenError::Io { doing: "rearrange", path: dir.to_owned(), source };
+        let failed = |source| OpenError::Io {
+            doing: "finish replacing the member directory",
+            path: dir.to_owned(),
+            source,
+        };
         finish_swap(dir).map_err(failed)?;
     }
     Ok(())
@@ -94,18 +108,20 @@ pub fn settle(dir: &Path) -> Result<(), OpenError> {
 /// Durably exchanges [`MEMBER_DIR`] and [`NEW_MEMBER_DIR`].
 pub fn swap_member_dir(dir: &Path) -> io::Result<()> {
     let new = dir.join(NEW_MEMBER_DIR);
-    // A single step is best: a server that found no `member/` would start as a new one.
+    // Prefer an atomic exchange, because a server that finds no `member/` starts as a new server.
     match renameat_with(CWD, &new, CWD, dir.join(MEMBER_DIR), RenameFlags::EXCHANGE) {
-        // NFS and the shared folders of virtual machines cannot do that.
+        // NFS and the shared folders of virtual machines do not support the atomic exchange.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             fs::rename(new, dir.join(SWAPPING_DIR))?;
             sync(dir)?;
             finish_swap(dir)
         }
-        exchanged => exchanged.map_err(io::Error::from).and_then(|()| sync(dir)),
+        Err(error) => Err(error.into()),
+        Ok(()) => sync(dir),
     }
 }
 
+/// Completes a swap in several steps. The new files are in [`SWAPPING_DIR`] at this point.
 fn finish_swap(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER_DIR);
     if member.exists() {
@@ -116,17 +132,19 @@ fn finish_swap(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-/// Creates the file `snap/db` in a member's directory, unless it exists.
+/// Creates the guard file `snap/db` in a member's directory, unless it exists. The file keeps etcd
+/// from starting in this directory with an empty store.
 ///
 /// # Errors
-/// The file cannot be written.
+/// If the file cannot be written.
 pub fn write_guard(disk: &dyn Disk) -> Result<(), OpenError> {
     let name = format!("{SNAPSHOT_DIR}/{GUARD_NAME}");
     let write = || {
         if disk.list(SNAPSHOT_DIR)?.iter().any(|found| found == GUARD_NAME) {
             return Ok(());
         }
-        // An empty file would pass for a new database, so it gets its name only with its text.
+        // etcd would treat an empty file as a new database, so write the text under a temporary
+        // name first.
         let temporary = format!("{name}.tmp");
         disk.create_dir(SNAPSHOT_DIR)?;
         disk.sync_dir(".")?;

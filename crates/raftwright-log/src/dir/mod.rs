@@ -1,4 +1,8 @@
-//! The data directory: its owner, the lock against other processes, and its files.
+//! Opens a data directory: locks it against other processes, reads or creates its identity, and
+//! gives access to the log, the snapshots and the small marker files.
+//!
+//! Each directory has an *incarnation*, a 128-bit number that is assigned when the directory is
+//! created and never changes. It is stored in the file `NODE`.
 
 pub(crate) mod damaged;
 pub(crate) mod forced;
@@ -23,39 +27,40 @@ use crate::snapshot::{SNAPSHOT_DIR, Snapshots};
 use crate::write::spares::Options;
 
 const NODE_NAME: &str = "NODE";
-/// Private key of the server.
+/// File with the server's private key.
 const KEY_NAME: &str = "KEY";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
-/// Empty file that keeps a server from starting.
+/// Empty marker file. While it exists, the server refuses to start.
 const FENCED_NAME: &str = "FENCED";
-/// File that keeps a member from serving, and from changing its log.
+/// Marker file for a diverged log. While it exists, the member does not serve or change its log.
 const DIVERGED_NAME: &str = "DIVERGED";
 const LOCK_NAME: &str = "LOCK";
-/// Size of LOCK in bytes. It is fixed, so that a shorter text leaves nothing of a longer one.
+/// Size of `LOCK` in bytes. The size is fixed so that a shorter text completely overwrites a longer
+/// one.
 const LOCK_BYTES: usize = 512;
-/// Size limit of NODE in bytes.
+/// Maximum size of `NODE` in bytes.
 const NODE_BYTES_MAX: u64 = 1024 * 1024;
-/// Size limit of KEY in bytes.
+/// Maximum size of `KEY` in bytes.
 const KEY_BYTES_MAX: u64 = 4096;
-/// Exists at the top of a file system; it does not mean that others use the directory.
+/// Ignored when checking for foreign files, because the root of a file system often contains it.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Process that holds the lock on a data directory. A second process that tries to open the
-/// directory gets this in its error.
+/// Describes the process that locks a data directory. If a second process tries to open the
+/// directory, its error message includes this information.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockHolder {
-    /// Process id.
+    /// Process ID.
     pub pid: u32,
     /// Address that the process serves.
     pub address: String,
 }
 
-/// Identity of a data directory that is created.
+/// The identity to give to a data directory if it turns out to be new.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NewIdentity {
-    /// Number that identifies the directory.
+    /// Number that identifies the directory for its whole life.
     pub incarnation: u128,
-    /// Private key to store in the directory, if it gets one.
+    /// Private key to store in the directory, if any.
     pub private_key: Option<Vec<u8>>,
     /// Name of the caller's state machine. `None` for a caller that only uses the log.
     pub state_machine: Option<&'static str>,
@@ -79,15 +84,17 @@ impl fmt::Debug for NewIdentity {
 }
 
 impl DataDir {
-    /// Locks a data directory and reads the server's identity from the file NODE. An empty
-    /// directory gets the state *new*. A directory with foreign files is refused and left
-    /// unchanged. This is for callers that only use the log: any state machine is accepted.
+    /// Locks a data directory and reads the server's identity from the file `NODE`.
+    ///
+    /// An empty directory is initialized to [`NodeState::New`]. A directory with foreign files is
+    /// rejected and left unchanged. This function is for callers that use only the log, so it
+    /// accepts a directory of any state machine.
     pub fn open(disk: Arc<dyn Disk>, holder: LockHolder) -> Result<Self, OpenError> {
         Self::open_seeded(disk, holder, None)
     }
 
-    /// Opens a data directory like `open`, but derives the random id of a new directory from the
-    /// seed.
+    /// Opens a data directory like [`Self::open`], but derives the incarnation of a new directory
+    /// from `seed`.
     pub fn open_seeded(
         disk: Arc<dyn Disk>,
         holder: LockHolder,
@@ -101,57 +108,65 @@ impl DataDir {
         )
     }
 
-    /// Opens a data directory like `open`, but gets the identity of a new directory from the caller.
-    /// If the caller names a state machine, the directory of any other is refused and left unchanged.
+    /// Opens a data directory like [`Self::open`], but uses `new` as the identity of a new
+    /// directory. If `new` names a state machine, a directory of a different state machine is
+    /// rejected and left unchanged.
     pub fn open_with(
         disk: Arc<dyn Disk>,
         holder: LockHolder,
         new: NewIdentity,
     ) -> Result<Self, OpenError> {
         if has_node(&*disk)? {
-            // Taking the lock writes into the directory, so the check comes first.
+            // Check before locking, because taking the lock writes to the directory.
             refuse_other_state_machine(&*disk, &read_node(&*disk)?, &new)?;
         } else {
             refuse_foreign_files(&*disk)?;
         }
+
         disk.make_private();
         let lock = lock(&*disk, &holder)?;
+
+        // Read `NODE` again, because another process may have changed it before we got the lock.
         let node = if has_node(&*disk)? {
             let node = read_node(&*disk)?;
             refuse_other_state_machine(&*disk, &node, &new)?;
             refuse_older_node(&*disk, &node)?;
-            // An earlier start may have renamed NODE into place and stopped before that was
-            // durable.
+            // An earlier process may have renamed `NODE` into place and crashed before the rename
+            // was durable.
             disk.sync_dir(".").map_err(io_error(&*disk, ".", "sync"))?;
             node
         } else {
             let NewIdentity { incarnation, private_key, state_machine } = new;
             if let Some(key) = private_key {
-                // It is durable once NODE is written, which syncs the directory.
+                // The key's directory entry becomes durable below, when `write_node` syncs the
+                // directory.
                 write_file(&*disk, KEY_NAME, &key).map_err(io_error(&*disk, KEY_NAME, "write"))?;
             }
             let state_machine = state_machine.map(str::to_owned);
             let state = NodeState::New { incarnation };
             let node = NodeFile { state_machine, has_database: false, state, epoch: 0 };
-            ShownMark::create(&*disk, 0).map_err(io_error(&*disk, SHOWN_NAME, "make"))?;
+            ShownMark::create(&*disk, 0).map_err(io_error(&*disk, SHOWN_NAME, "create"))?;
             write_node(&*disk, &node).map_err(io_error(&*disk, NODE_NAME, "write"))?;
             node
         };
         Ok(Self { disk, node, snapshots: OnceLock::new(), _lock: lock })
     }
 
-    /// Returns the state of the data directory: new, or the identity of a present or removed
+    /// Returns the state of the data directory: new, or the identity of a current or removed
     /// member.
     #[must_use]
     pub fn identity(&self) -> &NodeState {
         &self.node.state
     }
 
-    /// Replaces the server's identity in the file NODE atomically. The change is durable when this
-    /// returns.
+    /// Atomically replaces the server's identity in the file `NODE`. The change is durable when
+    /// this returns.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::InvalidInput`] if `state` has a different incarnation, and any I/O error.
     pub fn set_identity(&mut self, state: NodeState) -> io::Result<()> {
         if state.incarnation() != self.node.state.incarnation() {
-            let what = "a directory keeps its incarnation";
+            let what = "the incarnation of a data directory cannot be changed";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
         let node = NodeFile { state, ..self.node.clone() };
@@ -160,19 +175,22 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns `true` if the state machine has a database.
+    /// Returns `true` if the state machine keeps its state in a database of its own.
     #[must_use]
     pub const fn has_database(&self) -> bool {
         self.node.has_database
     }
 
-    /// Says if the state machine has a database. The log may then begin after an entry that no snapshot covers, and
-    /// the caller must check that the database does. The next write of the file NODE records this for tools.
+    /// Sets whether the state machine keeps its state in a database of its own.
+    ///
+    /// If it does, the log may be compacted without a snapshot, and the caller must check that the
+    /// database contains the compacted entries. The flag is stored with the next write of `NODE`,
+    /// so that offline tools can read it.
     pub const fn set_has_database(&mut self, has_database: bool) {
         self.node.has_database = has_database;
     }
 
-    /// Durably records that this member must not serve again.
+    /// Durably records that this member must not serve again, by creating the file `FENCED`.
     pub fn fence(&self) -> io::Result<()> {
         self.disk.create(FENCED_NAME)?;
         self.disk.sync_dir(".")
@@ -184,11 +202,13 @@ impl DataDir {
         Ok(is_fenced.then(|| self.disk.path(FENCED_NAME)))
     }
 
-    /// Durably records that a leader has contradicted the committed entry at this index.
+    /// Durably records that a leader has contradicted this member's committed entry at index `at`.
+    /// If a divergence is already recorded, its index is kept.
     pub fn record_divergence(&self, at: Index) -> io::Result<()> {
         if self.diverged_at()?.is_none() {
             match write_file(&*self.disk, DIVERGED_NAME, format!("{at}\n").as_bytes()) {
-                // The name is what counts.
+                // The disk is too full for the index, but the file exists, which is all that
+                // matters.
                 Err(error) if is_full(&error) && self.diverged_at()?.is_some() => {}
                 written => written?,
             }
@@ -196,7 +216,8 @@ impl DataDir {
         self.disk.sync_dir(".")
     }
 
-    /// Returns the index that [`Self::record_divergence`] has stored; zero if it cannot be read.
+    /// Returns the index that [`Self::record_divergence`] has stored, or `None` if no divergence is
+    /// recorded. Returns index 0 if the file exists but does not contain a number.
     pub fn diverged_at(&self) -> io::Result<Option<Index>> {
         let text = match read_file(&*self.disk, DIVERGED_NAME, NODE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -214,21 +235,22 @@ impl DataDir {
         }
     }
 
-    /// Opens the file SHOWN, which stores the index up to which the state machine's lines were
-    /// printed. Also returns the value that was read from it.
+    /// Opens the file `SHOWN`, which stores the log index up to which the state machine's output
+    /// was printed. Also returns the value that was read from the file.
     pub fn open_shown_mark(&self) -> io::Result<(ShownMark, Shown)> {
         ShownMark::open(&*self.disk, self.node.state.cluster().unwrap_or(0))
     }
 
-    /// Returns the snapshots of a present or former member; `None` if the directory is still new.
+    /// Returns the snapshots of a current or removed member, or `None` if the directory is still
+    /// new.
     pub fn snapshots(&self) -> Option<Snapshots> {
         let cluster = self.node.state.cluster()?;
         let make = || Snapshots::new(Arc::clone(&self.disk), cluster);
         Some(self.snapshots.get_or_init(make).clone())
     }
 
-    /// Opens the log of a member: recovers it and begins a new segment. When this returns, the
-    /// start is counted and durable.
+    /// Opens a member's log: recovers it from disk and starts a new segment. When this returns, the
+    /// new boot epoch (the number of this startup) is durable.
     pub fn open_log(&mut self, options: Options) -> Result<Log, OpenError> {
         let snapshots = self.snapshots();
         let (NodeState::Member(identity), Some(snapshots)) = (&self.node.state, snapshots) else {
@@ -246,15 +268,17 @@ impl DataDir {
             self.diverged_at().map_err(io_error(&*self.disk, DIVERGED_NAME, "read"))?;
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         log.recovered.diverged_at = diverged_at;
-        // Counted only now, so that NODE never counts a start that no segment records.
+
+        // Update `NODE` last, so that its epoch is never ahead of the epoch in the segments.
         let epoch = log.recovered.boot.epoch;
         let node = NodeFile { epoch, ..self.node.clone() };
         match write_node(&*self.disk, &node) {
             Ok(()) => self.node = node,
-            // The count only serves to detect a lost segment; on a full disk it may lag behind.
+            // The epoch in `NODE` is only used to detect a lost segment, so it may lag behind if
+            // the disk is full.
             Err(error) if is_full(&error) => {
                 let path = self.disk.path(NODE_NAME);
-                let note = format!("{}: start {epoch} not counted: {error}", path.display());
+                let note = format!("{}: cannot record boot epoch {epoch}: {error}", path.display());
                 log.recovered.notes.push(note);
                 log.recovered.is_start_uncounted = true;
             }
@@ -275,8 +299,8 @@ fn has_node(disk: &dyn Disk) -> Result<bool, OpenError> {
     Ok(names.iter().any(|name| name == NODE_NAME))
 }
 
-/// Returns an error if a data directory without the file NODE contains more than the files that
-/// an interrupted first start can leave.
+/// Checks a data directory that has no `NODE` file. Returns an error if it contains anything other
+/// than the files that an interrupted first startup can leave behind.
 fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
     let list = |dir| disk.list(dir);
     let ours = [
@@ -293,18 +317,19 @@ fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
         if ours.contains(&&*name) || name == LOST_AND_FOUND {
             continue;
         }
-        let empty = match &*name {
+        let is_ours = match &*name {
             WAL_DIR => list(WAL_DIR).is_ok_and(|names| {
                 names.iter().all(|name| is_segment_file(name) || name == LOST_AND_FOUND)
             }),
-            // Snapshots beside a log are ours: in that case only NODE is missing.
+            // Snapshots next to a used log are not foreign. The missing `NODE` file is then
+            // reported as corruption below.
             SNAPSHOT_DIR => {
                 list(SNAPSHOT_DIR).is_ok_and(|names| names.is_empty())
                     || any_segment_used(disk).is_ok_and(|segment| segment.is_some())
             }
             _ => false,
         };
-        if !empty {
+        if !is_ours {
             found.push(name);
         }
     }
@@ -315,10 +340,10 @@ fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
         }
         return Err(OpenError::ForeignFiles { dir: disk.path("."), found });
     }
-    refuse_used_log(disk, "missing")
+    refuse_used_log(disk, "the file is missing")
 }
 
-/// Returns an error if the caller names a state machine, and the file NODE does not name the same.
+/// Returns an error if the caller names a state machine and `NODE` does not name the same one.
 fn refuse_other_state_machine(
     disk: &dyn Disk,
     node: &NodeFile,
@@ -328,20 +353,22 @@ fn refuse_other_state_machine(
     Ok(OtherStateMachine::check(disk.path("."), node.state_machine.as_deref(), expected)?)
 }
 
-/// Returns an error if the file NODE has the state *new* although the log was already used:
-/// NODE is then an older copy.
+/// Returns an error if `NODE` says that the directory is new although the log has been used. In
+/// that case, `NODE` was replaced by an outdated copy.
 fn refuse_older_node(disk: &dyn Disk, node: &NodeFile) -> Result<(), OpenError> {
     let NodeState::New { .. } = node.state else { return Ok(()) };
-    refuse_used_log(disk, "says \"state new\"")
+    refuse_used_log(disk, "the file says \"state new\"")
 }
 
-/// Returns an error if the log was used, which contradicts this finding about the file NODE.
+/// Returns a corruption error for `NODE` if the log has been used. `finding` says what is wrong
+/// with `NODE` in that case.
 fn refuse_used_log(disk: &dyn Disk, finding: &str) -> Result<(), OpenError> {
     let Some(segment) = any_segment_used(disk)? else { return Ok(()) };
-    let what = format!("{finding}, although {} holds a log", segment.display());
+    let what = format!("{finding}, although {} contains a log", segment.display());
     Err(damage_error(disk, NODE_NAME, what))
 }
 
+/// Takes the lock on the directory, and writes `holder` into the lock file.
 fn lock(disk: &dyn Disk, holder: &LockHolder) -> Result<Arc<dyn DiskFile>, OpenError> {
     let error = io_error(disk, LOCK_NAME, "lock");
     let file = match disk.open(LOCK_NAME) {
@@ -368,7 +395,7 @@ fn locked_error(disk: &dyn Disk, file: &dyn DiskFile) -> OpenError {
     let text = String::from_utf8_lossy(&text[..read]);
     let value = |key| text.lines().find_map(|line| line.strip_prefix(key));
     let pid = value("pid ").and_then(|pid| pid.trim().parse().ok());
-    // Any program may have written the file: text that is no address is not shown.
+    // Any process could have written the file, so print the address only if it is well-formed.
     let address = value("address ").map(str::trim).filter(|text| can_be_address(text));
     let address = address.map(str::to_owned);
     OpenError::Locked { path: disk.path(LOCK_NAME), pid, address }
@@ -384,24 +411,27 @@ fn read_node(disk: &dyn Disk) -> Result<NodeFile, OpenError> {
     })
 }
 
-/// Reads the file NODE of a data directory without changing anything; returns `None` if neither it
-/// nor a used log exists.
+/// Reads the file `NODE` without changing anything. Returns `None` if there is no such file and the
+/// log has never been used.
 pub(crate) fn read_node_file(disk: &dyn Disk) -> Result<Option<NodeFile>, OpenError> {
     if has_node(disk)? {
         let node = read_node(disk)?;
         refuse_older_node(disk, &node)?;
         return Ok(Some(node));
     }
-    refuse_used_log(disk, "missing").map(|()| None)
+    refuse_used_log(disk, "the file is missing")?;
+    Ok(None)
 }
 
-/// Returns `true` if this is the name of a segment file of the log, finished or temporary.
+/// Returns `true` if `name` is that of a segment file, or of the temporary file for a new segment.
 fn is_segment_file(name: &str) -> bool {
-    let made = name.strip_suffix(".tmp").map(|stem| format!("{stem}.seg"));
-    segment_number(made.as_deref().unwrap_or(name)).is_some()
+    match name.strip_suffix(".tmp") {
+        Some(stem) => segment_number(&format!("{stem}.seg")).is_some(),
+        None => segment_number(name).is_some(),
+    }
 }
 
-/// Replaces the file NODE atomically: writes it under a temporary name, syncs it, and renames it.
+/// Atomically replaces the file `NODE`: writes a temporary file, syncs it, and renames it.
 fn write_node(disk: &dyn Disk, node: &NodeFile) -> io::Result<()> {
     write_file(disk, NODE_TEMPORARY_NAME, node.encode()?.as_bytes())?;
     disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;

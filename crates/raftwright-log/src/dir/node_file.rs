@@ -1,8 +1,24 @@
-//! NODE: the identity of a data directory. It is a small text file that a person can read, replaced
-//! as a whole, with a checksum in its last line.
+//! The file `NODE`, which holds the identity of a data directory.
 //!
-//! The first line, the `format` line and the checksum line stay the same in every future format, so
-//! that an old program can tell a newer file from a damaged one.
+//! It is a small, human-readable text file that is always replaced as a whole. Its last line is a
+//! checksum. For example, with the hexadecimal numbers shortened:
+//!
+//! ```text
+//! raft data directory
+//! format 3
+//! state-machine counter
+//! state member
+//! incarnation 910a...ec67
+//! cluster 0000...0007
+//! node 1
+//! address :9990
+//! founder 910a...ec67 :9990
+//! epoch 2
+//! checksum 5d1c...
+//! ```
+//!
+//! The first line, the `format` line and the checksum line will keep their form in every future
+//! format, so that an old version can distinguish a newer file from a corrupt one.
 
 use std::fmt::Write as _;
 use std::io;
@@ -16,32 +32,32 @@ use crate::format::DISK_FORMAT;
 pub enum NodeState {
     /// Not yet a member of any cluster.
     New {
-        /// Random id, created with the directory.
+        /// Number that identifies the directory, assigned when the directory was created.
         incarnation: u128,
     },
-    /// Member of a cluster; has a log.
+    /// A member of a cluster. Only a directory in this state can open its log.
     Member(MemberIdentity),
-    /// Former member, removed at this index.
+    /// A former member, with the log index at which it was removed.
     Removed(MemberIdentity, Index),
 }
 
 /// Identity of a member and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberIdentity {
-    /// Random id, created with the directory.
+    /// Number that identifies the directory, assigned when the directory was created.
     pub incarnation: u128,
-    /// Id of the cluster.
+    /// ID of the cluster.
     pub cluster: u128,
-    /// Id of the member.
+    /// ID of the member.
     pub id: NodeId,
-    /// Address of the member, as its peers know it.
+    /// Address at which its peers reach the member.
     pub address: String,
-    /// Initial members of the cluster, the configuration at index 0: sorted by address, with ids
-    /// from 1 on in this order.
+    /// Initial members of the cluster, which form the configuration at index 0. They are sorted by
+    /// address, and have the IDs 1, 2, 3 and so on in that order.
     pub initial_members: Vec<InitialMember>,
 }
 
-/// Address and directory id of a server with which the cluster was created.
+/// One of the servers that bootstrapped the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InitialMember {
     /// Address of the initial member.
@@ -51,7 +67,8 @@ pub struct InitialMember {
 }
 
 impl NodeState {
-    /// Returns the random id that the data directory got when it was created.
+    /// Returns the incarnation: the number that the data directory was assigned when it was
+    /// created.
     #[must_use]
     pub fn incarnation(&self) -> u128 {
         match self {
@@ -60,7 +77,7 @@ impl NodeState {
         }
     }
 
-    /// Returns the id of the cluster that the data directory belongs to; `None` for a new
+    /// Returns the ID of the cluster that the data directory belongs to, or `None` for a new
     /// directory.
     #[must_use]
     pub fn cluster(&self) -> Option<u128> {
@@ -71,19 +88,21 @@ impl NodeState {
     }
 }
 
-/// Contents of the file NODE: the state of the data directory, and the number of starts. If the
-/// newest segment of the log records fewer starts, the log has lost a segment.
+/// Contents of the file `NODE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
-    /// Name of the state machine whose data the directory holds; `None` for a log without one.
+    /// Name of the state machine whose data the directory holds, or `None` for a bare log.
     pub(crate) state_machine: Option<String>,
-    /// A database outside of the directory stands for the compacted part of the log.
+    /// `true` if the state machine's own database takes the place of snapshots for the compacted
+    /// part of the log.
     pub(crate) has_database: bool,
     pub(crate) state: NodeState,
+    /// Boot epoch: how often the log has been opened. If the newest segment records a lower epoch,
+    /// a segment has been lost.
     pub(crate) epoch: u64,
 }
 
-/// Reason why the file NODE cannot be decoded.
+/// Reason why the file `NODE` cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NodeFileError {
     Damaged(String),
@@ -94,18 +113,18 @@ pub(crate) enum NodeFileError {
 const TITLE: &str = "raft data directory";
 const FORMAT: u64 = DISK_FORMAT as u64;
 
-/// Longest name of a state machine, in bytes.
+/// Maximum length of a state machine's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Returns `true` if the text can name a state machine: 1 to 64 printable ASCII characters, without
-/// spaces.
+/// Returns `true` if `text` is a valid name for a state machine: 1 to 64 printable ASCII
+/// characters, without spaces.
 #[must_use]
 pub fn is_state_machine_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 impl NodeFile {
-    /// Encodes the file NODE; returns an error if an address cannot be written in it.
+    /// Encodes the file. Returns an error if an address or the state machine's name is invalid.
     pub(crate) fn encode(&self) -> io::Result<String> {
         let mut text = format!("{TITLE}\nformat {FORMAT}\n");
         let (name, identity, removed_at) = match &self.state {
@@ -142,15 +161,16 @@ impl NodeFile {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, NodeFileError> {
         let damaged = |what: &str| NodeFileError::Damaged(what.to_owned());
-        let text = std::str::from_utf8(bytes).map_err(|_| damaged("not a text"))?;
-        let body_len = text.rfind("checksum ").ok_or_else(|| damaged("no checksum line"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| damaged("not valid UTF-8"))?;
+        let body_len =
+            text.rfind("checksum ").ok_or_else(|| damaged("the checksum line is missing"))?;
         let (body, last) = text.split_at(body_len);
         if last != format!("checksum {:08x}\n", crc32c::crc32c(body.as_bytes())) {
             return Err(damaged("checksum mismatch"));
         }
         let mut lines = NodeFileLines { lines: body.lines().peekable() };
         if lines.lines.next() != Some(TITLE) {
-            return Err(damaged("does not begin with its title"));
+            return Err(damaged("the first line is not the expected title"));
         }
         let format: u64 = lines.number("format")?;
         if format < FORMAT {
@@ -159,8 +179,13 @@ impl NodeFile {
         if format > FORMAT {
             return Err(NodeFileError::TooNew(format.to_string()));
         }
-        let state_machine = lines.optional_value("state-machine").map(check_state_machine_name);
-        let state_machine = state_machine.transpose().map_err(|why| damaged(&why.to_string()))?;
+
+        let state_machine = match lines.optional_value("state-machine") {
+            Some(name) => {
+                Some(check_state_machine_name(name).map_err(|why| damaged(&why.to_string()))?)
+            }
+            None => None,
+        };
         let has_database = lines.optional_value("database") == Some("yes");
         let name = lines.value("state")?;
         let incarnation = lines.hex("incarnation")?;
@@ -175,7 +200,7 @@ impl NodeFile {
         };
         let epoch = lines.number("epoch")?;
         if epoch >= NUMBER_MAX {
-            return Err(damaged("more starts than can be counted"));
+            return Err(damaged("the boot epoch is out of range"));
         }
         match lines.lines.next() {
             None => Ok(Self { state_machine, has_database, state, epoch }),
@@ -184,7 +209,7 @@ impl NodeFile {
     }
 }
 
-/// Reads the lines `key value` of the file NODE in their fixed order.
+/// Parses the `key value` lines of the file `NODE`, which have a fixed order.
 struct NodeFileLines<'a> {
     lines: std::iter::Peekable<std::str::Lines<'a>>,
 }
@@ -197,12 +222,13 @@ impl<'a> NodeFileLines<'a> {
     }
 
     fn value(&mut self, key: &str) -> Result<&'a str, NodeFileError> {
-        self.optional_value(key).ok_or_else(|| NodeFileError::Damaged(format!("no line \"{key}\"")))
+        self.optional_value(key)
+            .ok_or_else(|| NodeFileError::Damaged(format!("the \"{key}\" line is missing")))
     }
 
     fn number(&mut self, key: &str) -> Result<u64, NodeFileError> {
         let value = self.value(key)?;
-        value.parse().map_err(|_| NodeFileError::Damaged(format!("{:?}", format!("{key} {value}"))))
+        value.parse().map_err(|_| NodeFileError::Damaged(format!("invalid {key} {value:?}")))
     }
 
     fn hex(&mut self, key: &str) -> Result<u128, NodeFileError> {
@@ -213,39 +239,40 @@ impl<'a> NodeFileLines<'a> {
         let cluster = self.hex("cluster")?;
         let id = NodeId(self.number("node")?);
         if id.0 == 0 || id.0 >= NUMBER_MAX {
-            return Err(NodeFileError::Damaged(format!("\"node {id}\"")));
+            return Err(NodeFileError::Damaged(format!("member ID {id} is out of range")));
         }
         let address = self.value("address").and_then(check_read_address)?;
         let mut initial_members = Vec::new();
         while let Some(value) = self.optional_value("founder") {
-            let (incarnation, place) = value
-                .split_once(' ')
-                .ok_or_else(|| NodeFileError::Damaged(format!("no address: founder {value:?}")))?;
+            let Some((incarnation, address)) = value.split_once(' ') else {
+                let what = format!("the \"founder\" line {value:?} has no address");
+                return Err(NodeFileError::Damaged(what));
+            };
             initial_members.push(InitialMember {
-                address: check_read_address(place)?,
+                address: check_read_address(address)?,
                 incarnation: hex(incarnation)?,
             });
         }
         if initial_members.is_empty() {
-            return Err(NodeFileError::Damaged("no line \"founder\"".to_owned()));
+            return Err(NodeFileError::Damaged("the \"founder\" line is missing".to_owned()));
         }
         Ok(MemberIdentity { incarnation, cluster, id, address, initial_members })
     }
 }
 
 fn hex(value: &str) -> Result<u128, NodeFileError> {
-    u128::from_str_radix(value, 16).map_err(|_| NodeFileError::Damaged(format!("{value:?}")))
+    u128::from_str_radix(value, 16)
+        .map_err(|_| NodeFileError::Damaged(format!("invalid hexadecimal number {value:?}")))
 }
 
-/// Checks a member's address that was read from the file NODE, so that it can also be written
-/// again.
+/// Validates an address that was read from `NODE`, so that encoding the file again cannot fail.
 fn check_read_address(value: &str) -> Result<String, NodeFileError> {
     check_address(value).map_err(|error| NodeFileError::Damaged(error.to_string()))
 }
 
 fn check_state_machine_name(name: &str) -> io::Result<String> {
     if !is_state_machine_name(name) {
-        let what = format!("{name:?} is not the name of a state machine");
+        let what = format!("{name:?} is not a valid name for a state machine");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     Ok(name.to_owned())
@@ -253,14 +280,17 @@ fn check_state_machine_name(name: &str) -> io::Result<String> {
 
 fn check_address(address: &str) -> io::Result<String> {
     if !can_be_address(address) {
-        let what = format!("address {address:?} cannot stand in NODE");
+        let what = format!(
+            "address {address:?} cannot be stored in NODE: it is empty or contains whitespace or \
+             control characters"
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     Ok(address.to_owned())
 }
 
-/// Returns `true` if the text can be stored as an address in the file NODE: one word without
-/// control characters.
+/// Returns `true` if `text` can be stored as an address in `NODE`. It must not be empty or contain
+/// whitespace or control characters.
 pub(crate) fn can_be_address(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
 }
@@ -295,7 +325,10 @@ mod tests {
             assert!(matches!(error, Err(NodeFileError::Damaged(_))), "bit {bit}: {error:?}");
         }
         for length in 0..text.len() {
-            assert!(NodeFile::decode(&text.as_bytes()[..length]).is_err(), "cut at {length}");
+            assert!(
+                NodeFile::decode(&text.as_bytes()[..length]).is_err(),
+                "truncated to {length} bytes"
+            );
         }
     }
 

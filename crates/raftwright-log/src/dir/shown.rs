@@ -1,8 +1,12 @@
-//! SHOWN: the index up to which the state machine's lines were shown. It is written before each
-//! line without a sync: after `kill -9` at most the last line is missing and none repeats; after a
-//! power cut recent lines may repeat.
+//! The file `SHOWN`, which stores the log index up to which the state machine's output was printed.
+//! It keeps a server from printing the same lines again when it replays its log after a restart.
 //!
-//! Two copies are written in turns, so that one damaged or torn copy costs at most the last step.
+//! The index is written before each line is printed, without an fsync. After `kill -9`, at most the
+//! last line is missing and no line is repeated. After a power failure, recent lines may be
+//! repeated.
+//!
+//! The file holds two copies of the index, which are written alternately. If one copy is corrupt or
+//! torn, at most the last update is lost.
 
 use std::io;
 use std::sync::Arc;
@@ -15,71 +19,74 @@ use crate::format::le;
 pub(crate) const SHOWN_NAME: &str = "SHOWN";
 pub(crate) const SHOWN_TEMPORARY_NAME: &str = "SHOWN.tmp";
 const COPY_BYTES: usize = 64;
-/// Distance between the copies in bytes: each has a page of its own.
+/// Distance between the two copies in bytes, so that each copy is in its own page.
 const COPY_DISTANCE: u64 = 4096;
 const MAGIC: [u8; 8] = *b"RAFTSHOW";
 const VERSION: u16 = 1;
 
-/// Value of the file SHOWN, which stores up to which log index the state machine's lines were
+/// The value read from the file `SHOWN`: the log index up to which the state machine's output was
 /// printed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// Lines up to this index were shown.
+    /// The output of all entries up to this index was printed.
     At(Index),
-    /// The file is missing, damaged or of another cluster; the text gives the reason. The caller
-    /// sets the mark to the last recovered index, so that no line repeats, and reports the loss.
+    /// The file is missing, corrupt or from another cluster, and the string says which. The caller
+    /// should report this and advance the mark to the last recovered index, so that no line is
+    /// printed twice.
     Lost(String),
 }
 
-/// The open file SHOWN. It stores the log index up to which the state machine's lines were printed,
-/// so that a restart does not print them again.
+/// The open file `SHOWN`. It stores the log index up to which the state machine's output was
+/// printed, so that the output is not printed again after a restart.
 #[derive(Debug)]
 pub struct ShownMark {
     file: Arc<dyn DiskFile>,
     cluster: u128,
     index: Index,
     /// Copy to write next: 0 or 1.
-    turn: u64,
+    next_copy: u64,
 }
 
 impl ShownMark {
-    /// Returns the log index up to which the state machine's lines were printed.
+    /// Returns the log index up to which the state machine's output was printed.
     #[must_use]
     pub fn index(&self) -> Index {
         self.index
     }
 
-    /// Raises the index in the file SHOWN to `to`, before the state machine's lines up to there are
-    /// printed. Never lowers it, and does not sync.
+    /// Raises the stored index to `to`. Call it before printing the output of the entries up to
+    /// `to`. It never lowers the index, and does not fsync.
     pub fn advance(&mut self, to: Index) -> io::Result<()> {
         if to <= self.index {
             return Ok(());
         }
         let copy = encode(self.cluster, to);
-        self.file.write_at(&[&copy], self.turn * COPY_DISTANCE)?;
-        self.turn ^= 1;
+        self.file.write_at(&[&copy], self.next_copy * COPY_DISTANCE)?;
+        self.next_copy ^= 1;
         self.index = to;
         Ok(())
     }
 
-    /// Opens the file SHOWN; creates it anew if it is unusable.
+    /// Opens the file `SHOWN`, and recreates it if it is missing or unusable.
     pub(crate) fn open(disk: &dyn Disk, cluster: u128) -> io::Result<(Self, Shown)> {
         Ok(match Self::find(disk, cluster)? {
             Ok(mark @ Self { index, .. }) => (mark, Shown::At(index)),
             Err(what) => {
                 let file = Self::create(disk, cluster)?;
-                (Self { file, cluster, index: Index(0), turn: 0 }, Shown::Lost(what))
+                (Self { file, cluster, index: Index(0), next_copy: 0 }, Shown::Lost(what))
             }
         })
     }
 
-    /// Reads from the file SHOWN up to which log index lines were printed, without changing
-    /// anything.
+    /// Reads the stored index without changing anything.
     pub(crate) fn read_shown_index(disk: &dyn Disk, cluster: u128) -> io::Result<Shown> {
-        Ok(Self::find(disk, cluster)?.map_or_else(Shown::Lost, |mark| Shown::At(mark.index)))
+        Ok(match Self::find(disk, cluster)? {
+            Ok(mark) => Shown::At(mark.index),
+            Err(what) => Shown::Lost(what),
+        })
     }
 
-    /// Returns the mark in the file, or the reason why it is lost.
+    /// Opens the existing file. The inner error explains why it is missing or unusable.
     fn find(disk: &dyn Disk, cluster: u128) -> io::Result<Result<Self, String>> {
         let file = match disk.open(SHOWN_NAME) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -87,10 +94,15 @@ impl ShownMark {
             }
             opened => opened?,
         };
-        Ok(read(&*file, cluster)?.map(|(index, turn)| Self { file, cluster, index, turn }))
+        Ok(read(&*file, cluster)?.map(|(index, next_copy)| Self {
+            file,
+            cluster,
+            index,
+            next_copy,
+        }))
     }
 
-    /// Creates the file SHOWN with index 0: no lines were printed.
+    /// Creates the file `SHOWN` with index 0, which means that nothing was printed yet.
     pub(crate) fn create(disk: &dyn Disk, cluster: u128) -> io::Result<Arc<dyn DiskFile>> {
         remove_file_if_exists(disk, SHOWN_TEMPORARY_NAME)?;
         let file = disk.create(SHOWN_TEMPORARY_NAME)?;
@@ -102,18 +114,19 @@ impl ShownMark {
     }
 }
 
-/// Reads the index in the file SHOWN and the copy to write next, or returns the reason why there is
-/// no valid index.
+/// Returns the stored index and the number of the copy to write next. The inner error explains why
+/// neither copy is usable.
 fn read(file: &dyn DiskFile, cluster: u128) -> io::Result<Result<(Index, u64), String>> {
     let mut found = [None, None];
-    for (turn, segment) in found.iter_mut().enumerate() {
+    for (number, decoded) in found.iter_mut().enumerate() {
         let mut copy = [0; COPY_BYTES];
-        if file.read_at(&mut copy, turn as u64 * COPY_DISTANCE)? == COPY_BYTES {
-            *segment = decode(&copy);
+        if file.read_at(&mut copy, number as u64 * COPY_DISTANCE)? == COPY_BYTES {
+            *decoded = decode(&copy);
         }
     }
-    // Cluster 0: the file was created with the directory, before it had a cluster; nothing was
-    // shown.
+
+    // Cluster ID 0 means that the file was created before the directory joined a cluster, and that
+    // nothing was printed since.
     let foreign = found.iter().flatten().any(|(of, _)| *of != 0 && *of != cluster);
     let usable = |copy: &Option<(u128, Index)>| match copy {
         Some((of, index)) if *of == cluster => Some(*index),
@@ -122,10 +135,10 @@ fn read(file: &dyn DiskFile, cluster: u128) -> io::Result<Result<(Index, u64), S
     };
     let [even, odd] = [usable(&found[0]), usable(&found[1])];
     Ok(match even.max(odd) {
-        // The copy with the mark was written last, so the other one is next.
+        // Overwrite the copy with the lower index next.
         Some(index) => Ok((index, u64::from(even >= odd))),
-        None if foreign => Err(format!("{SHOWN_NAME} is of another cluster")),
-        None => Err(format!("{SHOWN_NAME} is damaged")),
+        None if foreign => Err(format!("{SHOWN_NAME} is from another cluster")),
+        None => Err(format!("{SHOWN_NAME} is corrupt")),
     })
 }
 
@@ -140,8 +153,8 @@ fn encode(cluster: u128, index: Index) -> [u8; COPY_BYTES] {
     copy
 }
 
-/// Decodes the cluster id and the index in a copy of the file SHOWN; returns `None` if the copy is
-/// damaged or of an unknown version.
+/// Decodes the cluster ID and the index in one copy. Returns `None` if the copy is corrupt or has
+/// an unknown version.
 fn decode(copy: &[u8; COPY_BYTES]) -> Option<(u128, Index)> {
     let crc = crc32c::crc32c(&copy[..COPY_BYTES - 4]);
     let valid = copy.starts_with(&MAGIC)

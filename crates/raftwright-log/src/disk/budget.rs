@@ -1,9 +1,15 @@
-//! Divides the space of a volume among everything that a member keeps on it.
+//! Divides the space of a disk volume among the things that a member stores on it.
 //!
-//! The configured sizes suit a large disk. But the volume may be small, and other programs may fill it. So each size has a
-//! second limit, which [`DiskBudget::of`] computes. Most limits are a fraction of the space that a part could have: the free
-//! space, plus what that part already uses. They shrink when something else fills the volume, but not when the part itself
-//! grows.
+//! The configured sizes suit a large disk, but the volume may be small, or other processes may fill
+//! it. Each size therefore has a second limit, which [`DiskBudget::of`] computes. Most of these
+//! limits are a fraction of the space available to one component: the free space plus what that
+//! component already uses. Such a limit shrinks when something else fills the volume, but not when
+//! the component itself grows.
+//!
+//! For example, with 900 MiB free and a log of 124 MiB, the log has 1024 MiB available, so a new
+//! segment may be at most 32 MiB.
+//!
+//! In the table, "state files" are the files of the key-value store.
 //!
 //! | budget | fraction | of |
 //! |---|---|---|
@@ -17,11 +23,19 @@
 //! | [`log_for_peers`](DiskBudget::log_for_peers) | 1/2 | free space + log |
 //! | [`log_between_checkpoints`](DiskBudget::log_between_checkpoints) | 1/8 | free space |
 //!
-//! They add up to just below the whole volume. With dead records and the index, the state files take up to twice the keys
-//! and their history, which is 2/3. The next flush takes 1/64, the log 1/16 + 1/8, and its four spare segments 1/8. The log for
-//! a backup or a lagging peer is not in that sum, because it is given up when the free space falls.
+//! In the worst case, the budgets add up to slightly less than the whole volume:
 //!
-//! The *reserve* is free space that writes of new data must leave, so that a full volume can still be emptied:
+//! - 2/3 for the state files. Including dead records and the index, they take up to twice the size
+//!   of the keys and their history.
+//! - 1/64 for the next memtable flush.
+//! - 1/16 + 1/8 for the log.
+//! - 1/8 for the log's four spare (preallocated) segments.
+//!
+//! Log entries that are retained for a backup or a lagging peer are not part of this sum, because
+//! they are released when free space runs low.
+//!
+//! The *reserve* is the free space that writes of new data must leave, so that data can still be
+//! deleted from a full volume:
 //!
 //! | reserve for | bytes |
 //! |---|---|
@@ -31,11 +45,12 @@
 
 /// An amount of disk space, if the file system reports it.
 ///
-/// Some file systems report no size, for example ramfs and many FUSE mounts. That does not mean that they are full: unknown
-/// space limits nothing, and only a write that fails shows that there is none.
+/// Some file systems, for example ramfs and many FUSE mounts, report no size. This does not mean
+/// that they are full. Unknown space imposes no limit, so a full disk is then noticed only when a
+/// write fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Space {
-    /// The file system does not report it, or has not been asked yet.
+    /// The file system does not report the space, or has not been queried yet.
     #[default]
     Unknown,
     /// This many bytes.
@@ -51,54 +66,56 @@ pub struct Volume {
     pub free: Space,
 }
 
-/// What is known about a volume and its contents. A caller fills in the fields that its budgets depend on, as the
-/// documentation of each budget says.
+/// The size and current usage of a volume. The caller only needs to fill in the fields that its
+/// budgets depend on. See the fields of [`DiskBudget`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
     /// Total size of the volume.
     pub size: Space,
-    /// Free space. For the log, it includes the unused space in its segments.
+    /// Free space. When computing the log's budgets, include the unused space in its segments.
     pub free: Space,
     /// Bytes that the log uses.
     pub log_bytes: u64,
     /// Bytes that the state files use.
     pub file_bytes: u64,
-    /// Bytes that the state files need as a reserve.
+    /// Bytes that must stay free as a reserve for the state files.
     pub reserved_bytes: u64,
 }
 
 /// Upper limits in bytes. A limit is `u64::MAX` if the space that it depends on is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBudget {
-    /// Quota for keys and history, unless the operator sets one. Depends on `size`.
+    /// Quota for keys and history if the operator does not set one. Depends on `size`.
     pub default_quota: u64,
-    /// Keys and history together; above this, the history is compacted. Depends on `free`, `file_bytes` and
-    /// `reserved_bytes`.
+    /// Combined size of keys and history above which the history is compacted. Depends on `free`,
+    /// `file_bytes` and `reserved_bytes`.
     pub keys_and_history: u64,
-    /// History that is kept even if the keys alone exceed `keys_and_history`. Depends on the same fields.
+    /// Amount of history that is kept even if the keys alone exceed `keys_and_history`. Depends on
+    /// `free`, `file_bytes` and `reserved_bytes`.
     pub history_min: u64,
-    /// A memtable, and so the garbage that is tolerated in the files. Depends on `free` and `file_bytes`.
+    /// Size of a memtable, which also determines how much garbage is tolerated in the state files.
+    /// Depends on `free` and `file_bytes`.
     pub memtable: u64,
-    /// A new segment of the log. Depends on `free` and `log_bytes`, as do the next three.
+    /// Size of a new log segment. Depends on `free` and `log_bytes`, as do the next three fields.
     pub log_segment: u64,
-    /// Log that is kept below a snapshot, for members that lag a little.
+    /// Amount of log that is kept although a snapshot covers it, for slightly lagging members.
     pub log_below_snapshot: u64,
-    /// Size of the log above which it is no longer kept for the continuous backup.
+    /// Log size above which entries are no longer retained for the continuous backup.
     pub log_for_backup: u64,
-    /// Size of the log above which it is no longer kept for a lagging peer.
+    /// Log size above which entries are no longer retained for a lagging peer.
     pub log_for_peers: u64,
-    /// New log after which a checkpoint is due. Depends on `free`.
+    /// Amount of new log after which a checkpoint is due. Depends on `free`.
     pub log_between_checkpoints: u64,
 }
 
 impl Space {
-    /// The inverse of [`Self::as_limit`].
+    /// Converts a limit back to a space. This is the inverse of [`Self::as_limit`].
     #[must_use]
     pub const fn from_limit(bytes: u64) -> Self {
         if bytes == u64::MAX { Self::Unknown } else { Self::Bytes(bytes) }
     }
 
-    /// Returns the bytes that may be written as far as is known: `u64::MAX` if the space is unknown.
+    /// Returns the number of bytes, or `u64::MAX` (no limit) if the space is unknown.
     #[must_use]
     pub const fn as_limit(self) -> u64 {
         match self {
@@ -142,7 +159,8 @@ impl Space {
 }
 
 impl Volume {
-    /// Interprets the result of `statvfs`: the bytes of a block, the number of all blocks, and that of the available ones.
+    /// Converts the result of `statvfs`: the block size, the total number of blocks, and the number
+    /// of available blocks.
     pub(super) const fn from_blocks(block_bytes: u64, blocks: u64, available: u64) -> Self {
         if block_bytes == 0 || blocks == 0 {
             return Self { size: Space::Unknown, free: Space::Unknown };
@@ -155,7 +173,7 @@ impl Volume {
 }
 
 impl DiskBudget {
-    /// Divides a volume. The [module](self) has the table.
+    /// Computes the budgets for a volume. See the table in the [module documentation](self).
     #[must_use]
     pub const fn of(usage: DiskUsage) -> Self {
         let for_log = usage.free.plus(usage.log_bytes);
@@ -175,24 +193,29 @@ impl DiskBudget {
     }
 }
 
-/// Returns the bytes that an LSM tree needs to delete all its keys and to get their space back. `index_bytes` is the size of
-/// its sorted runs, and `gc_bytes` that of the value-log file which its GC rewrites at a time.
+/// Returns the free bytes that an LSM tree needs to delete all its keys and reclaim their space.
+/// `index_bytes` is the size of its sorted runs. `gc_bytes` is the size of the one value-log file
+/// that its GC rewrites at a time.
 #[must_use]
 pub const fn reserve_for_deletion(index_bytes: u64, gc_bytes: u64) -> u64 {
-    // The index is compressed, so the deletions take about three times its size in the value log. The tombstones take its size
-    // once more, and the compaction of all sorted runs twice.
+    // The index is compressed, so the deletion records in the value log take about 3 times its
+    // size. The tombstones take its size once, and compacting all sorted runs takes it twice.
     6 * index_bytes + gc_bytes
 }
 
-/// Returns the bytes that a standby needs to build a new value log and index, while its staged records are still on the disk.
+/// Returns the free bytes that a standby cluster needs to build a new value log and index during an
+/// import, while the `staged_bytes` of imported records are still on disk.
 #[must_use]
 pub const fn reserve_for_import(staged_bytes: u64) -> u64 {
     staged_bytes / 2 * 3
 }
 
-/// Returns the free space that a member must report so that its state files really have `reserved_bytes`. That report includes
-/// the spare segments of the log, which state files cannot use. Four spares take an eighth of the space, or four segments of the
-/// smallest size, `segment_bytes_min`.
+/// Returns the free space that a member must report for `reserved_bytes` to be really available to
+/// its state files.
+///
+/// The reported free space includes the log's spare segments, which state files cannot use. Four
+/// spares take an eighth of the space, but at least four times `segment_bytes_min`, the smallest
+/// segment size.
 #[must_use]
 pub const fn reserve_with_spares(reserved_bytes: u64, segment_bytes_min: u64) -> u64 {
     if reserved_bytes == 0 {
@@ -208,7 +231,7 @@ mod tests {
 
     const SIZES: [u64; 5] = [0, 1000, 64 << 20, 100 << 30, 1 << 50];
 
-    /// The log keeps up to twice the wanted number of spares.
+    /// Returns the maximum number of spares: the log keeps up to twice the configured number.
     fn spares_max() -> u64 {
         2 * Options::default().spares as u64
     }
@@ -217,11 +240,12 @@ mod tests {
     fn the_shares_fit_into_the_volume() {
         for bytes in SIZES {
             let space = Space::Bytes(bytes);
-            let it = DiskBudget::of(DiskUsage { size: space, free: space, ..DiskUsage::default() });
-            let files = 2 * it.default_quota.max(it.keys_and_history) + it.memtable;
-            let log = it.log_below_snapshot + it.log_between_checkpoints;
-            assert!(files + log + spares_max() * it.log_segment <= bytes, "{it:?}");
-            assert!(it.history_min <= it.keys_and_history, "{it:?}");
+            let budget =
+                DiskBudget::of(DiskUsage { size: space, free: space, ..DiskUsage::default() });
+            let files = 2 * budget.default_quota.max(budget.keys_and_history) + budget.memtable;
+            let log = budget.log_below_snapshot + budget.log_between_checkpoints;
+            assert!(files + log + spares_max() * budget.log_segment <= bytes, "{budget:?}");
+            assert!(budget.history_min <= budget.keys_and_history, "{budget:?}");
         }
     }
 
@@ -229,10 +253,13 @@ mod tests {
     fn the_log_fits_into_what_the_files_leave() {
         for (free, log_bytes) in SIZES.iter().flat_map(|free| SIZES.map(|log| (*free, log))) {
             let usage = DiskUsage { free: Space::Bytes(free), log_bytes, ..DiskUsage::default() };
-            let it = DiskBudget::of(usage);
-            let most = it.log_for_peers + it.log_between_checkpoints;
-            assert!(most + spares_max() * it.log_segment <= free + log_bytes, "{it:?}");
-            assert!([it.log_below_snapshot, it.log_for_backup, it.log_for_peers].is_sorted());
+            let budget = DiskBudget::of(usage);
+            let most = budget.log_for_peers + budget.log_between_checkpoints;
+            assert!(most + spares_max() * budget.log_segment <= free + log_bytes, "{budget:?}");
+            assert!(
+                [budget.log_below_snapshot, budget.log_for_backup, budget.log_for_peers]
+                    .is_sorted()
+            );
         }
     }
 
@@ -241,8 +268,9 @@ mod tests {
         let segment_bytes_min = Options::default().segment_bytes_start;
         for reserved in SIZES.into_iter().filter(|bytes| *bytes > 0) {
             let free = reserve_with_spares(reserved, segment_bytes_min);
-            let it = DiskBudget::of(DiskUsage { free: Space::Bytes(free), ..DiskUsage::default() });
-            assert!(reserved + spares_max() * it.log_segment.max(segment_bytes_min) <= free);
+            let budget =
+                DiskBudget::of(DiskUsage { free: Space::Bytes(free), ..DiskUsage::default() });
+            assert!(reserved + spares_max() * budget.log_segment.max(segment_bytes_min) <= free);
         }
     }
 
@@ -254,7 +282,10 @@ mod tests {
         let Volume { size, free } = Volume::from_blocks(4096, 0, 0);
         assert_eq!((size, free), (Space::Unknown, Space::Unknown));
         let usage = DiskUsage { size, free, log_bytes: 7, file_bytes: 7, reserved_bytes: 1 << 40 };
-        let it = DiskBudget::of(usage);
-        assert_eq!([it.default_quota, it.history_min, it.memtable, it.log_segment], [u64::MAX; 4]);
+        let budget = DiskBudget::of(usage);
+        assert_eq!(
+            [budget.default_quota, budget.history_min, budget.memtable, budget.log_segment],
+            [u64::MAX; 4]
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! The interface between the log and a file system. The log accesses the disk only through it, so
-//! that a simulator can record, lose, tear and damage writes.
+//! The file system interface of the log: the traits [`Disk`] and [`DiskFile`], and their real
+//! implementation. The log performs all I/O through these traits, so that a simulator can record,
+//! drop, tear and corrupt writes.
 
 pub mod budget;
 mod system;
@@ -22,12 +23,14 @@ use rustix::io::Errno;
 use budget::{Space, Volume};
 use trash::{RemovedFile, Trash};
 
-/// File access within one directory, which a simulator can replace. Names are relative: `NODE`,
-/// `wal/00.seg`; `.` is the directory itself.
+/// Access to the files below one directory. A simulator can provide its own implementation.
+///
+/// Names are relative to the directory, for example `NODE` or `wal/00.seg`. The name `.` is the
+/// directory itself.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens an existing file that is only read. It stays readable if it is removed.
+    /// Opens an existing file read-only. The handle stays readable even if the file is removed.
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.open(name)
     }
@@ -39,11 +42,12 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Like `remove`, but the space may come back a moment later. Only a handle from `open_for_reading` may still be used.
+    /// Removes a file like [`Self::remove`], but may free its space gradually in the background.
+    /// Only handles from [`Self::open_for_reading`] may still be used afterwards.
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.remove(name)
     }
-    /// Returns the names in a directory, sorted; none if the directory does not exist.
+    /// Returns the sorted names in a directory, or an empty list if the directory does not exist.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
     /// Syncs a directory: makes the creation, renaming and removal of its files durable.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
@@ -53,9 +57,9 @@ pub trait Disk: fmt::Debug + Send + Sync {
     }
     /// Returns the free space of the file system.
     fn free_space(&self) -> io::Result<Space>;
-    /// Returns the full path of a file for messages, given its relative name.
+    /// Returns the full path for a relative name, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
-    /// Takes the access to the directory away from other users, as far as this process may.
+    /// Revokes other users' access to the directory, as far as this process is permitted to.
     fn make_private(&self) {}
 }
 
@@ -63,30 +67,39 @@ pub trait Disk: fmt::Debug + Send + Sync {
 pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Reads until the buffer is full or the file ends; returns the number of bytes read.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Tells the system that these bytes will be read soon.
+    /// Hints to the operating system that this byte range will be read soon.
     fn prefetch(&self, _offset: u64, _bytes: u64) {}
-    /// Tells the system that no byte of the file is needed any more, although it stays open.
+    /// Frees the file's space although the file is still open. Its contents must not be read
+    /// afterwards.
     fn discard(&self) {}
     /// Writes several byte slices to the file, one after another, starting at `offset`.
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()>;
-    /// Like `write_at`, for whole pages of a log: they are rarely read soon, so they need not stay
-    /// in the page cache.
+    /// Writes whole pages of the log, like [`Self::write_at`]. The pages are rarely read back soon,
+    /// so the write may bypass the page cache.
     fn write_pages(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
         self.write_at(parts, offset)
     }
-    /// Writes bytes that are not read soon. Bypasses the page cache if the bytes are aligned in
-    /// memory and in the file, because copying them into the cache is most of the work and they
-    /// only take up space there. With `pauses`, it leaves the disk to the log most of the time.
+    /// Writes bytes that will not be read soon.
+    ///
+    /// The write bypasses the page cache if the bytes are aligned in memory and in the file.
+    /// Copying them into the cache would be most of the work, and would only waste cache space. If
+    /// `pauses` is `true`, the write is throttled so that the disk is free for the log most of the
+    /// time.
     fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, _pauses: bool) -> io::Result<()> {
         self.write_at(&[bytes], offset)
     }
     /// Writes zeros to the first `bytes` bytes of the file.
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
         let write = |part: &[u8], offset| self.write_at(&[part], offset);
-        write_zeros(bytes, ZERO_STEP_BYTES, write, &mut |_| Ok(ControlFlow::Continue(()))).map(drop)
+        write_zeros(bytes, ZERO_STEP_BYTES, write, &mut |_| Ok(ControlFlow::Continue(())))?;
+        Ok(())
     }
-    /// Like `fill_with_zeros`, in steps, between which `pace` is called. If that breaks off, the rest is only allocated
-    /// (`fallocate`): it reads as zeros, too, but the first sync of each page there is slower.
+    /// Fills the file with zeros like [`Self::fill_with_zeros`], but in steps, and calls `pace`
+    /// after each step.
+    ///
+    /// If `pace` returns [`ControlFlow::Break`], the rest of the file is only allocated
+    /// (`fallocate`). That part also reads as zeros, but the first fsync of each of its pages is
+    /// slower.
     fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
         self.fill_with_zeros(bytes)?;
         pace(bytes).map(drop)
@@ -97,12 +110,13 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn sync_all(&self) -> io::Result<()>;
     /// Returns the length of the file in bytes.
     fn bytes(&self) -> io::Result<u64>;
-    /// Locks the file against every other opening of it; returns `false` if one of them holds the
-    /// lock. The lock ends when the file is closed, however the process ends.
+    /// Tries to lock the file exclusively, and returns `false` if another handle holds the lock.
+    /// The lock is released when the file is closed, even if the process is killed.
     fn try_lock(&self) -> io::Result<bool>;
 }
 
-/// Callback after each step of filling a file, with the number of bytes written so far. It may block, or fail the filling.
+/// Called after each step of filling a file with zeros, with the number of bytes written so far. It
+/// may block to slow the filling down, or return an error to abort it.
 pub type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<ControlFlow<()>>;
 
 /// A directory of the file system as a [`Disk`]. New files are accessible only to their owner.
@@ -112,7 +126,8 @@ pub struct RealDisk {
     root: PathBuf,
     directory: OwnedFd,
     read_only: bool,
-    /// User and group that get the new files, instead of root.
+    /// The user and group that own new files, if this process runs as root in another user's
+    /// directory.
     owner: Option<(Uid, Gid)>,
     staging: Arc<Mutex<AlignedBuffer>>,
     trash: OnceLock<Trash>,
@@ -121,31 +136,34 @@ pub struct RealDisk {
 #[derive(Debug)]
 struct RealFile {
     file: File,
-    /// Second handle, which bypasses the page cache; `None` if the file system has no such mode.
+    /// A second handle that bypasses the page cache (direct I/O). `None` if the file is read-only
+    /// or the file system does not support direct I/O.
     direct: Option<File>,
     staging: Arc<Mutex<AlignedBuffer>>,
     read_only: bool,
 }
 
-/// Aligned buffer for writes that bypass the page cache: the system requires them to begin at a
-/// page of memory. It replaces the cache's own copy, and needs no new pages.
+/// A staging buffer for direct I/O, which requires page-aligned memory. Copying into this buffer
+/// replaces the copy into the page cache, and the buffer is reused between writes.
 #[derive(Debug, Default)]
 struct AlignedBuffer(Vec<u8>);
 
-/// Step in which zeros are written, in bytes.
+/// Number of zeros written per system call, in bytes.
 const ZERO_STEP_BYTES: usize = 1024 * 1024;
 
-/// Smaller step for filling while others may wait for the disk, in bytes: a sync also waits for
-/// earlier writes, and steps of `ZERO_STEP_BYTES` make it three times as long.
+/// Smaller step for writes that compete with the log for the disk, in bytes. An fsync of the log
+/// also waits for earlier writes to other files, and takes three times as long with steps of
+/// `ZERO_STEP_BYTES`.
 const SMALL_STEP_BYTES: usize = 128 * 1024;
 
-/// Longest pause after a step of background work, which must finish on a slow disk, too.
+/// Maximum pause after a step of background work. The cap ensures that the work finishes even on a
+/// slow disk.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
-/// Alignment of writes that bypass the page cache, in bytes; no disk needs more.
+/// Alignment for direct I/O, in bytes. No disk requires a larger one.
 pub(crate) const ALIGNMENT: usize = 4096;
 
-/// Size limit of a staging buffer that is kept for the next write, in bytes.
+/// A staging buffer larger than this many bytes is freed after the write instead of being reused.
 const STAGING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 #[repr(align(4096))]
@@ -153,11 +171,15 @@ struct Zeros([u8; ZERO_STEP_BYTES]);
 
 static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
 
-/// Highest number of parts that the kernel takes in one call.
+/// Maximum number of buffers that the kernel accepts in one vectored write.
 const PARTS_MAX: usize = 1024;
 
-/// Does a step of background work, and leaves the disk to the log for twice as long: a sync also flushes what was
-/// written since the last one. So the busier the disk is, the less the background takes of it.
+/// Runs one step of background I/O, then sleeps for twice as long as the step took, up to
+/// [`PAUSE_MAX`].
+///
+/// An fsync of the log also flushes everything else that was written since the previous fsync. The
+/// pause keeps that amount small: the busier the disk is, the longer a step takes, and the more the
+/// background work slows down.
 #[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "only the real disk waits")]
 fn with_pause(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let begun = std::time::Instant::now();
@@ -182,7 +204,7 @@ impl RealDisk {
         Self::open_existing(root, false)
     }
 
-    /// Opens an existing directory for reading only: later writes and locks fail.
+    /// Opens an existing directory read-only. Writes and locks on it fail.
     pub fn open_read_only(root: impl Into<PathBuf>) -> io::Result<Self> {
         Self::open_existing(root.into(), true)
     }
@@ -194,7 +216,8 @@ impl RealDisk {
         Ok(Self { root, directory, read_only, owner: None, staging, trash })
     }
 
-    /// Makes root give new files to the owner of the directory. Otherwise one start by root would lock that user out.
+    /// If this process runs as root, makes the directory's owner the owner of all new files.
+    /// Otherwise, running the server as root once would lock the regular user out.
     pub fn keeping_owner(self) -> io::Result<Self> {
         let stat = rustix::fs::fstat(&self.directory)?;
         let is_for_another = rustix::process::geteuid().is_root() && stat.st_uid != 0;
@@ -203,15 +226,16 @@ impl RealDisk {
         Ok(Self { owner, ..self })
     }
 
-    /// Gives a file that this process has just created to its owner.
-    fn hand_over(&self, file: &OwnedFd) {
+    /// Changes the owner of a newly created file. See [`Self::keeping_owner`].
+    fn chown_to_owner(&self, file: &OwnedFd) {
         if let Some((user, group)) = self.owner {
-            // Root may lack this right in a container, and can use the file anyway.
+            // Ignore errors. In a container, root may lack the permission, but can still use the
+            // file.
             let _changed = rustix::fs::fchown(file, Some(user), Some(group));
         }
     }
 
-    /// Returns an error if the disk was opened for reading only.
+    /// Returns an error if the disk was opened read-only.
     fn check_writable(&self) -> io::Result<()> {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
@@ -224,7 +248,7 @@ impl RealDisk {
             rustix::io::retry_on_intr(|| rustix::fs::openat(&self.directory, name, flags, mode))
                 .map_err(|error| self.explain_symlink_error(name, error))?;
         if extra.contains(OFlags::EXCL) {
-            self.hand_over(&fd);
+            self.chown_to_owner(&fd);
         } else if !self.read_only {
             make_private(&fd);
         }
@@ -252,45 +276,48 @@ impl RealDisk {
         Ok(fd)
     }
 
-    /// Replaces the error that a symbolic link causes by one that explains it: links are not
-    /// followed, and the system's own message does not say so.
+    /// Converts an error from opening `name`. If the cause is a symbolic link, explains that links
+    /// are not followed, because the operating system's message does not say so.
     fn explain_symlink_error(&self, name: &str, error: Errno) -> io::Error {
         let is_link = || {
             rustix::fs::statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW)
                 .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Symlink)
         };
         if [Errno::LOOP, Errno::NOTDIR].contains(&error) && is_link() {
-            let what = "it is a symbolic link, and data is not read or written through one; put \
-                        what it points to in its place";
+            let what = "it is a symbolic link, and links are not followed; replace the link with \
+                        the file or directory that it points to";
             return io::Error::new(io::ErrorKind::InvalidInput, what);
         }
         error.into()
     }
 }
 
-/// Takes the access to a file away from all but its owner. Kubernetes grants it to a group at each mount.
+/// Revokes all access to a file except its owner's. This is needed for existing files too, because
+/// Kubernetes grants a group access every time it mounts the volume.
 fn make_private(file: &OwnedFd) {
     let Ok(stat) = rustix::fs::fstat(file) else { return };
     let mode = Mode::from_raw_mode(stat.st_mode);
     let of_others = Mode::RWXG | Mode::RWXO;
-    // If the file is another user's, this process may need the access of its group, and the owner has chosen the mode.
+    // Leave another user's file alone: its owner chose the mode, and this process may depend on the
+    // group's access.
     if mode.intersects(of_others) && stat.st_uid == rustix::process::geteuid().as_raw() {
-        // Some file systems have no modes.
+        // Ignore errors, because some file systems do not support modes.
         let _changed = rustix::fs::fchmod(file, mode - of_others);
     }
 }
 
 impl RealFile {
-    /// Fills the beginning of a file with zeros, if possible without the page cache, because nobody
-    /// reads the zeros. Returns the bytes written before `pace` broke off.
+    /// Writes zeros to the first `bytes` bytes of the file. Bypasses the page cache if possible,
+    /// because the zeros are never read. Returns the number of bytes written, which is less than
+    /// `bytes` if `pace` stopped the filling.
     fn write_zeros_to_file(
         &self,
         bytes: u64,
         step: usize,
         pace: FillCallback<'_>,
     ) -> io::Result<u64> {
-        if let Some(direct) =
-            self.direct.as_ref().filter(|_| bytes.is_multiple_of(ALIGNMENT as u64))
+        if let Some(direct) = &self.direct
+            && bytes.is_multiple_of(ALIGNMENT as u64)
         {
             let write = |part: &[u8], offset| direct.write_all_at(part, offset);
             match write_zeros(bytes, step, write, pace) {
@@ -313,8 +340,8 @@ impl AlignedBuffer {
         let begin = self.0.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
         let mut rest = &mut self.0[begin..];
         for part in parts {
-            let (place, after) = rest.split_at_mut(part.len());
-            place.copy_from_slice(part);
+            let (target, after) = rest.split_at_mut(part.len());
+            target.copy_from_slice(part);
             rest = after;
         }
         &self.0[begin..begin + length]
@@ -340,8 +367,8 @@ fn write_zeros(
 }
 
 impl Volume {
-    /// Measures the file system that has this directory, or that will have it once it is created. Both figures are unknown if
-    /// that fails.
+    /// Measures the file system that contains `dir`, or that will contain it once it is created. If
+    /// that fails, both the size and the free space are unknown.
     #[must_use]
     pub fn of(dir: &Path) -> Self {
         let Ok(dir) = std::path::absolute(dir) else { return Self::default() };
@@ -359,11 +386,14 @@ impl Disk for RealDisk {
 
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let opened = self.open_file(name, OFlags::empty(), true)?;
-        // The lock keeps the trash from cutting the file. If the trash was first, the file has just been removed.
-        // Where locks fail, the trash cuts nothing.
-        let is_being_cut = matches!(opened.file.try_lock_shared(), Err(TryLockError::WouldBlock));
-        let was_cut = opened.file.metadata().is_ok_and(|file| file.nlink() == 0 && file.len() == 0);
-        if is_being_cut || was_cut {
+        // The `Trash` thread truncates removed files, unless a reader holds a shared lock. If the
+        // thread got to this file first, the file has just been removed. On a file system without
+        // locks, the thread truncates nothing.
+        let is_being_truncated =
+            matches!(opened.file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        let was_truncated =
+            opened.file.metadata().is_ok_and(|file| file.nlink() == 0 && file.len() == 0);
+        if is_being_truncated || was_truncated {
             Err(io::ErrorKind::NotFound.into())
         } else {
             Ok(Arc::new(opened))
@@ -378,7 +408,7 @@ impl Disk for RealDisk {
     fn create_dir(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
         match rustix::fs::mkdirat(&self.directory, name, Mode::RWXU) {
-            Ok(()) => self.open_dir(name).map(|created| self.hand_over(&created)),
+            Ok(()) => self.open_dir(name).map(|created| self.chown_to_owner(&created)),
             Err(Errno::EXIST) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -397,7 +427,7 @@ impl Disk for RealDisk {
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
         let free = self.free_space().unwrap_or(Space::Unknown);
-        if Trash::suits(self.file_bytes(name)?, free.as_limit())
+        if Trash::should_free_gradually(self.file_bytes(name)?, free.as_limit())
             && let Ok(file) = self.remove_and_keep_open(name)
         {
             self.trash.get_or_init(Trash::start).add(file);
@@ -451,7 +481,7 @@ impl Disk for RealDisk {
 
 impl DiskFile for RealFile {
     fn discard(&self) {
-        // Best effort: the space also comes back when the file is closed.
+        // Best effort: the space is also freed when the file is closed.
         drop(self.file.set_len(0));
     }
 
@@ -469,8 +499,10 @@ impl DiskFile for RealFile {
     }
 
     fn prefetch(&self, offset: u64, bytes: u64) {
-        // It is only a hint.
-        let _given = NonZero::new(bytes).map(|bytes| system::read_ahead(&self.file, offset, bytes));
+        // Errors are ignored, because this is only a hint.
+        if let Some(bytes) = NonZero::new(bytes) {
+            let _ = system::read_ahead(&self.file, offset, bytes);
+        }
     }
 
     fn write_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {
@@ -500,7 +532,8 @@ impl DiskFile for RealFile {
             *staging = AlignedBuffer::default();
         }
         match written {
-            // The file system does not support this write: the disk is not at fault.
+            // The file system does not support direct I/O for this write, which is not a disk
+            // failure.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 self.write_at(parts, offset)
             }
@@ -510,27 +543,27 @@ impl DiskFile for RealFile {
 
     fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, pauses: bool) -> io::Result<()> {
         if let Some(direct) = &self.direct {
-            let places = (offset..).step_by(SMALL_STEP_BYTES);
-            let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(places);
-            let written = match pauses {
-                true => {
-                    steps.try_for_each(|(step, at)| with_pause(|| direct.write_all_at(step, at)))
-                }
-                false => direct.write_all_at(bytes, offset),
+            let written = if pauses {
+                let offsets = (offset..).step_by(SMALL_STEP_BYTES);
+                let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(offsets);
+                steps.try_for_each(|(step, at)| with_pause(|| direct.write_all_at(step, at)))
+            } else {
+                direct.write_all_at(bytes, offset)
             };
             match written {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => return written,
             }
         }
-        // Bytes left in the page cache would delay a later sync of the log.
+        // Fall back to a buffered write. Sync right away, because dirty pages would delay a later
+        // fsync of the log.
         self.write_at(&[bytes], offset)?;
         self.sync_data()
     }
 
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        self.write_zeros_to_file(bytes, ZERO_STEP_BYTES, &mut |_| Ok(ControlFlow::Continue(())))
-            .map(drop)
+        self.write_zeros_to_file(bytes, ZERO_STEP_BYTES, &mut |_| Ok(ControlFlow::Continue(())))?;
+        Ok(())
     }
 
     fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
@@ -584,7 +617,8 @@ pub(crate) fn read_file(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Resu
     Ok(bytes)
 }
 
-/// Writes a new file in place of any old one. Its contents are durable then, but not its name.
+/// Creates a file with these contents, replacing any existing file. The contents are durable when
+/// this returns, but the directory entry is not.
 pub(crate) fn write_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     remove_file_if_exists(disk, name)?;
     let file = disk.create(name)?;

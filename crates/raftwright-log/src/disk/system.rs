@@ -1,4 +1,5 @@
-//! What differs between operating systems. Syncs do not: on macOS, the standard library uses `F_FULLFSYNC`.
+//! File operations that differ between Linux and macOS. fsync needs no special case here, because
+//! the standard library already uses `F_FULLFSYNC` on macOS.
 
 use std::fs::File;
 use std::io;
@@ -25,12 +26,12 @@ mod linux {
         Ok(openat(directory, name, FOR_WRITING | OFlags::DIRECT, Mode::empty())?.into())
     }
 
-    /// Begins to read these bytes into the page cache.
+    /// Starts reading a byte range into the page cache.
     pub(crate) fn read_ahead(file: &File, offset: u64, bytes: NonZero<u64>) -> io::Result<()> {
         Ok(fadvise(file, offset, Some(bytes), Advice::WillNeed)?)
     }
 
-    /// Reserves the space for these bytes, which then read as zeros.
+    /// Allocates disk space for a byte range, which then reads as zeros.
     pub(crate) fn allocate(file: &File, offset: u64, bytes: u64) -> rustix::io::Result<()> {
         fallocate(file, FallocateFlags::empty(), offset, bytes)
     }
@@ -53,7 +54,8 @@ mod macos {
         Ok(fcntl_rdadvise(file, offset, bytes.get())?)
     }
 
-    /// APFS writes each change to a new place, so it reserves nothing. The caller writes zeros instead.
+    /// Always fails, so that the caller writes zeros instead. APFS is copy-on-write, so allocating
+    /// in advance would not reserve anything.
     pub(crate) const fn allocate(_: &File, _offset: u64, _bytes: u64) -> rustix::io::Result<()> {
         Err(Errno::OPNOTSUPP)
     }

@@ -1,7 +1,9 @@
-//! Frees the space of large files in small steps, after they were removed.
+//! Frees the space of large removed files gradually, by truncating them in small steps on a
+//! background thread.
 //!
-//! A file system that discards freed blocks (`mount -o discard`) keeps the disk busy while it frees a file, and the syncs
-//! of the log wait for that. RocksDB deletes its files in chunks for the same reason.
+//! A file system that discards freed blocks (`mount -o discard`) keeps the disk busy while it frees
+//! a large file, which delays the log's fsyncs. RocksDB deletes its files in chunks for the same
+//! reason.
 
 use std::fs::File;
 use std::io;
@@ -13,14 +15,14 @@ use super::with_pause;
 /// Bytes that one step frees.
 const STEP_BYTES: u64 = 1024 * 1024;
 
-/// Number of files that may wait. Further ones are freed at once.
+/// Maximum number of queued files. If the queue is full, a file is freed all at once.
 const WAITING_MAX: usize = 32;
 
-/// A thread that frees removed files. It ends when this is dropped.
+/// Handle to the thread that frees removed files. Dropping it lets the thread exit.
 #[derive(Debug)]
 pub(super) struct Trash(SyncSender<RemovedFile>);
 
-/// A file that has lost its name in `directory`, and is open for writing.
+/// A file that was unlinked from `directory`, but is still open for writing.
 #[derive(Debug)]
 pub(super) struct RemovedFile {
     pub(super) file: File,
@@ -31,14 +33,20 @@ impl Trash {
     #[expect(clippy::disallowed_types, reason = "only the real disk has this thread")]
     pub(super) fn start() -> Self {
         let (sender, files) = sync_channel::<RemovedFile>(WAITING_MAX);
-        // After any error, here or in a step, closing the file frees it.
-        let free_all = move || files.into_iter().for_each(|file| drop(file.free()));
+        // Errors are ignored, both when spawning the thread and when truncating, because closing a
+        // file frees its space anyway.
+        let free_all = move || {
+            for file in files {
+                let _ = file.free();
+            }
+        };
         let _started = std::thread::Builder::new().name("raft-trash".into()).spawn(free_all);
         Self(sender)
     }
 
-    /// Returns `true` if a file of this size needs steps, and the disk can wait for its space.
-    pub(super) const fn suits(file_bytes: u64, free_bytes: u64) -> bool {
+    /// Returns `true` if a file should be freed gradually: it is larger than one step, and the disk
+    /// has enough free space to wait for it.
+    pub(super) const fn should_free_gradually(file_bytes: u64, free_bytes: u64) -> bool {
         STEP_BYTES < file_bytes && file_bytes <= free_bytes / WAITING_MAX as u64
     }
 
@@ -48,17 +56,20 @@ impl Trash {
 }
 
 impl RemovedFile {
-    /// Cuts the file down to nothing, unless somebody may still read it.
+    /// Truncates the file to zero bytes in steps, unless it still has a reader or a hard link.
     fn free(self) -> io::Result<()> {
         let metadata = self.file.metadata()?;
-        // Readers hold a shared lock, also those in other processes.
+        // Readers hold a shared lock, including readers in other processes.
         if metadata.nlink() > 0 || self.file.try_lock().is_err() {
             return Ok(());
         }
-        // Otherwise a power cut could bring the name back, with a part of the contents.
+        // Make the unlink durable first. Otherwise, a power failure could bring the file back
+        // partly truncated.
         self.directory.sync_all()?;
-        let mut lengths = (0..metadata.len().div_ceil(STEP_BYTES)).rev();
-        lengths.try_for_each(|steps| with_pause(|| self.file.set_len(steps * STEP_BYTES)))
+        for steps in (0..metadata.len().div_ceil(STEP_BYTES)).rev() {
+            with_pause(|| self.file.set_len(steps * STEP_BYTES))?;
+        }
+        Ok(())
     }
 }
 
@@ -71,7 +82,8 @@ mod tests {
 
     const BYTES: u64 = 3 * STEP_BYTES + 1;
 
-    /// Removes and frees a file, while the result of `use_it` lives. Returns the size that is left.
+    /// Removes and frees a file while keeping the result of `use_it` alive. Returns the file's
+    /// remaining size.
     fn left_after<T>(use_it: impl FnOnce(&RealDisk) -> T) -> u64 {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");

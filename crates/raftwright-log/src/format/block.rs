@@ -1,10 +1,18 @@
-//! Blocks: a group commit writes one or more of them. A block begins at a page boundary, so that a
-//! synced page is never written again while its segment is in use.
+//! Blocks, the unit in which the log is written. A group commit writes one or more blocks.
 //!
-//! A header's checksum also covers the block's offset, and the header repeats its segment's order
-//! number and salt: stale, foreign and misdirected blocks all fail the check. `chain` is the
-//! checksum of the previous block's header. `synced_seq` is the number of the last block that was
-//! durable when this one was made: if a block up to that number is missing, the disk lost it.
+//! A block consists of a 128-byte header, a body, and padding up to the next 4 KiB page. Because
+//! every block starts on a new page, a page that was synced is never rewritten until its segment
+//! file is recycled. A later torn write therefore cannot corrupt it.
+//!
+//! The header lets recovery detect three kinds of problems:
+//!
+//! - **A block in the wrong location.** The header's checksum covers the block's file offset, and
+//!   the header repeats the sequence number and the random salt of its segment. This rejects
+//!   misdirected writes, blocks of another log, and leftovers in a recycled file.
+//! - **A broken sequence.** `chain` is the checksum of the previous block's header.
+//! - **Lost data.** `synced_seq` is the number of the last block that was durable when this block
+//!   was created. For example, if block 9 has `synced_seq` 8 and block 8 is invalid, then the disk
+//!   has lost durable data.
 
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, NodeId, Term};
@@ -17,7 +25,7 @@ use crate::format::segment::PAGE_BYTES;
 
 /// Size of a block header in bytes.
 pub(crate) const BLOCK_HEADER_BYTES: usize = 128;
-/// Size limit of a body with several entries, in bytes; a larger entry has a block of its own.
+/// Maximum size of a body with several entries, in bytes. A larger entry gets its own block.
 pub(crate) const BODY_BYTES_MAX: usize = 1024 * 1024;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RBLK");
@@ -30,15 +38,16 @@ pub(crate) struct Flags(pub(crate) u16);
 impl Flags {
     /// The body contains entries.
     pub(crate) const ENTRIES: Self = Self(1);
-    /// The header carries term and vote.
+    /// The header contains the term and the vote.
     pub(crate) const HARD_STATE: Self = Self(2);
     /// All entries from `truncate_from` on are removed before this block's entries are added.
     pub(crate) const TRUNCATE: Self = Self(4);
-    /// The body is the whole table of peers.
+    /// The body contains the complete table of the peers' last known boots.
     pub(crate) const PEERS: Self = Self(8);
-    /// The block only reports `synced_seq`.
+    /// The block has no contents. It only attests, through `synced_seq`, that the earlier blocks
+    /// are durable.
     pub(crate) const ATTEST: Self = Self(16);
-    /// The segment is complete; `count` is the number of the segment file that follows.
+    /// This is the last block of its segment. `count` is the file number of the next segment.
     pub(crate) const SEAL: Self = Self(32);
     const KNOWN: u16 = 63;
 
@@ -50,29 +59,34 @@ impl Flags {
         Self(self.0 | other.0)
     }
 
-    /// Returns the flag bits of a block that this version of the program does not know.
+    /// Returns the flag bits that this version does not know.
     pub(crate) const fn unknown_bits(self) -> u16 {
         self.0 & !Self::KNOWN
     }
 }
 
-/// Header of a block in the log's segment files. Entries are written and checked in blocks.
+/// The header of a block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BlockHeader {
     pub(crate) flags: Flags,
-    /// `true` while the log still lacks the entries that its segment's header calls lost.
+    /// `true` while the log has not yet regained the entries up to the segment header's
+    /// `lost_through`.
     pub(crate) lacks_entries: bool,
     /// Checksum of the previous block's header.
     pub(crate) chain: u32,
+    /// Sequence number of the segment that the block was written to.
     pub(crate) segment_seq: u64,
+    /// Salt of the segment that the block was written to.
     pub(crate) salt: u64,
-    /// Number of the block, counted from 1 without gaps across segments.
+    /// Number of the block. Blocks are numbered from 1, without gaps, across all segments.
     pub(crate) block_seq: u64,
-    /// Number of the last block that was durable when this header was made.
+    /// Number of the last block that was durable when this block was created.
     pub(crate) synced_seq: u64,
     /// Raft group; always zero.
     pub(crate) group: u64,
+    /// Index of the first entry. In a block without entries, the next index of the log.
     pub(crate) first: Index,
+    /// Number of entries. In a SEAL block, the file number of the next segment.
     pub(crate) count: u32,
     pub(crate) body_len: u32,
     pub(crate) body_crc: u32,
@@ -82,14 +96,16 @@ pub(crate) struct BlockHeader {
     pub(crate) truncate_from: Index,
 }
 
-/// Returns the space that a block with a body of this length takes in its segment file, in bytes.
+/// Returns the size on disk of a block with a body of `body_len` bytes, including sector trailers
+/// and padding.
 pub(crate) const fn block_bytes(body_len: usize) -> u64 {
     let sectors = (BLOCK_HEADER_BYTES + body_len).div_ceil(SECTOR_DATA_BYTES);
     (sectors * SECTOR_BYTES).next_multiple_of(PAGE_BYTES) as u64
 }
 
 impl BlockHeader {
-    /// Appends the whole block, as it is written at `offset`, to `pages`. Returns the header's checksum.
+    /// Encodes the whole block for the file offset `offset`, and appends it to `pages`. Returns the
+    /// header's checksum.
     pub(crate) fn encode_block(&self, body: &[Bytes], offset: u64, pages: &mut Vec<u8>) -> u32 {
         let begin = pages.len();
         let (header, crc) = self.encode(offset);
@@ -102,7 +118,8 @@ impl BlockHeader {
         crc
     }
 
-    /// Returns the body in the pages of this block; `None` if it does not match its checksum.
+    /// Extracts the body from the pages of this block. Returns `None` if the body does not match
+    /// its checksum.
     pub(crate) fn decode_body(&self, mut pages: Vec<u8>) -> Option<Bytes> {
         remove_trailers(&mut pages);
         let body = BLOCK_HEADER_BYTES..BLOCK_HEADER_BYTES + self.body_len as usize;
@@ -110,8 +127,7 @@ impl BlockHeader {
         is_intact.then(|| Bytes::from(pages).slice(body))
     }
 
-    /// Encodes the header of a log block that is written at `offset`; also returns the header's
-    /// checksum.
+    /// Encodes the header for the file offset `offset`. Also returns the header's checksum.
     pub(crate) fn encode(&self, offset: u64) -> ([u8; BLOCK_HEADER_BYTES], u32) {
         let mut bytes = [0; BLOCK_HEADER_BYTES];
         le::put_u32(&mut bytes, 0, MAGIC);
@@ -137,9 +153,11 @@ impl BlockHeader {
         (bytes, crc)
     }
 
-    /// Decodes the header of a log block that was read at `offset`, and returns it with its
-    /// checksum. Returns `None` if the bytes are no header, are damaged, or belong to another
-    /// offset. The caller checks that the block belongs to the segment's present use.
+    /// Decodes a header that was read at `offset`, and returns it with its checksum.
+    ///
+    /// Returns `None` if the bytes are not a header, are corrupt, or were written for another
+    /// offset. The caller must still compare `segment_seq` and `salt` with those of the segment,
+    /// because a recycled file contains valid old blocks.
     pub(crate) fn decode(bytes: &[u8], offset: u64) -> Option<(Self, u32)> {
         let bytes = bytes.first_chunk::<BLOCK_HEADER_BYTES>()?;
         if le::u32_at(bytes, 0) != MAGIC {
@@ -173,9 +191,9 @@ impl BlockHeader {
         Some((header, crc))
     }
 
-    /// Returns `true` if invalid bytes look like a damaged block of the segment's present use, not
-    /// like the rest of an earlier use: they have the salt, or the magic number and the segment's
-    /// order number.
+    /// Returns `true` if an invalid header looks like a corrupt block of this segment, rather than
+    /// old data in a recycled file. That is the case if it has the segment's salt, or both the
+    /// magic number and the segment's sequence number.
     pub(crate) fn resembles_block(bytes: &[u8], segment_seq: u64, salt: u64) -> bool {
         let Some(bytes) = bytes.first_chunk::<BLOCK_HEADER_BYTES>() else { return false };
         le::u64_at(bytes, 24) == salt
@@ -187,8 +205,8 @@ impl BlockHeader {
         block_bytes(self.body_len as usize)
     }
 
-    /// Returns the index of the last entry in this block; without entries, the index before
-    /// `first`.
+    /// Returns the index of the last entry in this block, or the index before `first` if `count` is
+    /// 0.
     pub(crate) fn last(&self) -> Index {
         Index(self.first.0.saturating_add(u64::from(self.count)).saturating_sub(1))
     }
@@ -239,10 +257,7 @@ mod tests {
             assert_eq!(BlockHeader::decode(&bad, 8192), None, "bit {bit}");
             assert!(BlockHeader::resembles_block(&bad, 2, 3), "bit {bit}");
         }
-        assert!(
-            !BlockHeader::resembles_block(&good, 5, 4),
-            "a block of an earlier use of the segment"
-        );
+        assert!(!BlockHeader::resembles_block(&good, 5, 4), "an old block in a recycled file");
         assert!(!BlockHeader::resembles_block(&[0; BLOCK_HEADER_BYTES], 2, 3));
     }
 

@@ -1,12 +1,14 @@
-//! The encoding of entries: the same on disk, in memory and on the wire. Each is encoded once.
+//! The encoding of log entries. It is the same on disk, in memory and on the wire, so each entry is
+//! encoded only once.
 //!
 //! ```text
 //! payload length u32 | header crc u32 | index u64 | term u64 | payload crc u32 | kind u8 |
 //! flags u8 | zero u16 | payload | zeros up to a multiple of 8
 //! ```
-//! Header and payload have separate checksums, so that the header (index, length) can be trusted
-//! when the payload is damaged. Code that passes entries on must check both: a read error must
-//! never become a malformed append.
+//!
+//! The header and the payload have separate checksums, so that the index and the length can be
+//! trusted even if the payload is corrupt. Code that forwards entries must verify both checksums,
+//! so that a bad disk read is never replicated to a follower.
 
 use std::iter;
 
@@ -19,40 +21,41 @@ use crate::format::le;
 /// Size of an entry header in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 32;
 
-/// Size limit of a payload in bytes: a bound for lengths that are read from outside.
+/// Maximum size of a payload in bytes (1 GiB). It bounds the lengths that are read from disk or
+/// from the network.
 pub const ENTRY_PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
-/// Kind of a log entry, such as a command or a configuration. Unknown kinds are stored and passed
-/// on; only applying them is refused.
+/// The kind of a log entry, such as a command or a configuration. An entry of an unknown kind is
+/// stored and replicated, but cannot be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(pub u8);
 
 impl Kind {
-    /// First entry of a leader's term; has no contents.
+    /// The no-op entry with which a leader starts its term.
     pub const NOOP: Self = Self(0);
     /// Cluster configuration.
     pub const MEMBERSHIP: Self = Self(1);
-    /// Command for the state machine, with the cluster time.
+    /// Command for the state machine, with the cluster time (the leader's replicated clock).
     pub const COMMAND: Self = Self(2);
     /// Start or end of a client session.
     pub const SESSION: Self = Self(3);
     /// Change of the cluster's format version.
     pub const FORMAT: Self = Self(4);
-    /// Cluster time alone, which wakes the state machine.
+    /// Only the cluster time. It wakes up a state machine that is waiting for a deadline.
     pub const TIME: Self = Self(6);
     /// Command of a user other than root.
     pub const USER_COMMAND: Self = Self(7);
     /// Change of the users and roles.
     pub const ADMIN: Self = Self(8);
-    /// Result of a comparison of the members' states.
+    /// Result of comparing the members' state hashes.
     pub const VERIFICATION: Self = Self(10);
     /// Data that members have published, such as their names.
     pub const MEMBER_DATA: Self = Self(11);
-    /// Random number from which the id of the cluster's backup follows.
+    /// Random number from which the ID of the cluster's backup is derived.
     pub const BACKUP_NONCE: Self = Self(12);
     /// Command with an idempotency key.
     pub const KEYED_COMMAND: Self = Self(13);
-    /// Idempotency key of a command that the leader has not admitted, with the reason.
+    /// Idempotency key of a command that the leader rejected, with the reason.
     pub const REFUSED_COMMAND: Self = Self(14);
 }
 
@@ -78,15 +81,15 @@ pub struct EntryError(String);
 
 impl EntryError {
     fn short(at: usize) -> Self {
-        Self(format!("entry cut short at byte {at}"))
+        Self(format!("truncated entry at byte {at}"))
     }
 
     fn not_zero(at: usize, index: Index) -> Self {
-        Self(format!("entry {index} at byte {at} has bytes set that must be zero"))
+        Self(format!("entry {index} at byte {at} has nonzero padding"))
     }
 
     fn not_contiguous(at: usize, expected: Index, found: Index) -> Self {
-        Self(format!("entry {found} where entry {expected} belongs, at byte {at}"))
+        Self(format!("found entry {found} where entry {expected} belongs, at byte {at}"))
     }
 }
 
@@ -104,20 +107,20 @@ pub fn encode_entry(index: Index, term: Term, kind: Kind, parts: &[&[u8]]) -> By
     out.freeze()
 }
 
-/// Decodes consecutive log entries without copying their payloads. Checks both checksums, lengths,
-/// padding, that indexes are consecutive, and that terms do not fall.
+/// Decodes consecutive log entries without copying their payloads. Verifies both checksums, the
+/// lengths and the padding of each entry, and that indexes are consecutive and terms do not
+/// decrease.
 pub fn decode_entries(bytes: &Bytes) -> Result<Vec<Entry>, EntryError> {
     RawEntries::new(bytes).map(|raw| raw.map(|raw| raw.with_shared_payload(bytes))).collect()
 }
 
-/// Decodes the first of several encoded log entries; returns `None` if there is none, or if it is
-/// damaged.
+/// Decodes the first entry in `bytes`. Returns `None` if `bytes` is empty or the entry is corrupt.
 pub(crate) fn decode_first_entry(bytes: &Bytes) -> Option<Entry> {
     Some(RawEntries::new(bytes).next()?.ok()?.with_shared_payload(bytes))
 }
 
-/// Decodes log entries that this member encoded itself or verified before; does not check them
-/// again.
+/// Decodes entries without verifying them. They must have been encoded or verified by this process
+/// before.
 pub(crate) fn split_checked_entries(bytes: Bytes) -> impl Iterator<Item = Entry> {
     let mut at = 0;
     iter::from_fn(move || {
@@ -182,8 +185,8 @@ pub(crate) struct RawEntry<'a> {
 }
 
 impl RawEntry<'_> {
-    /// Returns the log entry with a payload that shares the memory of `bytes`, the buffer that it
-    /// was decoded from.
+    /// Converts this into an [`Entry`] whose payload shares the memory of `bytes`, which must be
+    /// the buffer that it was decoded from.
     pub(crate) fn with_shared_payload(&self, bytes: &Bytes) -> Entry {
         let payload = bytes.slice(self.payload_at..self.payload_at + self.payload.len());
         let EntryHeader { index, term, kind, flags, .. } = self.head;
@@ -191,7 +194,7 @@ impl RawEntry<'_> {
     }
 }
 
-/// Iterator that decodes and verifies consecutive log entries; it ends after the first error.
+/// An iterator that decodes and verifies consecutive log entries. It stops after the first error.
 pub(crate) struct RawEntries<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -213,7 +216,7 @@ impl<'a> RawEntries<'a> {
         let body = &self.bytes[payload_at..at + head.encoded_len];
         let (payload, padding) = body.split_at(payload_length);
         if crc32c::crc32c(payload) != le::u32_at(self.bytes, at + 24) {
-            let what = format!("payload checksum mismatch of entry {index} at byte {at}");
+            let what = format!("payload checksum mismatch in entry {index} at byte {at}");
             return Err(EntryError(what));
         }
         if padding.iter().any(|byte| *byte != 0) {
@@ -225,7 +228,9 @@ impl<'a> RawEntries<'a> {
                 return Err(EntryError::not_contiguous(at, expected, index));
             }
             if head.term < term {
-                return Err(EntryError(format!("the term falls at entry {index}, at byte {at}")));
+                return Err(EntryError(format!(
+                    "the term decreases at entry {index}, at byte {at}"
+                )));
             }
         }
         self.previous = Some((index, head.term));
@@ -247,8 +252,8 @@ impl<'a> Iterator for RawEntries<'a> {
     }
 }
 
-/// Decodes and verifies the header of the log entry at the offset `at`; also checks that the entry
-/// is complete.
+/// Decodes and verifies the header of the entry at offset `at`, and checks that `bytes` contains
+/// the whole entry.
 pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader, EntryError> {
     let rest = &bytes[at..];
     let Some(header) = rest.first_chunk::<ENTRY_HEADER_BYTES>() else {
@@ -260,7 +265,7 @@ pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader
     let index = Index(le::u64_at(header, 8));
     let length = le::u32_at(header, 0) as usize;
     if length > ENTRY_PAYLOAD_BYTES_MAX {
-        let what = format!("entry {index} at byte {at} claims a payload of {length} bytes");
+        let what = format!("entry {index} at byte {at} has an oversized payload of {length} bytes");
         return Err(EntryError(what));
     }
     if le::u16_at(header, 30) != 0 {
@@ -271,7 +276,7 @@ pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader
     }
     let term = Term(le::u64_at(header, 16));
     if index.0 >= NUMBER_MAX || term.0 >= NUMBER_MAX {
-        let what = format!("entry {index} of term {term} at byte {at} is beyond all counting");
+        let what = format!("index or term of entry {index}@{term} at byte {at} is out of range");
         return Err(EntryError(what));
     }
     if rest.len() < encoded_len(length) {

@@ -1,4 +1,5 @@
-//! Little-endian fields at fixed offsets. The caller passes buffers that are long enough.
+//! Reads and writes little-endian fields at fixed offsets. The functions panic if the buffer is too
+//! short.
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(array_at(bytes, at))
@@ -32,7 +33,7 @@ pub(crate) fn put_u128(bytes: &mut [u8], at: usize, value: u128) {
     put(bytes, at, &value.to_le_bytes());
 }
 
-/// Returns the checksum of a header, without the four bytes at `at` that store it.
+/// Returns the CRC-32C of `bytes`, skipping the four bytes at `at` in which the checksum is stored.
 pub(crate) fn crc_without(bytes: &[u8], at: usize) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..at]), &bytes[at + 4..])
 }

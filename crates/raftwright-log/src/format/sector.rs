@@ -1,14 +1,25 @@
-//! Sector trailers, which tell a torn write from damage.
+//! Sector trailers, which distinguish a torn write from corruption.
 //!
-//! A disk writes a sector whole or not at all. So after a power cut, each sector of the last write is
-//! either the new one, or what was there before: zeros, or a sector of the segment's earlier use. A
-//! block's checksum cannot show that, but a checksum in each sector can. Any other sector is damaged.
+//! If the last block of the log fails its checksum, there are two possible causes. A power failure
+//! may have interrupted the write, in which case it was never acknowledged and can be discarded. Or
+//! the write completed and the disk corrupted it later, in which case acknowledged data may be
+//! lost. The block's checksum alone cannot tell which one happened.
+//!
+//! A disk writes a 512-byte sector atomically. After a power failure, each sector therefore has
+//! either its new or its previous contents. To recognize both, every sector of a block ends with an
+//! 8-byte trailer: a tag derived from the segment's random salt, and a checksum.
+//!
+//! ```text
+//! sectors of an invalid block              conclusion
+//! written  written  unwritten  unwritten   torn write
+//! written  unknown  written    written     corruption
+//! ```
 
 use crate::format::le;
 
 /// Size of a sector in bytes.
 pub(crate) const SECTOR_BYTES: usize = 512;
-/// Bytes of a block in each of its sectors. The trailer follows: a tag of the segment's use, and a checksum.
+/// Bytes of block data per sector. The remaining 8 bytes are the trailer.
 pub(crate) const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - 8;
 
 const CRC_AT: usize = SECTOR_BYTES - 4;
@@ -16,16 +27,16 @@ const CRC_AT: usize = SECTOR_BYTES - 4;
 /// What a sector of a segment contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sector {
-    /// An intact sector of the segment's present use.
+    /// An intact sector that was written for this segment.
     Written,
-    /// Zeros, or an intact sector of an earlier use.
+    /// Zeros, or an intact sector from before the file was recycled.
     Unwritten,
-    /// Neither of those, so the sector is corrupt.
+    /// Anything else, which means that the sector is corrupt.
     Unknown,
 }
 
 impl Sector {
-    /// Classifies the sector that was read at `offset` of a segment with this salt.
+    /// Classifies a sector that was read at `offset` from the segment with the salt `salt`.
     fn of(bytes: &[u8], offset: u64, salt: u64) -> Self {
         if is_zero(bytes) {
             Self::Unwritten
@@ -49,7 +60,7 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Appends bytes of a block to `sectors`, and leaves room for the trailers.
+/// Appends block data to `sectors`, leaving a gap for the trailer at the end of each sector.
 pub(crate) fn append_between_trailers(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
     while !bytes.is_empty() {
         let room = SECTOR_DATA_BYTES - sectors.len() % SECTOR_BYTES;
@@ -62,7 +73,8 @@ pub(crate) fn append_between_trailers(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
     }
 }
 
-/// Fills in the trailers of sectors that are written at `offset` of a segment with this salt.
+/// Fills in the trailers of sectors that will be written at `offset` of the segment with the salt
+/// `salt`.
 pub(crate) fn write_trailers(sectors: &mut [u8], offset: u64, salt: u64) {
     let offsets = (offset..).step_by(SECTOR_BYTES);
     for (sector, offset) in sectors.chunks_exact_mut(SECTOR_BYTES).zip(offsets) {
@@ -72,7 +84,8 @@ pub(crate) fn write_trailers(sectors: &mut [u8], offset: u64, salt: u64) {
     }
 }
 
-/// Moves the bytes of a block together. The trailers are not checked: the block's own checksums decide if it counts.
+/// Removes the trailers in place, so that the block data is contiguous. The trailers are not
+/// verified, because only the block's own checksums decide whether it is valid.
 pub(crate) fn remove_trailers(sectors: &mut Vec<u8>) {
     let count = sectors.len() / SECTOR_BYTES;
     for number in 1..count {
@@ -86,7 +99,8 @@ const fn tag(salt: u64) -> u32 {
     salt as u32
 }
 
-/// The offset is part of the checksum, so that a misdirected sector is damage.
+/// Computes a sector's checksum. It includes the offset, so that a misdirected write is detected as
+/// corruption.
 fn checksum(sector: &[u8], offset: u64) -> u32 {
     crc32c::crc32c(&sector[..CRC_AT]) ^ offset as u32
 }

@@ -1,9 +1,20 @@
-//! Segments: the files `wal/NN.seg`, filled with zeros once, then reused. The name and size of a
-//! segment never change; its header describes its present use.
+//! Segments, the files `wal/NN.seg` that make up the write-ahead log.
 //!
-//! The header has two copies, in pages 0 and 1. Page 0 is written and synced before page 1 is
-//! touched, and a copy that may be torn is mended before the segment is used again: a crash leaves
-//! at most one copy torn, so two torn copies are damage.
+//! A segment file is filled with zeros when it is created, and is recycled after log compaction.
+//! Its name and size never change. The file number `NN` therefore says nothing about the order of
+//! the log. Each time the log starts using a file, it writes a new header with the next *sequence
+//! number* and a new random *salt*. Blocks repeat both values, which distinguishes them from old
+//! blocks in the same file.
+//!
+//! ```text
+//! offset 0      header, copy 0
+//! offset 4096   header, copy 1
+//! offset 8192   blocks, followed by zeros or by old blocks
+//! ```
+//!
+//! Copy 0 of the header is written and synced before copy 1 is touched, and a copy that may be torn
+//! is repaired before the file is reused. A crash therefore tears at most one copy, and two invalid
+//! copies mean corruption.
 
 use std::sync::Arc;
 
@@ -12,22 +23,22 @@ use raftwright_core::{HardState, Index, LogId, NUMBER_MAX, NodeId, Term};
 use crate::disk::DiskFile;
 use crate::format::{DISK_FORMAT, le};
 
-/// Size of a page in bytes. Blocks begin at multiples of it; a copy of the header takes one page.
+/// Size of a page in bytes. Blocks start at page boundaries, and each header copy takes one page.
 pub(crate) const PAGE_BYTES: usize = 4096;
 /// Offset of the first block.
 pub(crate) const DATA_OFFSET: u64 = 2 * PAGE_BYTES as u64;
-/// Directory of the segments.
+/// Name of the directory that contains the segment files.
 pub(crate) const WAL_DIR: &str = "wal";
-/// Smallest segment in bytes: it has room for the blocks that every start writes.
+/// Minimum segment size in bytes. It leaves room for the blocks that every startup writes.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 32 * 1024;
-/// Largest segment in bytes: more than the largest entry needs.
+/// Maximum segment size in bytes, which is more than the largest entry needs.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
-/// Highest number of peers in a segment header.
+/// Maximum number of peers that a segment header can store.
 pub const PEERS_MAX: usize = (PAGE_BYTES - PEERS_OFFSET) / PEER_BYTES;
-/// Size of a row of the peers' table in bytes.
+/// Size of one encoded [`PeerBoot`] in bytes.
 pub(crate) const PEER_BYTES: usize = 40;
 
-/// Upper bound of segment file numbers, so that there is always a next number.
+/// Exclusive upper bound for file numbers, so that incrementing a number cannot overflow.
 const SEGMENT_NUMBER_MAX: u32 = 1 << 30;
 const PEERS_OFFSET: usize = 256;
 const MAGIC: [u8; 8] = *b"RAFTSLOT";
@@ -35,64 +46,69 @@ const MINOR: u16 = 0;
 const CRC_AT: usize = 12;
 /// Bit set of the required features that this version supports.
 const REQUIRED_FEATURES: u64 = COMPACTED;
-/// Feature bit: the log does not go back to segment 1, and the header names its first segment.
+/// Feature bit for a compacted log. The log no longer starts at sequence number 1, and the header
+/// says which segment is the first.
 const COMPACTED: u64 = 1;
 
-/// The last start of a peer's process, as the peer reported it when it connected. It is used to
-/// detect copies of data directories.
+/// The last known [`Boot`] of a peer, as the peer reported it when it connected. It is used to
+/// detect a peer that runs on a copy of its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerBoot {
-    /// Id of the member.
+    /// ID of the peer.
     pub id: NodeId,
-    /// Incarnation of its directory.
+    /// Incarnation of the peer's data directory: the number that identifies the directory.
     pub incarnation: u128,
-    /// Number of the start.
+    /// See [`Boot::epoch`].
     pub epoch: u64,
-    /// Random mark. Two starts with the same number and different marks mean that one directory is
-    /// a copy.
+    /// See [`Boot::nonce`].
     pub nonce: u64,
 }
 
-/// One start of a server's process: its number, and a random mark that distinguishes copies of a
-/// data directory.
+/// Identifies one run of a server on a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Boot {
-    /// Number of the start, from 1.
+    /// Boot epoch: 1 for the first startup with this log, and incremented at every restart.
     pub epoch: u64,
-    /// Random mark.
+    /// Random number drawn at startup. If two boots have the same epoch but different nonces, one
+    /// of them ran on a copy of the directory.
     pub nonce: u64,
 }
 
-/// Header of a segment file: its place in the log, and the state of the log when the segment began.
+/// The header of a segment: its position in the log, and the state of the log at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) cluster: u128,
     pub(crate) incarnation: u128,
-    /// Order number of the segment, from 1.
+    /// Sequence number of the segment in the log, starting at 1.
     pub(crate) segment_seq: u64,
-    /// Random number of this use, so that blocks of an earlier use are not taken for present ones.
+    /// Random number that distinguishes this segment's blocks from old blocks in a recycled file.
     pub(crate) salt: u64,
     pub(crate) segment_bytes: u64,
+    /// The `NN` in the file name.
     pub(crate) number: u32,
-    /// `true` if the file was used before, so that old bytes follow the last block.
+    /// `true` if the file was used before, so that old data may follow the last block.
     pub(crate) recycled: bool,
-    /// Number of the first block in this segment, and the checksum of the previous block's header.
-    /// Earlier blocks in the previous segment are certified: they were proven durable.
+    /// Number of the first block in this segment. By storing it, the header *certifies* that all
+    /// earlier blocks were durable.
     pub(crate) base_block_seq: u64,
+    /// Checksum of the header of block `base_block_seq - 1`.
     pub(crate) base_chain: u32,
-    /// Last block that was synced when this header was written: `base_block_seq - 1`, or the last
-    /// of the blocks that were rewritten into this segment before the header.
+    /// Number of the last block that was durable when this header was written. This is
+    /// `base_block_seq - 1`, unless a startup copied blocks into the segment before it wrote the
+    /// header. In that case, it is the last copied block.
     pub(crate) synced_seq: u64,
-    /// Order number of the segment with block `base_block_seq - 1`; zero if there is none.
+    /// Sequence number of the segment that contains block `base_block_seq - 1`, or 0 if there is
+    /// none.
     pub(crate) previous_segment_seq: u64,
     pub(crate) boot: Boot,
     pub(crate) hard_state: HardState,
-    /// Order number of the log's first segment, all earlier ones being free; zero if nothing was
-    /// compacted.
+    /// Sequence number of the log's first segment, or 0 if the log was never compacted. The files
+    /// of all earlier segments are free.
     pub(crate) first_segment_seq: u64,
-    /// Entry before the first one of the log: the last entry when the log's first segment began.
+    /// The entry just before the first entry of the log, which is the `last` of the log's first
+    /// segment.
     pub(crate) start: LogId,
-    /// Last entry after block `base_block_seq - 1`.
+    /// The last entry of the log before this segment, as of block `base_block_seq - 1`.
     pub(crate) last: LogId,
     pub(crate) commit_hint: Index,
     /// See [`crate::RecoveredLog::lost_through`].
@@ -111,7 +127,7 @@ pub(crate) enum HeaderCopy {
     TooNew(String),
 }
 
-/// An open segment file: one of the files of fixed size that make up the log.
+/// An open segment file.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) number: u32,
@@ -124,7 +140,7 @@ pub(crate) fn segment_name(number: u32) -> String {
     format!("{WAL_DIR}/{number:02}.seg")
 }
 
-/// Parses the number in the name of a segment file, which is given without its directory.
+/// Parses the file number from a name without a directory, such as `07.seg`.
 pub(crate) fn segment_number(name: &str) -> Option<u32> {
     let number =
         name.strip_suffix(".seg")?.parse().ok().filter(|number| *number < SEGMENT_NUMBER_MAX)?;
@@ -132,7 +148,7 @@ pub(crate) fn segment_number(name: &str) -> Option<u32> {
 }
 
 impl SegmentHeader {
-    /// Encodes a segment header as a page, for the copy at `offset`.
+    /// Encodes the header copy that is written at `offset`.
     pub(crate) fn encode(&self, offset: u64) -> [u8; PAGE_BYTES] {
         let mut page = [0; PAGE_BYTES];
         le::put(&mut page, 0, &MAGIC);
@@ -164,7 +180,7 @@ impl SegmentHeader {
         let lost = self.lost_through.unwrap_or_default();
         le::put_u64(&mut page, 232, lost.index.0);
         le::put_u64(&mut page, 240, lost.term.0);
-        assert!(self.peers.len() <= PEERS_MAX, "more peers than a segment header holds");
+        assert!(self.peers.len() <= PEERS_MAX, "too many peers for a segment header");
         page[216] = u8::try_from(self.peers.len()).unwrap_or(u8::MAX);
         let table = encode_peers(&self.peers);
         le::put(&mut page, PEERS_OFFSET, &table);
@@ -238,7 +254,7 @@ impl SegmentHeader {
     }
 }
 
-/// Encodes the last known starts of the peers, for storage in the log.
+/// Encodes the table of the peers' last known boots.
 pub(crate) fn encode_peers(peers: &[PeerBoot]) -> Vec<u8> {
     let mut table = vec![0; peers.len() * PEER_BYTES];
     for (row, peer) in table.chunks_exact_mut(PEER_BYTES).zip(peers) {
@@ -250,7 +266,7 @@ pub(crate) fn encode_peers(peers: &[PeerBoot]) -> Vec<u8> {
     table
 }
 
-/// Decodes the last known starts of the peers; ignores an incomplete row at the end.
+/// Decodes the table of the peers' last known boots. An incomplete row at the end is ignored.
 pub(crate) fn decode_peers(table: &[u8]) -> Vec<PeerBoot> {
     let row = |row: &[u8]| PeerBoot {
         id: NodeId(le::u64_at(row, 0)),
@@ -261,7 +277,7 @@ pub(crate) fn decode_peers(table: &[u8]) -> Vec<PeerBoot> {
     table.chunks_exact(PEER_BYTES).map(row).collect()
 }
 
-/// Returns the checksum of a segment header's page, without its checksum field, and of the page's
+/// Computes the checksum of a header page. It skips the checksum field and includes the page's
 /// offset.
 fn page_crc(page: &[u8; PAGE_BYTES], offset: u64) -> u32 {
     crc32c::crc32c_append(le::crc_without(page, CRC_AT), &offset.to_le_bytes())

@@ -1,15 +1,17 @@
-//! Inspects a data directory without changing it, even while a server uses it.
+//! Inspects a data directory without changing it, even while a server is using it.
 //!
-//! Segments are found and replayed by the same code as at a start, so that both reach the same
-//! verdict. The difference is that the log may grow meanwhile:
+//! The inspection finds and replays segments with the same code as a server's startup, so both
+//! reach the same verdict. However, a running server may append to the log during the inspection.
+//! Two measures keep this from being reported as corruption:
 //!
-//! - The newest segment is read into memory page by page from its end to its beginning. A block
-//!   that says "block n is durable" is therefore read before block n: a growing log is never
-//!   mistaken for one that lost a block.
-//! - Damage and a torn end are reported once two passes in a row agree on them.
+//! - The newest segment is copied into memory backwards, page by page. A forward read could see an
+//!   empty page for block 8, and then, after two more commits, a block 9 that says "block 8 is
+//!   durable". That would look like data loss. Reading backwards reads block 9 before block 8.
+//! - Corruption and torn writes are reported only after two consecutive passes have found the same
+//!   problems.
 //!
-//! Damage does not end the inspection: it is recorded, and the next segment is read from the
-//! beginning that its own header gives.
+//! The inspection does not stop at corruption. It records the problem and continues with the next
+//! segment, starting from the state in that segment's header.
 
 mod snapshots;
 
@@ -43,40 +45,42 @@ use crate::write::catalog::Catalog;
 use snapshots::snapshot_list_error;
 pub use snapshots::snapshots_of;
 
-/// Highest number of passes; without agreement the last one counts.
+/// Maximum number of passes. If no two consecutive passes agree, the last result is returned.
 const PASSES_MAX: usize = 8;
 
-/// Result of reading a data directory without changing it: identity, log, snapshots and damage.
+/// The result of [`inspect`]: the identity, log and snapshots of a data directory, and any
+/// corruption found.
 #[derive(Debug)]
 pub struct Inspection {
-    /// Identity of the present or former member.
+    /// Identity of the current or removed member.
     pub identity: MemberIdentity,
-    /// Name of the state machine whose data the directory holds; `None` for a log without one.
+    /// Name of the state machine whose data the directory holds, or `None` for a bare log.
     pub state_machine: Option<String>,
     /// Index at which the member was removed, if it was.
     pub removed_at: Option<Index>,
-    /// Number of starts counted so far.
+    /// Number of times that a server has started with this log (the boot epoch).
     pub starts: u64,
-    /// Index up to which lines were shown.
+    /// Index up to which the state machine's output was printed.
     pub shown: Shown,
-    /// State that a start would recover, as far as the log is readable.
+    /// The state that a server would recover at startup, as far as the log is readable.
     pub log: RecoveredLog,
     /// Segments of the log, oldest first.
     pub segments: Vec<InspectedSegment>,
-    /// Snapshots, newest first. Only their ends are checked, see [`Inspection::read_snapshots`].
+    /// Snapshots, newest first. Only their headers and end sections are checked. Call
+    /// [`Inspection::read_snapshots`] to verify them completely.
     pub snapshots: Vec<InspectedSnapshot>,
-    /// Free segments: file and size in bytes.
+    /// Path and size in bytes of each spare (currently unused) segment file.
     pub spares: Vec<(PathBuf, u64)>,
-    /// Torn end of the log, if there is one. In a directory in use it may be a write in progress.
+    /// The torn tail of the log, if any. If a server is running, this may be a write in progress.
     pub cut: Option<TornTail>,
-    /// Damage that a start would refuse, in the order of the log.
+    /// Corruption that would make a server refuse to open the log, in log order.
     pub damages: Vec<OpenError>,
     disk: Arc<dyn Disk>,
     found: SegmentSet,
     catalog: Catalog,
 }
 
-/// A segment file of the log, as described by an inspection of the data directory.
+/// A segment of the log, as found by [`inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InspectedSegment {
     /// Segment file.
@@ -85,20 +89,22 @@ pub struct InspectedSegment {
     pub bytes: u64,
     /// Bytes in use, including headers.
     pub bytes_used: u64,
-    /// Order number of the segment.
+    /// Sequence number of the segment in the log.
     pub order: u64,
-    /// Start that took the segment into use.
+    /// The server run that started writing this segment.
     pub boot: Boot,
     /// Number of the first block.
     pub base: u64,
-    /// Offset of the damaged header copy, if one is damaged: the other copy is used.
+    /// Offset of the corrupt header copy, if one of the two is corrupt. The other copy is used
+    /// instead.
     pub damaged_copy: Option<u64>,
     /// Valid blocks, as far as the segment is readable.
     pub blocks: Vec<InspectedBlock>,
-    place: usize,
+    /// Position of the segment in the log, counted from the oldest segment.
+    position: usize,
 }
 
-/// Position and contents of a valid block of the log, found by an inspection of the data directory.
+/// A valid block of the log, as found by [`inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InspectedBlock {
     /// Number of the block.
@@ -109,15 +115,15 @@ pub struct InspectedBlock {
     pub bytes: u64,
     /// Kinds of contents: `entries`, `hard state`, `truncate`, `peers`, `attest`, `seal`.
     pub kinds: Vec<&'static str>,
-    /// Index of the first entry; without entries, the next index of the log.
+    /// Index of the first entry. For a block without entries, the next index of the log.
     pub first: Index,
     /// Number of entries.
     pub count: u32,
     /// Terms of the first and the last entry.
     pub terms: Option<(Term, Term)>,
-    /// Number of the last block that was durable when this one was made.
+    /// Number of the last block that was durable when this block was created.
     pub synced: u64,
-    /// Commit hint in the block.
+    /// Lower bound of the commit index, as stored in the block.
     pub commit_hint: Index,
     /// Term and vote, if the block has them.
     pub hard_state: Option<HardState>,
@@ -147,18 +153,18 @@ pub struct SegmentContents<'a> {
 #[derive(Debug, Error)]
 pub enum InspectError {
     /// The directory is not a data directory.
-    #[error("{}: no log there: not a data directory (it has no NODE file)", dir.display())]
+    #[error("{}: no log there: not a data directory (no NODE file found)", dir.display())]
     Absent {
         /// The directory.
         dir: PathBuf,
     },
     /// The data directory has no log yet.
-    #[error("{}: no log there yet: this server never was a member of a cluster", dir.display())]
+    #[error("{}: no log there yet: this server has never been a member of a cluster", dir.display())]
     New {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory is damaged or unreadable: a start would refuse it too.
+    /// The directory is corrupt or unreadable, so a server would refuse to open it too.
     #[error(transparent)]
     Refused(#[from] OpenError),
 }
@@ -169,19 +175,19 @@ pub fn inspect(
     disk: &Arc<dyn Disk>,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
-    let mut before = None;
-    let mut looks = 1;
+    let mut previous = None;
+    let mut pass = 1;
     loop {
-        let found = inspect_once(disk, progress);
-        let troubles = match &found {
+        let result = inspect_once(disk, progress);
+        let findings = match &result {
             Ok(inspection) => inspection.unconfirmed_findings(),
             Err(error) => vec![error.to_string()],
         };
-        if troubles.is_empty() || before.as_ref() == Some(&troubles) || looks == PASSES_MAX {
-            return found;
+        if findings.is_empty() || previous.as_ref() == Some(&findings) || pass == PASSES_MAX {
+            return result;
         }
-        before = Some(troubles);
-        looks += 1;
+        previous = Some(findings);
+        pass += 1;
     }
 }
 
@@ -189,12 +195,15 @@ fn inspect_once(
     disk: &Arc<dyn Disk>,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
-    // Read before the segments, so that its count of starts is never ahead of theirs.
+    // Read `NODE` before the segments, so that a concurrent restart cannot make its boot epoch
+    // appear ahead of theirs.
     let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
         read_identity(&**disk)?;
     refuse_interrupted_repair(&**disk, identity.id)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
+
+    // Replay the log.
     let (cluster, incarnation) = (identity.cluster, identity.incarnation);
     let owner = LogOwner { cluster, incarnation, epoch, has_database };
     let mut found = find_segments(&**disk, &owner)?;
@@ -202,8 +211,10 @@ fn inspect_once(
     let mut replay = Replay::default();
     let (segments, mut damages) = inspect_segments(&**disk, &found, &mut replay, progress);
     let boot = found.newest().map(|(_, header)| header.boot).unwrap_or_default();
+
+    // Select the snapshots that a server would use, then describe all snapshots.
     let snapshots = Snapshots::new(Arc::clone(disk), cluster);
-    let (sound, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
+    let (usable, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
         Ok(found) => found,
         Err(damage) => {
             damages.push(damage);
@@ -211,12 +222,13 @@ fn inspect_once(
         }
     };
     let mut log = replay.recovered(boot);
-    let mut sound = sound.into_iter();
-    (log.snapshot, log.older_snapshots) = (sound.next(), sound.collect());
+    let mut usable = usable.into_iter();
+    (log.snapshot, log.older_snapshots) = (usable.next(), usable.collect());
     log.notes.extend(notes);
     let (start, state) = (log.start, &replay.state);
     let holds = |id: LogId| id.index >= start.index && state.term_at(id.index) == Some(id.term);
-    let looked = snapshots.inspect_all(holds).map_err(snapshot_list_error)?;
+    let inspected_snapshots = snapshots.inspect_all(holds).map_err(snapshot_list_error)?;
+
     let (at_once, later) = found.spares(true);
     let spares = at_once.into_iter().chain(later);
     let spares = spares.map(|s| (disk.path(&segment_name(s.file.number)), s.file.bytes)).collect();
@@ -228,7 +240,7 @@ fn inspect_once(
         shown,
         log,
         segments,
-        snapshots: looked,
+        snapshots: inspected_snapshots,
         spares,
         cut: replay.cut,
         damages,
@@ -238,8 +250,8 @@ fn inspect_once(
     })
 }
 
-/// Reads the identity of a member from its data directory, with the index at which it was removed,
-/// if it was, and its number of starts.
+/// Reads the file `NODE`. Returns the member's identity, the index at which it was removed (if it
+/// was), and the whole file.
 fn read_identity(
     disk: &dyn Disk,
 ) -> Result<(MemberIdentity, Option<Index>, NodeFile), InspectError> {
@@ -263,23 +275,32 @@ impl Inspection {
     /// Opens a segment file of the inspected log, to read its entries.
     #[must_use]
     pub fn contents(&self, segment: &InspectedSegment) -> Option<SegmentContents<'_>> {
-        let (file, header) = self.found.segment_headers().nth(segment.place)?;
+        let (file, header) = self.found.segment_headers().nth(segment.position)?;
         Some(SegmentContents {
             scan: SegmentScan::new(&*self.disk, file, header),
             catalog: &self.catalog,
         })
     }
 
-    /// Returns the torn end and the damage that the inspection found. A second pass must find them
-    /// too, because a running server may have caused them by writing meanwhile.
+    /// Describes the torn tail and all corruption that this pass found. A concurrent write could
+    /// have caused these findings, so a second pass must confirm them.
     fn unconfirmed_findings(&self) -> Vec<String> {
-        let cut = self.cut.iter().map(|cut| format!("{cut:?}"));
-        let copies =
-            self.segments.iter().filter_map(|segment| Some((&segment.file, segment.damaged_copy?)));
-        let copies = copies.map(|copy| format!("{copy:?}"));
-        let faults = self.snapshots.iter().filter_map(|row| row.fault.as_ref());
-        let faults = faults.map(ToString::to_string).chain(copies);
-        cut.chain(faults).chain(self.damages.iter().map(ToString::to_string)).collect()
+        let mut findings = Vec::new();
+        if let Some(cut) = &self.cut {
+            findings.push(format!("{cut:?}"));
+        }
+        for snapshot in &self.snapshots {
+            if let Some(fault) = &snapshot.fault {
+                findings.push(fault.to_string());
+            }
+        }
+        for segment in &self.segments {
+            if let Some(offset) = segment.damaged_copy {
+                findings.push(format!("{:?}", (&segment.file, offset)));
+            }
+        }
+        findings.extend(self.damages.iter().map(ToString::to_string));
+        findings
     }
 }
 
@@ -295,23 +316,24 @@ impl SegmentContents<'_> {
             _ => return Err(self.missing_block_error(block)),
         };
         let entries = decode_entries(&body).map_err(|_| self.missing_block_error(block))?;
-        let counts = |index| {
+        let is_in_log = |index| {
             let at = self.catalog.find_block(index);
             at.is_some_and(|at| (at.number, at.offset()) == (number, block.offset))
         };
-        let inspected = |entry: Entry| InspectedEntry { void: !counts(entry.index), entry };
+        let inspected = |entry: Entry| InspectedEntry { void: !is_in_log(entry.index), entry };
         Ok(entries.into_iter().map(inspected).collect())
     }
 
-    /// Returns the error for a block that is no longer there, because a running server has reused
-    /// its segment.
+    /// Returns the error for a block that can no longer be read, because a running server has
+    /// recycled its segment.
     fn missing_block_error(&self, block: &InspectedBlock) -> OpenError {
-        let what = format!("block {} is not there any more", block.number);
+        let what = format!("block {} can no longer be read", block.number);
         self.scan.damaged(block.offset, what, Some(block.first), None)
     }
 }
 
-/// Replays all segment files of the log. Returns their descriptions, and the damage in them.
+/// Replays all segments of the log. Returns a description of each segment, and the corruption
+/// found.
 fn inspect_segments(
     disk: &dyn Disk,
     found: &SegmentSet,
@@ -321,18 +343,18 @@ fn inspect_segments(
     let (mut segments, mut damages, mut done) = (Vec::new(), Vec::new(), 0);
     let total = found.segment_headers().map(|(file, _)| file.bytes).sum();
     let mut proven = found.newest().map_or(0, |(_, header)| header.synced_seq);
-    for (place, (file, header)) in found.segment_headers().enumerate() {
+    for (position, (file, header)) in found.segment_headers().enumerate() {
         let (mut blocks, mut bytes_used) = (Vec::new(), DATA_OFFSET);
         let mut watch = |offset, block: &Block, last| {
             blocks.push(inspect_block(offset, block, last));
             bytes_used = offset + block.header.bytes();
             progress(ReadProgress { done: done + bytes_used, total });
         };
-        match replay_segment(disk, found, place, replay, &mut watch) {
+        match replay_segment(disk, found, position, replay, &mut watch) {
             Ok(tail) => proven = proven.max(tail.map_or(0, |tail| tail.proven_seq)),
             Err(damage) => {
                 damages.push(damage);
-                if let Some((_, next)) = found.segment_headers().nth(place + 1) {
+                if let Some((_, next)) = found.segment_headers().nth(position + 1) {
                     replay.resume_log_at(next);
                 }
             }
@@ -346,9 +368,9 @@ fn inspect_segments(
             order: header.segment_seq,
             boot: header.boot,
             base: header.base_block_seq,
-            damaged_copy: found.damaged_copy(place),
+            damaged_copy: found.damaged_copy(position),
             blocks,
-            place,
+            position,
         });
     }
     for block in segments.iter_mut().flat_map(|segment| &mut segment.blocks) {
@@ -369,7 +391,7 @@ fn inspect_block(offset: u64, block: &Block, last: LogId) -> InspectedBlock {
         (Flags::SEAL, "seal"),
     ];
     let entries = flags.has(Flags::ENTRIES);
-    let first = entries.then(|| decode_entry_header(&block.body, 0).ok()).flatten();
+    let first = if entries { decode_entry_header(&block.body, 0).ok() } else { None };
     InspectedBlock {
         number: header.block_seq,
         offset,
@@ -387,13 +409,12 @@ fn inspect_block(offset: u64, block: &Block, last: LogId) -> InspectedBlock {
     }
 }
 
-/// Copy in memory of the newest segment file, so that an inspection is not disturbed by a running
-/// server's writes.
+/// An in-memory copy of the newest segment file, which a running server cannot change.
 #[derive(Debug)]
 struct FrozenSegment(Vec<u8>);
 
-/// Replaces the log's newest segment file by a copy in memory, because a running server may write
-/// to the file during the inspection.
+/// Replaces the log's newest segment file with an in-memory copy, because a running server may
+/// write to the file during the inspection.
 fn copy_newest_segment_to_memory(
     disk: &dyn Disk,
     owner: &LogOwner,
@@ -407,20 +428,20 @@ fn copy_newest_segment_to_memory(
     let frozen = load_and_check_segment(disk, number, &name, Arc::new(FrozenSegment(copy)), owner)?;
     let order = |header: &Option<SegmentHeader>| header.as_ref().map(|header| header.segment_seq);
     if order(&frozen.header) != order(&segment.header) {
-        let what = "the segment was taken into use anew while it was read";
+        let what = "the segment file was recycled while it was being read";
         return Err(damage_error(disk, &name, what));
     }
     *segment = frozen;
     Ok(())
 }
 
-/// Reads the pages of a segment file from the last to the first, so that the copy has no later
-/// write without the earlier ones.
+/// Reads a segment file from its last page to its first. If the copy contains a concurrent write,
+/// it therefore also contains all earlier writes.
 fn read_backwards(file: &dyn DiskFile, bytes: u64) -> io::Result<Vec<u8>> {
     let length = usize::try_from(bytes).map_err(io::Error::other)?;
     let mut copy = vec![0; length];
-    // One forward read of the whole file first, so that the pages come from memory and not one by
-    // one from the disk.
+    // Read the whole file forwards first, to load it into the page cache. Otherwise each page would
+    // need its own disk read.
     file.read_at(&mut copy, 0)?;
     for (number, page) in copy.chunks_mut(PAGE_BYTES).enumerate().rev() {
         file.read_at(page, (number * PAGE_BYTES) as u64)?;

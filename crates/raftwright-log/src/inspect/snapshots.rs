@@ -1,4 +1,5 @@
-//! Inspection of snapshots.
+//! The snapshot part of inspecting a data directory: opens and verifies snapshots without changing
+//! them.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,8 +21,8 @@ pub fn snapshots_of(disk: &Arc<dyn Disk>) -> Result<(MemberIdentity, Snapshots),
     Ok((identity, snapshots))
 }
 
-/// Converts an error of listing the snapshots in a data directory. Damage of a single snapshot is
-/// reported with that snapshot instead.
+/// Converts an error from listing the snapshot directory. Corruption in a single snapshot is not
+/// such an error: it is reported in that snapshot's [`InspectedSnapshot::fault`].
 pub(super) fn snapshot_list_error(error: SnapshotError) -> OpenError {
     match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
@@ -38,8 +39,9 @@ impl Inspection {
         Snapshots::new(Arc::clone(&self.disk), self.identity.cluster).open(id)
     }
 
-    /// Reads all snapshots of the inspected data directory and records their damage. If the log
-    /// needs a snapshot and no usable one is left, the damage is also added to `damages`.
+    /// Reads all snapshots completely, and records any corruption in their
+    /// [`InspectedSnapshot::fault`]. If the log is compacted and this leaves no usable snapshot, an
+    /// error is also added to [`Self::damages`].
     pub fn read_snapshots(
         &mut self,
         progress: &mut dyn FnMut(ReadProgress),
@@ -49,10 +51,11 @@ impl Inspection {
         let start = self.log.start.index;
         let needed = start > Index(0) && !self.snapshots.iter().any(InspectedSnapshot::is_usable);
         let lost = self.snapshots.iter().find(|row| row.held && row.fault.is_some());
-        if let Some(InspectedSnapshot { file, fault: Some(fault), .. }) = lost.filter(|_| needed)
+        if needed
+            && let Some(InspectedSnapshot { file, fault: Some(fault), .. }) = lost
             && self.log.snapshot.is_some()
         {
-            let what = format!("no snapshot can be used where the log begins: {fault}");
+            let what = format!("no usable snapshot covers the compacted entries: {fault}");
             let (file, first, last) = (file.clone(), Some(Index(1)), Some(start));
             self.damages.push(OpenError::Damaged { file, offset: 0, what, first, last });
         }

@@ -1,8 +1,28 @@
-//! Opens the log: finds the chain of segments, replays it, and begins a new segment.
+//! Opens the log and recovers it after a shutdown or a crash.
 //!
-//! Every start rewrites the part of the old tail that is not proven durable into a new segment, and
-//! syncs it before it writes the header: after a failed write-back the page cache may show bytes
-//! that the disk does not hold, and a sync would then succeed without writing them (R12).
+//! Opening has three steps:
+//!
+//! 1. Read the headers of all segment files, and follow their back links from the newest segment to
+//!    find the *chain* of segments that form the log (this module).
+//! 2. Replay the blocks of the chain, and decide where the log ends ([`replay`]).
+//! 3. Start a new segment, and copy into it the blocks that are not proven durable ([`start`]).
+//!
+//! Files are recycled, so their names do not reflect their order. For example:
+//!
+//! ```text
+//! file     sequence number   previous   first
+//! 00.seg   4                 3          2        newest segment
+//! 01.seg   2                 1          0
+//! 02.seg   3                 2          0
+//! 03.seg   1                 0          0
+//! ```
+//!
+//! The newest header says that the log was compacted and now starts at sequence number 2. The chain
+//! is therefore `01.seg`, `02.seg`, `00.seg`, and `03.seg` is a spare.
+//!
+//! Step 3 copies blocks because an fsync alone is not enough. After a failed write-back, the page
+//! cache may contain data that is not on disk, and a later fsync succeeds without writing that data
+//! (rule R12 in `docs/learn/paper-to-code.md`).
 
 pub(crate) mod replay;
 pub(crate) mod scan;
@@ -39,32 +59,35 @@ use crate::write::spares::{Options, SpareMaker, SparePool, SpareSegment};
 pub struct Log {
     /// State found on the disk.
     pub recovered: RecoveredLog,
-    /// Earlier starts, by number. Some may be missing after damage.
+    /// The server's earlier boots, sorted by epoch. Some may be missing if the file `STARTS` was
+    /// corrupt.
     pub earlier_starts: Vec<Boot>,
     /// Writer of the log.
     pub writer: LogWriter,
-    /// Reader of the log, also during writes.
+    /// Reads entries, concurrently with the writer.
     pub reader: LogReader,
-    /// Maker of spare segments.
+    /// Preallocates segment files.
     pub spares: SpareMaker,
     /// Snapshots, which replace the compacted part of the log.
     pub snapshots: Snapshots,
 }
 
-/// State of the log recovered from the disk at start, without the entries.
+/// The state of the log as recovered from disk at startup, without the entries themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredLog {
     /// Last term and vote.
     pub hard_state: HardState,
-    /// Entry before the first one of the log; `0@0` if nothing was compacted.
+    /// The entry just before the first entry of the log, or `0@0` if the log was never compacted.
     pub start: LogId,
-    /// Newest snapshot that the log continues from, at or above `start`; verified when read.
+    /// The newest snapshot that matches the log: its last entry is `start`, or is in the log with
+    /// the same term. Its contents are verified only when they are read.
     pub snapshot: Option<LogId>,
-    /// Older snapshots that the log continues from as well, newest first.
+    /// Older snapshots that also match the log, newest first.
     pub older_snapshots: Vec<LogId>,
     /// Index of the last entry.
     pub last_index: Index,
-    /// First index of each term, ascending; in a compacted log the first one is that of `start`.
+    /// The first index of each term, in ascending order. In a compacted log, the list begins with
+    /// `start`.
     pub term_starts: Vec<(Index, Term)>,
     /// Lower bound of the commit index.
     pub commit_hint: Index,
@@ -72,52 +95,60 @@ pub struct RecoveredLog {
     pub memberships: Vec<(Index, Bytes)>,
     /// Verification entries in the log: index and payload.
     pub verifications: Vec<(Index, Bytes)>,
-    /// Starts of the peers, as last written.
+    /// The last known boot of each peer.
     pub peers: Vec<PeerBoot>,
-    /// Number and mark of this start.
+    /// The epoch and nonce of the current boot.
     pub boot: Boot,
-    /// `true` if this start has cut off a torn or damaged end of the log.
+    /// `true` if this startup truncated a torn or corrupt tail of the log.
     pub is_tail_cut: bool,
-    /// Set if this or an earlier start has cut off entries that may have been acknowledged: the log may have
-    /// reached this far. It stays until [`crate::Write::is_log_complete`].
+    /// Set if this or an earlier startup truncated entries that may have been acknowledged. The
+    /// value is an upper bound for the last of those entries. It stays set until a write has
+    /// [`crate::Write::is_log_complete`].
     pub lost_through: Option<LogId>,
-    /// See [`crate::DataDir::record_divergence`].
+    /// The index at which this log diverged from the leader's, if it did. See
+    /// [`crate::DataDir::record_divergence`].
     pub diverged_at: Option<Index>,
-    /// The disk was too full to count this start in `NODE`.
+    /// `true` if the disk was too full to record the new boot epoch in `NODE`.
     pub is_start_uncounted: bool,
-    /// Messages for standard error, one per line.
+    /// One-line messages for the operator about problems that recovery has worked around.
     pub notes: Vec<String>,
 }
 
-/// The member to which a log must belong, and a lower bound for the log's number of starts.
+/// The facts from the file `NODE` that the log is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogOwner {
     pub(crate) cluster: u128,
     pub(crate) incarnation: u128,
+    /// Lower bound for the boot epoch in the newest segment.
     pub(crate) epoch: u64,
-    /// A database may stand for the compacted part of the log.
+    /// `true` if the state machine's database can take the place of a snapshot.
     pub(crate) has_database: bool,
 }
 
+/// A segment file in `wal/`, which may or may not be part of the log.
 #[derive(Debug)]
 pub(crate) struct FoundSegment {
     pub(crate) file: SegmentFile,
+    /// `None` if the file was never used.
     pub(crate) header: Option<SegmentHeader>,
     /// Offset of the header copy that may be torn on the disk.
     torn: u64,
-    /// `true` if a copy of the header is known to be damaged.
+    /// `true` if one of the two header copies is corrupt.
     is_damaged: bool,
 }
 
-/// All segment files on the disk, and the positions of those that form the log, oldest first.
+/// All segment files on disk, and which of them form the log.
 #[derive(Debug)]
 pub(crate) struct SegmentSet {
     pub(crate) segments: Vec<FoundSegment>,
+    /// Positions in `segments` of the files that form the log, oldest first.
     pub(crate) chain: Vec<usize>,
-    /// Segments that form the log if the newest is not durable; it may have compacted some.
+    /// Positions of the files that would form the log if the newest header turned out not to be
+    /// durable. They can include files that the newest header records as compacted.
     before_newest: BTreeSet<usize>,
 }
 
+/// Recovers the log, and starts a new segment for writing.
 pub(crate) fn open_log(
     disk: Arc<dyn Disk>,
     owner: LogOwner,
@@ -125,8 +156,9 @@ pub(crate) fn open_log(
     snapshots: Snapshots,
 ) -> Result<Log, OpenError> {
     options.validate();
-    disk.create_dir(WAL_DIR).map_err(io_error(&*disk, WAL_DIR, "make"))?;
-    // An earlier process may have left names here, in `wal/` and in `snap/` that are not durable.
+    disk.create_dir(WAL_DIR).map_err(io_error(&*disk, WAL_DIR, "create"))?;
+    // An earlier process may have left directory entries that are not durable yet, in `.`, `wal/`
+    // or `snap/`. Sync them before relying on them.
     let names = disk.list(SNAPSHOT_DIR).map_err(io_error(&*disk, WAL_DIR, "list"))?;
     let snapshots_dir = (!names.is_empty()).then_some(SNAPSHOT_DIR);
     for dir in [".", WAL_DIR].into_iter().chain(snapshots_dir) {
@@ -135,23 +167,25 @@ pub(crate) fn open_log(
 
     let found = find_segments(&*disk, &owner)?;
     let (mut replay, mut tail) = (Replay::default(), None);
-    for place in 0..found.chain.len() {
-        tail = replay_segment(&*disk, &found, place, &mut replay, &mut |_, _, _| {})?;
+    for position in 0..found.chain.len() {
+        tail = replay_segment(&*disk, &found, position, &mut replay, &mut |_, _, _| {})?;
     }
-    let (sound, notes) = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
-    let (earlier_starts, kept) = record_starts(&*disk, &found)?;
+    let (usable, notes) = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
+    let (earlier_starts, starts_note) = record_starts(&*disk, &found)?;
+
     let epoch = earlier_starts.last().map_or(0, |boot| boot.epoch).max(owner.epoch) + 1;
     let mut log =
         StartupState { disk, owner, options, found, replay, tail, epoch, snapshots }.begin()?;
-    log.recovered.snapshot = sound.first().copied();
-    log.recovered.older_snapshots = sound.into_iter().skip(1).collect();
+    log.recovered.snapshot = usable.first().copied();
+    log.recovered.older_snapshots = usable.into_iter().skip(1).collect();
     log.earlier_starts = earlier_starts;
-    log.recovered.notes.extend(notes.into_iter().chain(kept));
+    log.recovered.notes.extend(notes.into_iter().chain(starts_note));
     Ok(log)
 }
 
-/// Returns the snapshots that fit the log, newest first, and notes on the others.
-/// Returns an error if the log needs a snapshot and none can be used.
+/// Returns the snapshots that match the log, newest first, and a message for each snapshot that
+/// cannot be used. Returns an error if the log is compacted and neither a snapshot nor a database
+/// covers the compacted entries.
 pub(crate) fn select_snapshots_for_log(
     snapshots: &Snapshots,
     disk: &dyn Disk,
@@ -160,23 +194,23 @@ pub(crate) fn select_snapshots_for_log(
 ) -> Result<(Vec<LogId>, Vec<String>), OpenError> {
     let start = replay.state.start();
     let chosen = select_snapshots(snapshots, start, |index| replay.state.term_at(index));
-    let (sound, notes) = chosen.map_err(|error| match error {
+    let (usable, notes) = chosen.map_err(|error| match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         other => damage_error(disk, SNAPSHOT_DIR, other.to_string()),
     })?;
-    if sound.is_empty() && start.index > Index(0) && !owner.has_database {
-        let why = if notes.is_empty() { "there is none".into() } else { notes.join("; ") };
+    if usable.is_empty() && start.index > Index(0) && !owner.has_database {
+        let why = if notes.is_empty() { "no snapshot was found".into() } else { notes.join("; ") };
         let what =
-            format!("the log begins after entry {start}, and no snapshot goes so far: {why}");
+            format!("the log begins after entry {start}, but no usable snapshot covers it: {why}");
         let (file, first) = (disk.path(SNAPSHOT_DIR), Some(Index(1)));
         return Err(OpenError::Damaged { file, offset: 0, what, first, last: Some(start.index) });
     }
     // The entries that a snapshot covers were committed.
-    replay.state.observe_commit(sound.first().copied().unwrap_or_default().index);
-    Ok((sound, notes))
+    replay.state.observe_commit(usable.first().copied().unwrap_or_default().index);
+    Ok((usable, notes))
 }
 
-/// Returns the path of a segment file that the log has used at any time, if there is one.
+/// Returns the path of a segment file that has ever been used, or `None` if there is no such file.
 pub(crate) fn any_segment_used(disk: &dyn Disk) -> Result<Option<PathBuf>, OpenError> {
     for name in list_segments(disk)?.values() {
         let file = disk.open(name).map_err(io_error(disk, name, "open"))?;
@@ -190,14 +224,16 @@ pub(crate) fn any_segment_used(disk: &dyn Disk) -> Result<Option<PathBuf>, OpenE
 }
 
 impl FoundSegment {
-    /// Returns the segment file as a spare, to be reused once nothing refers to its old contents.
+    /// Returns the file as a spare. It may be reused only when nothing refers to its contents
+    /// anymore.
     pub(crate) fn spare(&self) -> SpareSegment {
         SpareSegment { file: self.file.clone(), recycled: true, torn: Some(self.torn) }
     }
 }
 
 impl SegmentSet {
-    /// Returns the log's newest segment file as a spare, once this start has replaced it.
+    /// Returns the file of the newest segment as a spare, for use after startup has replaced that
+    /// segment.
     pub(crate) fn newest_segment_as_spare(&self) -> Option<SpareSegment> {
         Some(self.segments.get(*self.chain.last()?)?.spare())
     }
@@ -207,7 +243,7 @@ impl SegmentSet {
         Some((&segment.file, segment.header.as_ref()?))
     }
 
-    /// Returns the segment files of the log in the form that log readers need.
+    /// Returns the segments of the log with their file numbers, as entries for the catalog.
     pub(crate) fn segments_in_use(&self) -> impl Iterator<Item = (u32, SegmentUse)> {
         let segments = self.chain.iter().filter_map(|at| self.segments.get(*at));
         segments.filter_map(|segment| {
@@ -224,13 +260,17 @@ impl SegmentSet {
         segments.filter_map(|segment| Some((&segment.file, segment.header.as_ref()?)))
     }
 
-    /// Returns the offset of a segment header's damaged copy, if one of the two is damaged.
-    pub(crate) fn damaged_copy(&self, place: usize) -> Option<u64> {
-        let segment = self.segments.get(*self.chain.get(place)?)?;
+    /// Returns the offset of the corrupt header copy of the segment at `position` in the chain, if
+    /// one of its copies is corrupt.
+    pub(crate) fn damaged_copy(&self, position: usize) -> Option<u64> {
+        let segment = self.segments.get(*self.chain.get(position)?)?;
         segment.is_damaged.then_some(segment.torn)
     }
 
-    /// Returns unused segment files: those free now, and those to keep until the newest is durable.
+    /// Returns the files that are not part of the log, in two lists. Files in the first list can be
+    /// reused immediately. Files in the second list must be kept until a new header is durable,
+    /// because the log would need them again if its newest header were lost. The second list is
+    /// empty if `newest_durable` is `true`.
     pub(crate) fn spares(&self, newest_durable: bool) -> (Vec<SpareSegment>, Vec<SpareSegment>) {
         let chain: BTreeSet<usize> = self.chain.iter().copied().collect();
         let certain = self.newest().map_or(0, |(_, header)| header.previous_segment_seq);
@@ -252,38 +292,46 @@ impl SegmentSet {
     }
 }
 
-/// Replays one segment file of the log; returns its end if it is the newest one.
+/// Replays the segment at `position` in the chain. If it is the newest segment, returns its tail.
 pub(crate) fn replay_segment(
     disk: &dyn Disk,
     found: &SegmentSet,
-    place: usize,
+    position: usize,
     replay: &mut Replay,
     watch: BlockCallback<'_>,
 ) -> Result<Option<LogTail>, OpenError> {
-    let Some((file, header)) = found.segment_headers().nth(place) else { return Ok(None) };
-    if let Some((_, newest)) = found.newest().filter(|(_, newest)| newest.first_segment_seq > 0)
-        && place == 0
+    let Some((file, header)) = found.segment_headers().nth(position) else { return Ok(None) };
+    // A compacted log is replayed from the state in the header of its first segment.
+    if position == 0
+        && let Some((_, newest)) = found.newest()
+        && newest.first_segment_seq > 0
     {
         if header.last != newest.start {
             let what = format!(
-                "begins after entry {}, and the newest segment says {}",
+                "the segment begins after entry {}, but the newest segment says that the log \
+                 begins after entry {}",
                 header.last, newest.start
             );
             return Err(damage_error(disk, &segment_name(file.number), what));
         }
         replay.begin_log_at(header);
     }
-    if let Some((_, next)) = found.segment_headers().nth(place + 1) {
+
+    if let Some((_, next)) = found.segment_headers().nth(position + 1) {
         replay.replay_certified_segment(disk, file, header, next, watch)?;
         return Ok(None);
     }
+
     let tail = replay.replay_newest_segment(disk, file, header, watch)?;
-    // Beside an inspection, a running server may have created the file since the directory was listed.
+    // During an inspection, a running server may have created the file after the directory was
+    // listed.
     let is_listed = |number| found.segments.iter().any(|segment| segment.file.number == number);
     let exists = |number| is_listed(number) || disk.open(&segment_name(number)).is_ok();
     if let Some(number) = tail.successor.filter(|number| !exists(*number)) {
-        let what =
-            format!("missing, although {} names it as its successor", segment_name(file.number));
+        let what = format!(
+            "the file is missing, although {} names it as its successor",
+            segment_name(file.number)
+        );
         let first = Some(replay.state.last().index.next());
         let file = disk.path(&segment_name(number));
         return Err(OpenError::Damaged { file, offset: 0, what, first, last: None });
@@ -302,43 +350,51 @@ pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<Segment
     for (at, segment) in segments.iter().enumerate() {
         let Some(header) = &segment.header else { continue };
         if by_seq.insert(header.segment_seq, at).is_some() {
-            let what = "the same segment is there twice";
+            let what = "another segment file has the same position in the log";
             return Err(damage_error(disk, &segment_name(segment.file.number), what));
         }
     }
+
+    // Every startup writes a segment header before it records its epoch in `NODE`.
     let epochs =
         segments.iter().filter_map(|segment| segment.header.as_ref()).map(|h| h.boot.epoch);
     let epoch = epochs.max().unwrap_or(0);
     if epoch < owner.epoch {
         let what = format!(
-            "the newest segment is missing: NODE counts {} starts, the segments that are there {epoch}",
+            "the newest segment is missing: NODE records boot epoch {}, but the segments only \
+             reach epoch {epoch}",
             owner.epoch
         );
         return Err(damage_error(disk, WAL_DIR, what));
     }
+
     let newest = by_seq.last_key_value().map_or(0, |(seq, _)| *seq);
     let (chain, missing) = trace_segment_chain(&segments, &by_seq, newest);
     let header = |at: &usize| segments.get(*at)?.header.as_ref();
     let oldest = chain.first().and_then(header);
     if let Some(seq) = missing {
-        if let Some(oldest) =
-            oldest.filter(|oldest| oldest.previous_segment_seq >= oldest.segment_seq)
+        if let Some(oldest) = oldest
+            && oldest.previous_segment_seq >= oldest.segment_seq
         {
-            let what = "the segment names itself or a later one as the one before";
+            let what = "the segment names itself or a later segment as its predecessor";
             return Err(damage_error(disk, &segment_name(oldest.number), what));
         }
-        let what = format!("the segment with order number {seq} is missing");
+        let what = format!("the segment with sequence number {seq} is missing");
         let first = chain.last().and_then(header).map_or(Index(0), |newest| newest.start.index);
         let (first, last) = (Some(first.next()), oldest.map(|oldest| oldest.last.index));
         return Err(OpenError::Damaged { file: disk.path(WAL_DIR), offset: 0, what, first, last });
     }
+
     let certain = chain.last().and_then(header).map_or(0, |newest| newest.previous_segment_seq);
     let before_newest = trace_segment_chain(&segments, &by_seq, certain).0.into_iter().collect();
     Ok(SegmentSet { segments, chain, before_newest })
 }
 
-/// Returns the positions in `segments` of the files of the log that ends with the segment `newest`,
-/// oldest first. If a file is missing, returns those after it, and the order number of the missing one.
+/// Follows the back links from the segment with the sequence number `newest` to the start of the
+/// log. Returns the positions of these segments in `segments`, oldest first.
+///
+/// If a segment is missing, returns only the segments after the gap, and the sequence number of the
+/// missing segment.
 fn trace_segment_chain(
     segments: &[FoundSegment],
     by_seq: &BTreeMap<u64, usize>,
@@ -348,7 +404,9 @@ fn trace_segment_chain(
         |seq| by_seq.get(&seq).and_then(|at| Some((*at, segments.get(*at)?.header.as_ref()?)));
     let first = find(newest).map_or(0, |(_, header)| header.first_segment_seq);
     let (mut chain, mut next, mut last) = (VecDeque::new(), newest, u64::MAX);
-    while next != 0 || last != first && first != 0 {
+    // An uncompacted log ends at a back link of 0. A compacted log must reach the segment `first`.
+    // Sequence numbers must decrease, so a corrupt link cannot cause an endless loop.
+    while next != 0 || (last != first && first != 0) {
         let Some((at, header)) = find(next).filter(|_| (first..last).contains(&next)) else {
             return (chain.into(), Some(next.max(first)));
         };
@@ -359,7 +417,7 @@ fn trace_segment_chain(
     (chain.into(), None)
 }
 
-/// Returns number and name of each segment file of the log; ignores other files.
+/// Returns the number and the name of each segment file in `wal/`. Other files are ignored.
 fn list_segments(disk: &dyn Disk) -> Result<BTreeMap<u32, String>, OpenError> {
     let names = disk.list(WAL_DIR).map_err(io_error(disk, WAL_DIR, "list"))?;
     let numbers = names.iter().filter_map(|name| segment_number(name));
@@ -374,23 +432,27 @@ pub(crate) fn load_and_check_segment(
     file: Arc<dyn DiskFile>,
     owner: &LogOwner,
 ) -> Result<FoundSegment, OpenError> {
-    let bytes = file.bytes().map_err(io_error(disk, name, "measure"))?;
+    let bytes = file.bytes().map_err(io_error(disk, name, "get the file size"))?;
     if !bytes.is_power_of_two() || !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
-        let what = format!("a segment of {bytes} bytes was never made: the file was cut or grew");
+        let what =
+            format!("invalid segment size of {bytes} bytes: the file was truncated or extended");
         return Err(damage_error(disk, name, what));
     }
+
     let second_at = PAGE_BYTES as u64;
     let first = SegmentHeader::decode(&read_page(disk, name, &*file, 0)?, 0);
     let second = SegmentHeader::decode(&read_page(disk, name, &*file, second_at)?, second_at);
-    // The second copy is written once the first is durable, and the first one only while the second
-    // is sound. It is not visible whether the last sync of a copy succeeded, because the cache
-    // shows the bytes in any case (R12).
+    // Determine which header copy may be torn on disk. Copy 1 is written only after copy 0 is
+    // durable, and copy 0 is written only while copy 1 is intact. Even a copy that reads as valid
+    // may be torn, because the page cache shows the new bytes whether or not their fsync succeeded
+    // (rule R12).
     let torn = match (&first, &second) {
         (HeaderCopy::Valid(_), HeaderCopy::Damaged) => second_at,
         (HeaderCopy::Valid(a), HeaderCopy::Valid(b)) if a.segment_seq == b.segment_seq => second_at,
         _ => 0,
     };
     let is_damaged = [&first, &second].iter().any(|copy| matches!(copy, HeaderCopy::Damaged));
+
     let file = SegmentFile { number, file, bytes };
     let header = match (first, second) {
         (HeaderCopy::TooOld, _) | (_, HeaderCopy::TooOld) => {
@@ -399,13 +461,14 @@ pub(crate) fn load_and_check_segment(
         (HeaderCopy::TooNew(version), _) | (_, HeaderCopy::TooNew(version)) => {
             return Err(OpenError::TooNew { file: disk.path(name), version });
         }
-        // Page 0 is durable before page 1 is written, so the copies may differ.
+        // Copy 0 is written first, so a crash can leave two valid but different copies.
         (HeaderCopy::Valid(a), HeaderCopy::Valid(b)) => {
             let is_second = match a.segment_seq.cmp(&b.segment_seq) {
                 Ordering::Greater => false,
                 Ordering::Less => true,
-                // An interrupted start leaves its order number for the next start to use again. If
-                // the disk kept a page of it, only the blocks show which use is the present one.
+                // After an interrupted startup, the next startup reuses the same sequence number
+                // with a new salt. If a header copy from each attempt survived, the salt of the
+                // first block shows which copy is current.
                 Ordering::Equal => {
                     a.salt != b.salt && first_block_salt(disk, name, &file)? == b.salt
                 }
@@ -413,12 +476,12 @@ pub(crate) fn load_and_check_segment(
             *if is_second { b } else { a }
         }
         (HeaderCopy::Valid(header), _) | (_, HeaderCopy::Valid(header)) => *header,
-        // Never used, or interrupted while it was taken into use for the first time.
+        // The file was never used, or a crash interrupted the write of its very first header.
         (HeaderCopy::Zero | HeaderCopy::Damaged, HeaderCopy::Zero) => {
             return Ok(FoundSegment { file, header: None, torn, is_damaged });
         }
         (_, HeaderCopy::Damaged) => {
-            let what = "both copies of the segment's header are damaged";
+            let what = "both copies of the segment's header are corrupt";
             return Err(damage_error(disk, name, what));
         }
     };
@@ -426,12 +489,13 @@ pub(crate) fn load_and_check_segment(
     Ok(FoundSegment { file, header: Some(header), torn, is_damaged })
 }
 
-/// Returns the salt in a segment file's first block; zero if there is no block.
+/// Returns the salt of the first block in a segment file, or 0 if there is no valid block header.
 fn first_block_salt(disk: &dyn Disk, name: &str, segment: &SegmentFile) -> Result<u64, OpenError> {
     let page = read_page(disk, name, &*segment.file, DATA_OFFSET)?;
     Ok(BlockHeader::decode(&page, DATA_OFFSET).map_or(0, |(header, _)| header.salt))
 }
 
+/// Checks that a valid header matches both the file that contains it and the owner of the log.
 fn check_segment(
     disk: &dyn Disk,
     name: &str,
@@ -441,21 +505,25 @@ fn check_segment(
 ) -> Result<(), OpenError> {
     if (header.cluster, header.incarnation) != (owner.cluster, owner.incarnation) {
         let what = format!(
-            "a segment of cluster {:032x}, directory {:032x}; this is cluster {:032x}, directory {:032x}",
+            "the segment is from cluster {:032x}, directory {:032x}, but this is cluster {:032x}, \
+             directory {:032x}",
             header.cluster, header.incarnation, owner.cluster, owner.incarnation
         );
         return Err(OpenError::OtherIdentity { file: disk.path(name), what });
     }
     if header.number != file.number {
-        let what = format!("the segment that was made as {}", segment_name(header.number));
+        let what = format!("the segment was created as {}", segment_name(header.number));
         return Err(damage_error(disk, name, what));
     }
     if header.segment_bytes != file.bytes {
-        let what = format!("{} bytes long where {} were made", file.bytes, header.segment_bytes);
+        let what = format!(
+            "the file has {} bytes, but its header says {}",
+            file.bytes, header.segment_bytes
+        );
         return Err(damage_error(disk, name, what));
     }
     if !header.has_valid_numbers() || file.bytes <= DATA_OFFSET {
-        return Err(damage_error(disk, name, "the segment's header contradicts itself"));
+        return Err(damage_error(disk, name, "the segment's header has inconsistent values"));
     }
     Ok(())
 }
@@ -468,7 +536,7 @@ fn read_page(
 ) -> Result<[u8; PAGE_BYTES], OpenError> {
     let mut page = [0; PAGE_BYTES];
     if file.read_at(&mut page, offset).map_err(io_error(disk, name, "read"))? < PAGE_BYTES {
-        return Err(damage_error(disk, name, "the file was cut"));
+        return Err(damage_error(disk, name, "the file is truncated"));
     }
     Ok(page)
 }

@@ -1,9 +1,19 @@
-//! Replays segments into the state of the log, and decides where the log ends.
+//! Replays the blocks of the log to rebuild its state, and decides where the log ends.
 //!
-//! An invalid block that was durable is damage: the log is refused. An invalid block that was not
-//! known to be durable is cut off, and [`super::tail`] says what that may lose. *Later* writes tell the two apart: the
-//! next segment's header certifies all blocks before it, and each block has the number of the last
-//! block that was durable when it was made.
+//! The replay stops at the first invalid block. If that block had been durable, the log is corrupt
+//! and cannot be opened. Otherwise, a crash may have torn the block, and the log is truncated
+//! there. [`super::tail`] then determines whether the truncation may lose acknowledged entries.
+//!
+//! Only *later* writes can prove that a block was durable. A segment header certifies all blocks
+//! before its segment, and each block stores `synced_seq`, the number of the last block that was
+//! durable when it was created. For example, suppose that block 8 is invalid:
+//!
+//! ```text
+//! found after block 8           conclusion
+//! nothing                       block 8 may be torn: truncate the log
+//! block 9 with synced_seq 7     both are from one write that may be torn: truncate the log
+//! block 9 with synced_seq 8     block 8 was durable: report corruption
+//! ```
 
 use std::path::PathBuf;
 
@@ -23,11 +33,11 @@ use crate::recover::tail::{Loss, find_loss};
 use crate::write::catalog::{BlockLocation, Catalog};
 use crate::write::state::LogState;
 
-/// State of the log while its segment files are read, one block after another.
+/// The state that is built up while the log's blocks are replayed in order.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     pub(crate) state: LogState,
-    /// Number of the block that contained the hard state.
+    /// Number of the block that the current hard state (term and vote) came from.
     hard_state_seq: u64,
     pub(crate) memberships: Vec<(Index, Bytes)>,
     verifications: Vec<(Index, Bytes)>,
@@ -39,11 +49,12 @@ pub(crate) struct Replay {
     pub(crate) chain: u32,
 }
 
-/// Callback for each valid block, with its offset, the block, and the last log entry after it.
+/// Called for each valid block, with its offset, the block, and the log's last entry after applying
+/// the block.
 pub(crate) type BlockCallback<'w> = &'w mut dyn FnMut(u64, &Block, LogId);
 
-/// Torn or damaged end of the log. Nothing in it was known to be durable, and a start
-/// removes it.
+/// A torn or corrupt tail of the log. No later write proves that it was durable, so startup
+/// truncates it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// Segment file.
@@ -52,41 +63,43 @@ pub struct TornTail {
     pub offset: u64,
     /// Index after the last valid entry.
     pub first: Index,
-    /// Description of the data in the torn part.
+    /// Description of what is wrong with the first invalid block.
     pub what: &'static str,
-    /// `false` if the bytes show that the write was never complete, or had no entries.
+    /// `true` if the tail may have contained acknowledged entries. `false` if the write was
+    /// demonstrably incomplete, or contained no entries.
     pub may_be_acknowledged: bool,
 }
 
-/// A block in the newest segment file, as the replay found it.
+/// A valid block in the newest segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TailBlock {
     pub(crate) seq: u64,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
     pub(crate) crc: u32,
-    /// `true` for ATTEST and SEAL blocks, whose contents a copy need not repeat.
-    pub(crate) mark: bool,
+    /// `true` for ATTEST and SEAL blocks. They contain no log data, so they need not be copied.
+    pub(crate) is_marker: bool,
     /// Last entry and commit hint of the log after this block.
     pub(crate) last: LogId,
     pub(crate) commit_hint: Index,
 }
 
-/// Valid blocks of the newest segment file, with the last one that is proven durable.
+/// The valid blocks of the newest segment, and how many of them are proven durable.
 #[derive(Debug, Default)]
 pub(crate) struct LogTail {
     pub(crate) blocks: Vec<TailBlock>,
     /// Number of the last block that is proven durable.
     pub(crate) proven_seq: u64,
-    /// The same, proven by the blocks of this segment alone, without its header.
+    /// Like `proven_seq`, but counting only the evidence in this segment's blocks, not in its
+    /// header.
     pub(super) own_proof: u64,
-    /// Number of the next segment file, if a SEAL block at the end names it.
+    /// File number of the next segment, if the last block is a SEAL block.
     pub(crate) successor: Option<u32>,
 }
 
 impl Replay {
-    /// Replays a segment file up to the last block that the header of the next segment proves
-    /// durable. All of these blocks must be valid.
+    /// Replays a segment that is followed by the segment `next`. The header of `next` certifies
+    /// that the blocks before it were durable, so any invalid block is corruption.
     pub(crate) fn replay_certified_segment(
         &mut self,
         disk: &dyn Disk,
@@ -112,20 +125,24 @@ impl Replay {
                 }
                 Err(flaw) => flaw,
             };
-            let what = format!("block {seq}, which the next segment certifies: {}", flaw.what);
+            let what = format!(
+                "block {seq} was durable according to the next segment, but is now invalid: {}",
+                flaw.what
+            );
             let end = Some(next.last.index.next());
             let (first, last) = self.find_affected_indexes(&mut scan, offset, &flaw, end)?;
             return Err(scan.damaged(offset, what, first, last));
         }
         if self.chain != next.base_chain {
-            let what = format!("block {end_seq} is not the one that the next segment certifies");
+            let what =
+                format!("block {end_seq} differs from the block that the next segment expects");
             return Err(scan.damaged(offset, what, Some(self.state.last().index), None));
         }
         Ok(())
     }
 
-    /// Replays the newest segment file: finds the end of the log, and decides if it is torn or
-    /// damaged.
+    /// Replays the newest segment up to its first invalid block, and decides whether the log ends
+    /// there cleanly, with a torn write, or with corruption.
     pub(crate) fn replay_newest_segment(
         &mut self,
         disk: &dyn Disk,
@@ -177,15 +194,14 @@ impl Replay {
         }
     }
 
-    /// Begins the replayed log with this segment file; everything before it was compacted.
+    /// Starts the replay of a compacted log, from the state in the header of its first segment.
     pub(crate) fn begin_log_at(&mut self, header: &SegmentHeader) {
         self.last_seq = header.base_block_seq.wrapping_sub(1);
         self.chain = header.base_chain;
         self.state.reset(header.last);
     }
 
-    /// Continues the replay with this segment file although earlier ones could not be read
-    /// completely.
+    /// Resumes the replay at this segment after an earlier segment could not be read completely.
     pub(crate) fn resume_log_at(&mut self, header: &SegmentHeader) {
         self.last_seq = header.base_block_seq.wrapping_sub(1);
         self.chain = header.base_chain;
@@ -193,8 +209,11 @@ impl Replay {
         self.state.skip_to(header.last);
     }
 
-    /// Records a hard state. The highest one in any valid block or header counts, even beyond a cut
-    /// (R16): adopting a vote that was written and never sent is harmless, forgetting one is not.
+    /// Keeps the highest hard state (term and vote) seen so far.
+    ///
+    /// Every valid header counts, even in the truncated tail (rule R16 in
+    /// `docs/learn/paper-to-code.md`). Adopting a vote that was written but never sent is harmless,
+    /// whereas forgetting a vote could let the member vote twice.
     pub(crate) fn observe_hard_state(&mut self, hard_state: HardState, block_seq: u64) {
         let rank = |h: &HardState, seq| (h.term, h.voted_for.is_some(), seq);
         let held = rank(&self.state.hard_state, self.hard_state_seq);
@@ -204,14 +223,13 @@ impl Replay {
         }
     }
 
-    /// Applies the header of a segment file to the replay, and checks that it continues the segment
-    /// before.
+    /// Checks that a segment's header continues the previous segment, and applies it to the replay.
     fn enter_segment(&mut self, scan: &SegmentScan<'_>) -> Result<(), OpenError> {
         let header = scan.header;
         let (seq, chain) = (header.base_block_seq.wrapping_sub(1), header.base_chain);
         let follows = seq == self.last_seq && chain == self.chain;
         if !follows || header.last != self.state.last() || header.synced_seq < seq {
-            let what = "the segment does not continue the one before";
+            let what = "the segment does not continue the previous segment";
             return Err(scan.damaged(0, what, Some(self.state.last().index.next()), None));
         }
         self.observe_hard_state(header.hard_state, header.synced_seq);
@@ -226,7 +244,7 @@ impl Replay {
         let header = &block.header;
         if header.block_seq != self.last_seq + 1 || header.chain != self.chain {
             return Err(format!(
-                "block {} with chain {:08x} where block {} with chain {:08x} belongs",
+                "found block {} with chain {:08x} where block {} with chain {:08x} belongs",
                 header.block_seq,
                 header.chain,
                 self.last_seq + 1,
@@ -236,16 +254,19 @@ impl Replay {
         if header.synced_seq > self.last_seq {
             return Err("the block claims to have been durable before it was written".into());
         }
-        let mark = header.flags.has(Flags::ATTEST.with(Flags::SEAL));
-        if mark && ![Flags::ATTEST, Flags::SEAL].contains(&header.flags) {
-            // A start does not copy marks, so any other contents of this block would be lost.
+        let is_marker = header.flags.has(Flags::ATTEST.with(Flags::SEAL));
+        if is_marker && ![Flags::ATTEST, Flags::SEAL].contains(&header.flags) {
+            // Startup does not copy trailing ATTEST and SEAL blocks, so any other contents of such
+            // a block would be lost.
             return Err("an ATTEST or SEAL block also has other contents".into());
         }
+
         if header.flags.has(Flags::TRUNCATE) {
             let from = header.truncate_from;
             if from <= self.state.commit_hint || from > self.state.last().index.next() {
                 return Err(format!(
-                    "the block truncates the log at entry {from}, which is committed or after the end"
+                    "the block truncates the log at entry {from}, which is committed or beyond \
+                     the end of the log"
                 ));
             }
             self.truncate_from(from);
@@ -263,26 +284,27 @@ impl Replay {
         }
         if header.flags.has(Flags::HARD_STATE) {
             if header.hard_state.term.0 >= NUMBER_MAX {
-                return Err(format!(
-                    "term {}, which is beyond all counting",
-                    header.hard_state.term
-                ));
+                return Err(format!("term {} is out of range", header.hard_state.term));
             }
             self.observe_hard_state(header.hard_state, header.block_seq);
         }
         if header.flags.has(Flags::PEERS) {
             if block.body.len() > PEERS_MAX * PEER_BYTES {
-                return Err(format!("a table of more than {PEERS_MAX} peers"));
+                return Err(format!("the peer table has more than {PEERS_MAX} rows"));
             }
             self.state.peers = decode_peers(&block.body);
         }
+
         self.state.observe_commit(header.commit_hint);
-        self.state.lost_through.take_if(|_| !header.lacks_entries);
+        if !header.lacks_entries {
+            self.state.lost_through = None;
+        }
         self.last_seq = header.block_seq;
         self.chain = block.crc;
         Ok(())
     }
 
+    /// Verifies that the entries of a block continue the log, and adds them to the replayed state.
     fn accept_entries(&mut self, header: &BlockHeader, body: &[u8]) -> Result<(), String> {
         let mut count = 0;
         for raw in RawEntries::new(body) {
@@ -302,7 +324,7 @@ impl Replay {
             count += 1;
         }
         if count != header.count || header.last() != self.state.last().index {
-            return Err("the block does not hold the entries that it names".into());
+            return Err("the block's entries do not match its header".into());
         }
         Ok(())
     }
@@ -315,7 +337,9 @@ impl Replay {
         }
     }
 
-    /// Decides if the log ends regularly, with a write torn by a crash, or with damage.
+    /// Examines the first invalid block of the newest segment, at `offset`. Returns an error if the
+    /// block was durable or may have held a vote. Otherwise, records the torn tail and the possibly
+    /// lost entries, if there are any.
     fn classify_tail(
         &mut self,
         scan: &mut SegmentScan<'_>,
@@ -323,38 +347,42 @@ impl Replay {
         flaw: &BlockFlaw,
         tail: &mut LogTail,
     ) -> Result<(), OpenError> {
-        let behind = scan.scan_blocks_behind(offset)?;
+        let later = scan.scan_later_blocks(offset)?;
         let (seq, first) = (self.last_seq + 1, self.state.last().index.next());
-        let proven = tail.proven_seq.max(behind.synced_seq);
+        let proven = tail.proven_seq.max(later.synced_seq);
         if proven >= seq {
-            let what = format!("block {seq}, which was durable: {}", flaw.what);
+            let what = format!("block {seq} was durable but is now invalid: {}", flaw.what);
             let (first, last) = self.find_affected_indexes(scan, offset, flaw, None)?;
             return Err(scan.damaged(offset, what, first, last));
         }
+
         tail.proven_seq = proven;
-        tail.own_proof = tail.own_proof.max(behind.synced_seq);
-        for (hard_state, block_seq) in &behind.hard_states {
+        tail.own_proof = tail.own_proof.max(later.synced_seq);
+        for (hard_state, block_seq) in &later.hard_states {
             self.observe_hard_state(*hard_state, *block_seq);
         }
+
         let lost = match find_loss(scan, offset)? {
             Loss::Nothing => None,
-            // A term is written before its entries, so none of them has a later one.
+            // A term is written before its entries, so no lost entry has a higher term than the
+            // hard state.
             Loss::Entries(index) => Some(LogId { term: self.state.hard_state.term, index }),
             Loss::Vote => {
-                let what = "two pages in a row cannot be read, which may have held a vote";
+                let what = "two consecutive pages are corrupt, so a vote may have been lost";
                 return Err(scan.damaged(offset, what, Some(first), None));
             }
         };
         let lost = lost.filter(|lost| lost.term.0 > 0 && *lost > self.state.last());
         self.state.lost_through = self.state.lost_through.max(lost);
-        if lost.is_some() || flaw.ambiguous || behind.resumes_at.is_some() {
+
+        if lost.is_some() || flaw.ambiguous || later.resumes_at.is_some() {
             let (file, what) = (scan.path.clone(), flaw.what);
             let verdict = match lost {
-                Some(_) => "it may have been acknowledged",
-                None => "it was never known to be durable",
+                Some(_) => "the removed data may have been acknowledged",
+                None => "the removed data was never known to be durable",
             };
             self.notes.push(format!(
-                "{}: cut at byte {offset}, log index {first} on: {what}; {verdict}",
+                "{}: truncated the log at byte {offset}, log index {first}: {what}; {verdict}",
                 file.display()
             ));
             self.cut =
@@ -363,8 +391,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns the first and the last log index that a damaged block affects, as far as known: from
-    /// the block's own header, else from the index at which the log continues behind the damage.
+    /// Returns the first and the last log index that a corrupt block affects, as far as they are
+    /// known. Uses the block's header if that is valid. Otherwise uses the index at which the log
+    /// continues, which is taken from the next valid block, or else from `end`.
     fn find_affected_indexes(
         &self,
         scan: &mut SegmentScan<'_>,
@@ -373,11 +402,13 @@ impl Replay {
         end: Option<Index>,
     ) -> Result<(Option<Index>, Option<Index>), OpenError> {
         if let Some(header) = &flaw.header {
-            let entries = header.flags.has(Flags::ENTRIES);
-            return Ok(entries.then(|| (header.first, header.last())).unzip());
+            if !header.flags.has(Flags::ENTRIES) {
+                return Ok((None, None));
+            }
+            return Ok((Some(header.first), Some(header.last())));
         }
         let first = self.state.last().index.next();
-        Ok(match scan.scan_blocks_behind(offset)?.resumes_at.or(end) {
+        Ok(match scan.scan_later_blocks(offset)?.resumes_at.or(end) {
             Some(next) if next > first => (Some(first), Some(next.previous())),
             // The block had no entries, or replaced existing ones.
             Some(_) => (None, None),
@@ -393,9 +424,9 @@ impl LogTail {
         self.proven_seq = self.proven_seq.max(header.synced_seq);
         let seal = header.flags.has(Flags::SEAL);
         self.successor = seal.then_some(header.count);
-        let mark = seal || header.flags.has(Flags::ATTEST);
+        let is_marker = seal || header.flags.has(Flags::ATTEST);
         let (seq, bytes) = (header.block_seq, header.bytes());
         let (crc, last, commit_hint) = (block.crc, state.last(), state.commit_hint);
-        self.blocks.push(TailBlock { seq, offset, bytes, crc, mark, last, commit_hint });
+        self.blocks.push(TailBlock { seq, offset, bytes, crc, is_marker, last, commit_hint });
     }
 }

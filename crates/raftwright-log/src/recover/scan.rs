@@ -1,4 +1,5 @@
-//! Reads a segment's blocks in order, and examines the place where they end.
+//! Reads and verifies the blocks of one segment during recovery, and describes the point at which
+//! the valid blocks end.
 
 use std::path::PathBuf;
 
@@ -10,7 +11,7 @@ use crate::error::OpenError;
 use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags};
 use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, segment_name};
 
-/// Bytes to read at once.
+/// Size of the read-ahead buffer in bytes.
 const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 /// Reads the blocks of one segment file of the log, and verifies their checksums.
@@ -35,20 +36,20 @@ pub(crate) struct Block {
 #[derive(Debug)]
 pub(crate) struct BlockFlaw {
     pub(crate) what: &'static str,
-    /// `true` if there are bytes that are neither zeros nor certainly left over from an earlier
-    /// use.
+    /// `true` if the bytes may be the remains of a block of this segment. `false` if they are
+    /// zeros, or look like old data in a recycled file.
     pub(crate) ambiguous: bool,
-    /// Header of the block, if at least that is valid.
+    /// The block's header, if the header is valid and only the body is not.
     pub(crate) header: Option<BlockHeader>,
 }
 
-/// Valid block headers from the first invalid block of a segment file on. They show if that block had
-/// been durable. The bodies are not checked.
+/// A summary of the valid block headers from a segment's first invalid block onwards. They show
+/// whether the invalid block had been durable. The bodies of these blocks are not verified.
 #[derive(Debug, Default)]
-pub(crate) struct BlocksBehind {
+pub(crate) struct LaterBlocks {
     /// Highest block number that these headers report as durable.
     pub(crate) synced_seq: u64,
-    /// First log index in the first of these headers, if there is any.
+    /// First log index of the first valid header, or `None` if there is no valid header.
     pub(crate) resumes_at: Option<Index>,
     /// Hard states in these headers, with the numbers of their blocks.
     pub(crate) hard_states: Vec<(HardState, u64)>,
@@ -60,13 +61,13 @@ impl<'a> SegmentScan<'a> {
         Self { file, header, path, buffer: Vec::new(), buffer_at: 0 }
     }
 
-    /// Returns the log block at `offset` in the segment file, or the reason why there is none.
+    /// Reads the block at `offset`. The inner error explains why there is no valid block.
     pub(crate) fn read_block_at(
         &mut self,
         offset: u64,
     ) -> Result<Result<Block, BlockFlaw>, OpenError> {
         let Some(page) = self.read_bytes(offset, PAGE_BYTES)? else {
-            let what = "the segment ends";
+            let what = "the segment file ends here";
             return Ok(Err(BlockFlaw { what, ambiguous: false, header: None }));
         };
         let empty = page.iter().all(|byte| *byte == 0);
@@ -84,26 +85,27 @@ impl<'a> SegmentScan<'a> {
         }
     }
 
-    /// Reads the valid block headers from `offset`, where the first invalid block begins, to the end
-    /// of the segment file.
-    pub(crate) fn scan_blocks_behind(&mut self, offset: u64) -> Result<BlocksBehind, OpenError> {
-        let mut behind = BlocksBehind::default();
+    /// Checks every page from `offset`, the start of the first invalid block, to the end of the
+    /// file for a valid block header.
+    pub(crate) fn scan_later_blocks(&mut self, offset: u64) -> Result<LaterBlocks, OpenError> {
+        let mut later = LaterBlocks::default();
         let mut at = offset;
         while at + PAGE_BYTES as u64 <= self.header.segment_bytes {
             if let Some((header, _)) = self.read_block_header(at)? {
-                behind.synced_seq = behind.synced_seq.max(header.synced_seq);
-                behind.resumes_at.get_or_insert(header.first);
+                later.synced_seq = later.synced_seq.max(header.synced_seq);
+                later.resumes_at.get_or_insert(header.first);
                 let counted = header.hard_state.term.0 < NUMBER_MAX;
                 if header.flags.has(Flags::HARD_STATE) && counted {
-                    behind.hard_states.push((header.hard_state, header.block_seq));
+                    later.hard_states.push((header.hard_state, header.block_seq));
                 }
             }
             at += PAGE_BYTES as u64;
         }
-        Ok(behind)
+        Ok(later)
     }
 
-    /// Returns an error that describes damage in this segment file and the affected log indexes.
+    /// Returns a corruption error for this segment file. `first` and `last` are the affected log
+    /// indexes.
     pub(crate) fn damaged(
         &self,
         offset: u64,
@@ -114,8 +116,8 @@ impl<'a> SegmentScan<'a> {
         OpenError::Damaged { file: self.path.clone(), offset, what: what.into(), first, last }
     }
 
-    /// Returns the header and checksum of the log block at `offset`, if it belongs to the segment's
-    /// present use.
+    /// Returns the block header at `offset` and its checksum, if the header is valid and has this
+    /// segment's sequence number and salt.
     pub(super) fn read_block_header(
         &mut self,
         offset: u64,
@@ -126,21 +128,24 @@ impl<'a> SegmentScan<'a> {
         Ok(found.filter(|(header, _)| header.segment_seq == segment_seq && header.salt == salt))
     }
 
+    /// Explains why the page at `offset` has no valid block header. `empty` is `true` if the page
+    /// is all zeros.
     fn describe_flaw(&mut self, offset: u64, empty: bool) -> Result<BlockFlaw, OpenError> {
         let (segment_seq, salt) = (self.header.segment_seq, self.header.salt);
         let recycled = self.header.recycled;
         let page = self.read_bytes(offset, PAGE_BYTES)?.unwrap_or_default();
-        // An interrupted start leaves whole blocks with an order number that the next start uses
-        // again: a different salt with a valid checksum is certainly another use.
+        // A header with a valid checksum is certainly an old block here, because its salt or
+        // sequence number differs. Its sequence number alone can match, because that number is
+        // reused after an interrupted startup.
         let other_use = BlockHeader::decode(page, offset).is_some();
         let resembles_block = !other_use && BlockHeader::resembles_block(page, segment_seq, salt);
-        // In a segment that was used before, bytes that do not look like a block of the present use
-        // are taken for old bytes.
+        // In a recycled file, bytes that do not resemble a block of this segment are assumed to be
+        // old data.
         let ambiguous = resembles_block || !(empty || recycled);
         let what = match (empty, ambiguous) {
             (true, _) => "the page is empty",
             (_, true) => "the block's header does not match its checksum",
-            _ => "there is no block of this use of the segment",
+            _ => "the page contains only old data from before the file was recycled",
         };
         Ok(BlockFlaw { what, ambiguous, header: None })
     }
@@ -155,8 +160,8 @@ impl<'a> SegmentScan<'a> {
         Ok(())
     }
 
-    /// Returns `length` bytes at `offset` of the segment file; `None` if they are not all within
-    /// the file.
+    /// Returns `length` bytes at `offset`, or `None` if the range extends beyond the end of the
+    /// file.
     pub(super) fn read_bytes(
         &mut self,
         offset: u64,

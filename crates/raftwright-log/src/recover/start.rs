@@ -1,5 +1,17 @@
-//! The new segment of a start. It is selected, filled with the blocks to rewrite, and only then
-//! made part of the log by writing its header.
+//! Starts the new segment with which every startup continues the log.
+//!
+//! Blocks at the end of the old log may exist only in the page cache, unless a later write proves
+//! them durable. The member is about to act on them, so they are written again (rule R12 in
+//! `docs/learn/paper-to-code.md`). For example, suppose that the old segment has the blocks 1 to
+//! 900, and block 900 proves that all blocks up to 899 are durable:
+//!
+//! 1. Take a spare segment file.
+//! 2. Copy block 900 into the spare, and fsync.
+//! 3. Write the header, which says that the segment continues after block 899. Only now does the
+//!    segment become part of the log, so a crash before this step leaves the old log intact.
+//! 4. Write an ATTEST block, which proves to the next startup that the header is durable.
+//!
+//! If the old segment is nearly empty, all its blocks are copied and its file becomes a spare.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,13 +36,13 @@ use crate::write::spares::{
 };
 use crate::write::{LogWriter, OpenSegment, SegmentEnd, SegmentOwner, WriteCounters, write_header};
 
-/// Size limit of a tail that is copied whole, in bytes, so that frequent starts do not fill the
-/// disk with nearly empty segments.
-const LITTLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Room for the first writes of a start, in bytes, besides the rewritten blocks.
+/// The old segment is copied completely if it uses at most this many bytes, and at most a quarter
+/// of its size. Otherwise, frequent restarts would fill the disk with nearly empty segments.
+const NEARLY_EMPTY_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Bytes that the new segment must have for its first writes, in addition to the copied blocks.
 const START_BYTES: u64 = 4 * PAGE_BYTES as u64;
 
-/// Everything that was read from the disk while the log is opened.
+/// Everything that recovery has read from disk, and needs to start the new segment.
 pub(crate) struct StartupState {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) owner: LogOwner,
@@ -42,23 +54,26 @@ pub(crate) struct StartupState {
     pub(crate) snapshots: Snapshots,
 }
 
-/// The point at which the new segment file of this start continues the log, and the blocks that it
-/// repeats from the old one.
+/// Describes where the new segment continues the log, and which blocks it copies from the old
+/// segment.
 #[derive(Debug, Default)]
 struct SegmentHandover {
     previous_segment_seq: u64,
-    /// Last certified block: its number, the checksum of its header, and the last entry and the
-    /// commit hint after it. A later hint may refer to entries in a rewritten block.
+    /// Number of the last block that is not copied. The next three fields are the checksum of its
+    /// header, and the log's last entry and commit hint after it. A later commit hint must not be
+    /// used, because it may refer to entries in a copied block.
     end_seq: u64,
     end_chain: u32,
     last: LogId,
     commit_hint: Index,
+    /// The blocks to copy.
     rewrite: Vec<TailBlock>,
-    /// `true` if the old newest segment is no longer needed.
+    /// `true` if the new segment completely replaces the old segment.
     supersedes: bool,
 }
 
 impl StartupState {
+    /// Writes the new segment, and returns the open log.
     pub(crate) fn begin(mut self) -> Result<Log, OpenError> {
         let mut rng = NonceGenerator::new(self.options.seed);
         let boot = Boot { epoch: self.epoch, nonce: rng.next_u64() };
@@ -75,7 +90,7 @@ impl StartupState {
             .map_err(|source| self.io_error(&spare.file, "repair the header", source))?;
         spare
             .erase_unknown_sectors()
-            .map_err(|source| self.io_error(&spare.file, "erase", source))?;
+            .map_err(|source| self.io_error(&spare.file, "erase old corrupt sectors", source))?;
         let segment = spare.file;
         let (cursor, chain, moved) = self.copy_blocks(&segment, &header, &handover)?;
         write_header(&segment, &header, &mut WriteCounters::default())
@@ -106,8 +121,8 @@ impl StartupState {
             failed: None,
         };
         writer.publish_free_space();
-        // The first own block shows that the header is durable. Without it, the next start would
-        // have to keep the segments that this one supersedes.
+        // The first block after the header proves that the header is durable. Without this proof,
+        // the next startup would have to keep the segments that this one replaces.
         let path = self.disk.path(&segment_name(writer.segment.file.number));
         writer.attest().map_err(|error| match error {
             WriteError::NoSpace { path, bytes } => OpenError::NoSpace { path, bytes },
@@ -118,28 +133,30 @@ impl StartupState {
         Ok(Log { recovered, earlier_starts: Vec::new(), writer, reader, spares, snapshots })
     }
 
-    /// Returns `true` if the header of the log's newest segment file is certainly durable: a block
-    /// that was not copied is written only after the header's sync.
+    /// Returns `true` if the header of the newest segment is certainly durable. Any block other
+    /// than a copied one proves this, because such a block is written only after the header's
+    /// fsync.
     fn newest_durable(&self) -> bool {
         let last = self.tail.as_ref().and_then(|tail| tail.blocks.last()).map(|block| block.seq);
         self.found.newest().is_none_or(|(_, header)| last > Some(header.synced_seq))
     }
 
-    /// Decides at a start how much of the log's newest segment file to copy into a new one. Blocks
-    /// that are not proven durable are copied. If the old file holds little, or none of its blocks
-    /// proves another one durable, it is replaced as a whole.
+    /// Decides which blocks of the newest segment to copy into the new one.
+    ///
+    /// Blocks that are not proven durable are always copied. The whole segment is copied if it is
+    /// nearly empty, or if none of its blocks proves another of its blocks durable.
     fn plan_handover(&self) -> SegmentHandover {
         let (Some((_, header)), Some(tail)) = (self.found.newest(), &self.tail) else {
             return SegmentHandover::default();
         };
         let used: u64 = tail.blocks.iter().map(|block| block.bytes).sum();
-        let little = used <= (header.segment_bytes / 4).min(LITTLE_BYTES_MAX);
+        let is_nearly_empty = used <= (header.segment_bytes / 4).min(NEARLY_EMPTY_BYTES_MAX);
         let by_own_block = tail.own_proof >= header.base_block_seq;
         let proven = tail.blocks.iter().rposition(|block| block.seq <= tail.proven_seq);
-        // ATTEST and SEAL blocks at the very end have no contents that a copy must repeat.
-        let end = tail.blocks.iter().rposition(|block| !block.mark).map_or(0, |at| at + 1);
+        // ATTEST and SEAL blocks at the very end contain no log data, so they are not copied.
+        let end = tail.blocks.iter().rposition(|block| !block.is_marker).map_or(0, |at| at + 1);
         match proven.and_then(|at| Some((at, tail.blocks.get(at)?))) {
-            Some((at, block)) if by_own_block && !little => SegmentHandover {
+            Some((at, block)) if by_own_block && !is_nearly_empty => SegmentHandover {
                 previous_segment_seq: header.segment_seq,
                 end_seq: block.seq,
                 end_chain: block.crc,
@@ -160,6 +177,7 @@ impl StartupState {
         }
     }
 
+    /// Takes a spare file that is large enough for the copied blocks, or creates one.
     fn take_segment(
         &self,
         shared: &SharedLogState,
@@ -183,7 +201,9 @@ impl StartupState {
         let state = &self.replay.state;
         let newest = self.found.newest().map_or(0, |(_, header)| header.segment_seq);
         let first = self.found.newest().map_or(0, |(_, header)| header.first_segment_seq);
-        let begins = first > 0 && first == newest && handover.supersedes;
+        // If the old segment is the first of a compacted log and is replaced, the new segment
+        // becomes the first.
+        let becomes_first = first > 0 && first == newest && handover.supersedes;
         SegmentHeader {
             cluster: self.owner.cluster,
             incarnation: self.owner.incarnation,
@@ -198,7 +218,7 @@ impl StartupState {
             previous_segment_seq: handover.previous_segment_seq,
             boot,
             hard_state: state.hard_state,
-            first_segment_seq: if begins { newest + 1 } else { first },
+            first_segment_seq: if becomes_first { newest + 1 } else { first },
             start: state.start(),
             last: handover.last,
             commit_hint: handover.commit_hint,
@@ -207,10 +227,11 @@ impl StartupState {
         }
     }
 
-    /// Copies the last blocks of the old log segment into the new one and syncs them. They keep
-    /// their numbers, but get new headers, because a header contains its segment and offset.
-    /// Returns the offset of the next block, the checksum of the last header, and a map from old to
-    /// new offsets.
+    /// Copies the blocks in `handover` into the new segment and syncs them. The blocks keep their
+    /// numbers but get new headers, because a header depends on its segment and offset.
+    ///
+    /// Returns the offset for the next block, the checksum of the last header, and a map from old
+    /// to new offsets.
     fn copy_blocks(
         &self,
         segment: &SegmentFile,
@@ -227,7 +248,8 @@ impl StartupState {
             copy.salt = header.salt;
             // Only the new segment's header may prove that the copies are durable.
             copy.synced_seq = handover.end_seq;
-            // The new header says what is lost. An older block must not take that back.
+            // The new segment header records which entries are lost. A copied block must not clear
+            // that record when it is replayed.
             copy.lacks_entries = header.lost_through.is_some();
             let mut pages = Vec::new();
             let crc = copy.encode_block(&[body], cursor, &mut pages);
@@ -245,7 +267,7 @@ impl StartupState {
         Ok((cursor, chain, moved))
     }
 
-    /// Reads a log block again, and checks that it is the one that was replayed at this start.
+    /// Reads a block again, and checks that it has not changed since it was replayed.
     fn reread_block(
         &self,
         old: &SegmentFile,
@@ -254,12 +276,16 @@ impl StartupState {
         let mut block = vec![0; usize::try_from(at.bytes).unwrap_or(0)];
         let read = old.file.read_at(&mut block, at.offset);
         read.map_err(|source| self.io_error(old, "read", source))?;
-        let same = BlockHeader::decode(&block, at.offset).filter(|(_, crc)| *crc == at.crc);
-        let whole =
-            same.and_then(|(header, _)| header.decode_body(block).map(|body| (header, body)));
-        whole.ok_or_else(|| self.changed_block_error(old, at))
+        if let Some((header, crc)) = BlockHeader::decode(&block, at.offset)
+            && crc == at.crc
+            && let Some(body) = header.decode_body(block)
+        {
+            return Ok((header, body));
+        }
+        Err(self.changed_block_error(old, at))
     }
 
+    /// Adds all segments to the catalog, and points the copied blocks to their new locations.
     fn update_catalog_at_start(
         &self,
         shared: &SharedLogState,
@@ -285,7 +311,7 @@ impl StartupState {
 
     fn changed_block_error(&self, old: &SegmentFile, at: &TailBlock) -> OpenError {
         let (file, offset) = (self.disk.path(&segment_name(old.number)), at.offset);
-        let what = "the block changed while it was read".to_owned();
+        let what = "the block changed while the log was being opened".to_owned();
         OpenError::Damaged { file, offset, what, first: None, last: None }
     }
 

@@ -1,8 +1,10 @@
-//! STARTS: the earlier starts of this directory's log. Each start has a number and a random mark,
-//! so that other members can tell a directory from a copy that was started separately.
+//! The file `STARTS`, which lists the earlier boots of the server on this directory.
 //!
-//! A start records the ones before it, as found in the headers of the segments. Its own number and
-//! mark are in the header of its new segment.
+//! Each boot has an epoch and a random nonce. With this list, other members can distinguish the
+//! directory from a copy of it that was started separately.
+//!
+//! A boot is first recorded in the header of the segment that it starts. Segments are recycled, so
+//! each startup adds the boots from the existing headers to this file.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -16,15 +18,15 @@ use crate::recover::SegmentSet;
 pub(crate) const STARTS_NAME: &str = "STARTS";
 pub(crate) const STARTS_TEMPORARY_NAME: &str = "STARTS.tmp";
 const TITLE: &str = "raft starts";
-/// Highest number of starts in the file, which keeps the latest ones: a server may restart
-/// continually for days.
+/// Maximum number of boots in the file. Only the latest are kept, because a server may be in a
+/// crash loop for days.
 const STARTS_MAX: usize = 100_000;
 
-/// Number and mark of each start.
+/// The epoch and nonce of each boot.
 type Starts = BTreeSet<(u64, u64)>;
 
-/// Reads the list of earlier starts of this server, and adds those that only the log records so
-/// far. Also returns a message for the operator, if there is a problem.
+/// Adds the boots from the segment headers to the file `STARTS`, and returns all known boots. Also
+/// returns a message for the operator if the file was corrupt or the disk is full.
 pub(crate) fn record_starts(
     disk: &dyn Disk,
     found: &SegmentSet,
@@ -38,11 +40,11 @@ pub(crate) fn record_starts(
             starts.pop_first();
         }
         match write(disk, &starts) {
-            // The segments' headers contain the latest starts for a while: the next start tries
-            // again.
+            // The latest boots remain in the segment headers for a while, so the next startup can
+            // try again.
             Err(error) if is_full(&error) => {
                 let path = disk.path(STARTS_NAME);
-                note = Some(format!("{}: earlier starts not kept: {error}", path.display()));
+                note = Some(format!("{}: cannot record earlier startups: {error}", path.display()));
             }
             written => written.map_err(io_error(disk, STARTS_NAME, "write"))?,
         }
@@ -51,23 +53,22 @@ pub(crate) fn record_starts(
     Ok((starts.into_iter().map(boot).collect(), note))
 }
 
-/// Reads the file STARTS, which lists earlier starts of this server; returns none if it is missing
-/// or damaged.
+/// Reads the file `STARTS`. Returns an empty set if the file is missing or corrupt, with a message
+/// for the operator if it is corrupt.
 fn read(disk: &dyn Disk) -> io::Result<(Starts, Option<String>)> {
     let bytes = match read_file(disk, STARTS_NAME, u64::MAX) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Starts::new(), None)),
         read => read?,
     };
-    let starts = decode(&bytes);
-    let note = starts.is_none().then(|| {
-        let path = disk.path(STARTS_NAME);
-        format!("{} is damaged, and made anew from what the log knows", path.display())
-    });
-    Ok((starts.unwrap_or_default(), note))
+    if let Some(starts) = decode(&bytes) {
+        return Ok((starts, None));
+    }
+    let path = disk.path(STARTS_NAME);
+    let note = format!("{} is corrupt; rebuilding it from the segment headers", path.display());
+    Ok((Starts::new(), Some(note)))
 }
 
-/// Replaces the file STARTS, which lists earlier starts of this server. The change is durable when
-/// this returns.
+/// Atomically replaces the file `STARTS`. The change is durable when this returns.
 fn write(disk: &dyn Disk, starts: &Starts) -> io::Result<()> {
     write_file(disk, STARTS_TEMPORARY_NAME, encode(starts).as_bytes())?;
     disk.rename(STARTS_TEMPORARY_NAME, STARTS_NAME)?;

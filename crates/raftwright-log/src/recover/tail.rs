@@ -1,8 +1,14 @@
-//! Judges the end of the log, which no later write proves durable.
+//! Determines whether an invalid tail of the log may have contained acknowledged data.
 //!
-//! If a sector of its first invalid block was never written, the fsync never returned, so nothing from
-//! there on was acknowledged. Any other invalid block may have been complete, and damaged afterwards
-//! (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
+//! No later write can prove that the last write was durable. If its block is invalid, the block was
+//! either torn by a crash, or was written completely and corrupted afterwards (Alagappan et al.,
+//! "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). The sector trailers
+//! distinguish the two cases. For example, take a last block with the entries 11 to 13:
+//!
+//! - If one of its sectors was never written and none is corrupt, the fsync never returned. Nothing
+//!   from this block on was acknowledged, so nothing is lost.
+//! - Otherwise, the fsync may have returned. The member may have acknowledged the entries up to 13,
+//!   and must treat them as lost.
 
 use raftwright_core::Index;
 
@@ -12,27 +18,28 @@ use crate::format::sector::{Sector, classify_sectors};
 use crate::format::segment::PAGE_BYTES;
 use crate::recover::scan::SegmentScan;
 
-/// What a member may have acknowledged in the invalid end of its log.
+/// The data in the invalid tail of the log that the member may have acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Loss {
     Nothing,
-    /// Entries up to this index, which is [`Index::MAX`] if a header cannot be read.
+    /// Entries up to this index. The index is [`Index::MAX`] if a block header is unreadable.
     Entries(Index),
-    /// Both copies of a term and a vote.
+    /// A term and vote, because both of their copies may be unreadable.
     Vote,
 }
 
-/// A page without a valid block header.
+/// The classification of a page that has no valid block header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Page {
     Unwritten,
-    /// It begins in the middle of a block.
+    /// The page was written, and is in the middle of a block.
     Body,
-    /// It was written, and its first sector is damaged.
+    /// The page was written, but its first sector is corrupt.
     Damaged,
 }
 
-/// Examines the segment from its first invalid block at `offset` on.
+/// Scans the segment from its first invalid block at `offset` up to the first torn block or
+/// unwritten page. Returns the worst loss that is possible.
 pub(super) fn find_loss(scan: &mut SegmentScan<'_>, mut offset: u64) -> Result<Loss, OpenError> {
     let mut loss = Loss::Nothing;
     let mut previous = None;
@@ -51,7 +58,7 @@ pub(super) fn find_loss(scan: &mut SegmentScan<'_>, mut offset: u64) -> Result<L
         }
         match classify_page(scan, offset)? {
             Page::Unwritten => return Ok(loss),
-            // A term and a vote are written to two pages in a row.
+            // The term and vote are written twice, to consecutive pages. Both copies may be lost.
             Page::Damaged if previous == Some(Page::Damaged) => return Ok(Loss::Vote),
             page => previous = Some(page),
         }
@@ -60,7 +67,7 @@ pub(super) fn find_loss(scan: &mut SegmentScan<'_>, mut offset: u64) -> Result<L
     }
 }
 
-/// Returns `true` if a sector of this block was never written, and none is damaged.
+/// Returns `true` if at least one sector of this block was never written, and no sector is corrupt.
 fn is_torn(header: &BlockHeader, pages: &[u8], offset: u64) -> bool {
     let sectors = classify_sectors(pages, offset, header.salt);
     sectors.contains(&Sector::Unwritten) && !sectors.contains(&Sector::Unknown)
@@ -82,6 +89,6 @@ fn classify_page(scan: &mut SegmentScan<'_>, offset: u64) -> Result<Page, OpenEr
     if has_trace || sectors[1..].contains(&Sector::Unknown) {
         return Ok(Page::Damaged);
     }
-    // One bad sector in unused space.
+    // A single corrupt sector in otherwise unused space.
     Ok(Page::Unwritten)
 }

@@ -1,4 +1,16 @@
-//! The list of the state files in a snapshot, and the choice of those that a receiver need not fetch.
+//! The list of state files in a snapshot, and the choice of which files a receiver must download.
+//!
+//! Members split the same records into files in different ways, so a follower that receives a
+//! snapshot may already have most of the data under other file names. To detect this, each file can
+//! declare the [`Span`] of records that it contains. For example:
+//!
+//! ```text
+//! the leader offers     A: 0..10    B: 10..20    C: 20..30
+//! the follower has      X: 0..15    Y: 15..25
+//! the follower keeps    X: 0..15    Y: 15..20    C: 20..30
+//! ```
+//!
+//! The follower's files X and Y cover A and B completely, so it downloads only C.
 
 use std::sync::Arc;
 
@@ -6,31 +18,38 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::state_file::{StateFile, StateFileId};
 
-/// A state file as a snapshot lists it.
+/// A state file, with the metadata that a snapshot stores about it.
 #[derive(Clone, Debug)]
 pub struct ListedFile {
     /// The file.
     pub file: Arc<StateFile>,
-    /// Positions for which the file is used, if it has the records of a sequence.
+    /// The range of positions that the snapshot uses from this file, or `None` if the file does not
+    /// contain the records of a sequence.
     pub span: Option<Span>,
-    /// Bytes of the state machine that describe the file, such as the offset and checksum of its root.
+    /// Opaque bytes with which the state machine describes the file, such as the offset and
+    /// checksum of its root.
     pub label: Bytes,
 }
 
-/// Positions in a sequence of records that is the same on all members, and only grows.
+/// A range of positions in an append-only sequence of records that is the same on all members.
 ///
-/// A member may leave out the records that its state no longer needs, and must not need them again later. So the files
-/// of an older state can serve a newer one. A member that receives a snapshot therefore fetches no file whose span its own
-/// files cover. It lists its own instead, with their spans cut to fit, so a file may have records beyond its span.
+/// A member that receives a snapshot does not download a file whose span is covered by its own
+/// files. It lists its own files instead, with their spans trimmed to fit. A file may therefore
+/// contain records outside its listed span.
 ///
-/// A snapshot may have several sequences. It must list its spans in the order of their sequences, and then of their positions.
+/// A member may omit records that its state no longer needs, provided that no later state needs
+/// them again. This rule is what makes the files of an older state usable for a newer state.
+///
+/// A snapshot may have several sequences. It must list its spans sorted by sequence, and then by
+/// position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Number of the sequence. The state machine must use a new one when positions get another meaning.
+    /// Number of the sequence. The state machine must use a new number whenever the meaning of the
+    /// positions changes.
     pub sequence: u64,
-    /// First position.
+    /// First position (inclusive).
     pub start: u128,
-    /// Position after the last one.
+    /// End position (exclusive).
     pub end: u128,
 }
 
@@ -42,8 +61,12 @@ impl Span {
     }
 }
 
-/// A row of the list: `name u64 | bytes u64 | checksum u32 | has a span u32 | sequence u64 | start u128 | end u128 |
-/// length of the label u32 | label`.
+/// One row of a snapshot's list of state files. Its encoding is:
+///
+/// ```text
+/// name u64 | bytes u64 | checksum u32 | has a span u32 | sequence u64 | start u128 |
+/// end u128 | length of the label u32 | label
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FileRow {
     pub(super) id: StateFileId,
@@ -91,23 +114,29 @@ impl FileRow {
             end: from.try_get_u128_le().ok()?,
         };
         let length = from.try_get_u32_le().ok()? as usize;
-        let label = (length <= from.len()).then(|| from.split_to(length))?;
+        if length > from.len() {
+            return None;
+        }
+        let label = from.split_to(length);
         let is_valid = id.bytes > 0 && (!has_span || span.start < span.end);
         is_valid.then_some(Self { id, span: has_span.then_some(span), label })
     }
 }
 
-/// A file in a list in which a receiver's own files have taken the place of the offered ones that they cover.
+/// One file in the result of [`choose_files`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChosenFile {
-    /// The offered file at this position.
+    /// Use the offered file at this position in the list of offered files.
     Offered(usize),
-    /// The own file at this position, for this part of its span.
+    /// Use the receiver's own file at this position in its list, for the given part of its span.
     Own(usize, Span),
 }
 
-/// Chooses the files for an offered snapshot, given the span of each offered file and of each own one. The spans of each
-/// list are in order, and do not overlap. The own files must be of a state that is not newer.
+/// Chooses the files that make up a received snapshot. An offered file is replaced by the
+/// receiver's own files if they cover its span completely.
+///
+/// `offered` and `own` contain the span of each file. The spans in each list must be sorted and
+/// must not overlap. The receiver's files must not be from a newer state than the offered snapshot.
 #[must_use]
 pub fn choose_files(offered: &[Option<Span>], own: &[Option<Span>]) -> Vec<ChosenFile> {
     let own: Vec<(usize, Span)> =
@@ -120,7 +149,7 @@ pub fn choose_files(offered: &[Option<Span>], own: &[Option<Span>]) -> Vec<Chose
         };
         for (at, piece) in pieces {
             match chosen.last_mut() {
-                // One own file covers several offered ones.
+                // The same local file also covered the previous offered file, so extend its span.
                 Some(ChosenFile::Own(last, span)) if *last == at => span.end = piece.end,
                 _ => chosen.push(ChosenFile::Own(at, piece)),
             }
@@ -129,7 +158,8 @@ pub fn choose_files(offered: &[Option<Span>], own: &[Option<Span>]) -> Vec<Chose
     chosen
 }
 
-/// Returns the own files that cover a span, cut to it; `None` if they leave a gap.
+/// Returns the receiver's files that together cover `wanted`, with their spans trimmed to `wanted`.
+/// Returns `None` if they leave a gap.
 fn cover(wanted: Span, own: &[(usize, Span)]) -> Option<Vec<(usize, Span)>> {
     let first = own.partition_point(|(_, span)| span.is_before(wanted));
     let mut pieces = Vec::new();
@@ -148,7 +178,7 @@ fn cover(wanted: Span, own: &[(usize, Span)]) -> Option<Vec<(usize, Span)>> {
     None
 }
 
-/// Returns the list of an offered snapshot, with the receiver's own files in place of those that they cover.
+/// Applies [`choose_files`] to the file list of an offered snapshot.
 pub(super) fn substitute_own_files(offered: &[FileRow], own: &[FileRow]) -> Vec<FileRow> {
     let spans = |rows: &[FileRow]| Vec::from_iter(rows.iter().map(|row| row.span));
     let row = |chosen| match chosen {
@@ -162,7 +192,8 @@ pub(super) fn substitute_own_files(offered: &[FileRow], own: &[FileRow]) -> Vec<
 mod tests {
     use super::*;
 
-    /// Returns rows from their names and spans.
+    /// Builds rows from `(name, start, end)` tuples. An empty range means that the file has no
+    /// span.
     fn rows(sequence: u64, files: &[(u64, u128, u128)]) -> Vec<FileRow> {
         let row = |&(name, start, end): &(u64, u128, u128)| FileRow {
             id: StateFileId { name, bytes: 1, checksum: 0 },

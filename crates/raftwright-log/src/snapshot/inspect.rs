@@ -1,5 +1,6 @@
-//! Inspects the snapshots of a data directory without changing them, even while a server uses it.
-//! Snapshots that the server removes meanwhile are not reported as damaged.
+//! Inspects the snapshots of a data directory without changing them, even while a server is using
+//! it. A snapshot that the server removes during the inspection is skipped rather than reported as
+//! corrupt.
 
 use std::path::PathBuf;
 
@@ -9,25 +10,28 @@ use super::{Snapshots, file_name};
 use crate::error::SnapshotError;
 use crate::snapshot::ReadProgress;
 
-/// Description of a snapshot in a data directory, with the damage found in it.
+/// Describes a snapshot in a data directory, and any corruption found in it.
 #[derive(Debug)]
 pub struct InspectedSnapshot {
     /// Last log entry that the snapshot covers.
     pub id: LogId,
-    /// The snapshot's own file.
+    /// Path of the snapshot's main file.
     pub file: PathBuf,
     /// Size of all its files in bytes, including those shared with other snapshots.
     pub bytes: u64,
-    /// `true` if the snapshot lists state files. A start does not read them whole, so it may not notice their damage.
+    /// `true` if the snapshot lists state files. A server does not read those completely at
+    /// startup, so it may not notice that they are corrupt.
     pub lists_files: bool,
-    /// `true` if the log continues from the snapshot: it contains that entry, or begins after it.
+    /// `true` if the snapshot matches the log: the log contains the snapshot's last entry, or
+    /// starts right after that entry.
     pub held: bool,
-    /// Damage found so far.
+    /// The corruption or I/O error found so far, if any.
     pub fault: Option<SnapshotError>,
 }
 
 impl InspectedSnapshot {
-    /// Returns `true` if a server can start from this snapshot, as far as the snapshot was read.
+    /// Returns `true` if a server can start from this snapshot, judging by the parts that were read
+    /// so far.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.held && self.fault.is_none()
@@ -35,8 +39,8 @@ impl InspectedSnapshot {
 }
 
 impl Snapshots {
-    /// Lists the snapshots of a data directory, newest first, after a check of their headers and
-    /// ends. `held` returns `true` if the log continues from a snapshot.
+    /// Lists the snapshots, newest first, and checks the header and the end section of each. `held`
+    /// must return `true` for the snapshots that match the log.
     pub fn inspect_all(
         &self,
         held: impl Fn(LogId) -> bool,
@@ -65,7 +69,8 @@ impl Snapshots {
         Ok(found)
     }
 
-    /// Reads all listed snapshots that are not known to be damaged, and records the damage found.
+    /// Completely reads each snapshot in `found` that has no fault yet, and records any fault.
+    /// Snapshots that no longer exist are removed from `found`.
     pub fn verify(
         &self,
         found: &mut Vec<InspectedSnapshot>,
@@ -88,7 +93,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Returns `true` if the snapshot was not removed meanwhile by a running server.
+    /// Returns `true` if the snapshot still exists. A running server may have removed it.
     fn snapshot_exists(&self, id: LogId) -> Result<bool, SnapshotError> {
         Ok(self.list()?.contains(&id))
     }

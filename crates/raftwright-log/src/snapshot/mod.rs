@@ -1,12 +1,20 @@
-//! Snapshots: the state of the state machine and of the server at one log entry, so that the log
-//! below it can be removed.
+//! Stores snapshots. A snapshot captures the state of the state machine and of the server at one
+//! log entry, so that the log up to that entry can be compacted.
 //!
-//! `snap/<index>-<term>` contains the server's own bytes and those of the state machine. It may also list
-//! [state files](StateFile), which the state machine has written and reads itself. Snapshots share those files, so each is
-//! written once, and removed with the last snapshot that lists it.
+//! A snapshot's *main file*, `snap/<index>-<term>`, contains the server's data and the state
+//! machine's data. It may also list [state files](StateFile), which are immutable files that the
+//! state machine writes and reads itself. Snapshots share state files, so each one is written only
+//! once:
 //!
-//! A snapshot is written under a temporary name, synced, and renamed. That rename comes last, so that every file that the
-//! snapshot lists is durable before it.
+//! ```text
+//! snap/100-3 lists   A.data  B.data
+//! snap/200-3 lists           B.data  C.data
+//! ```
+//!
+//! When `snap/100-3` is removed, `A.data` is removed too, because no snapshot lists it anymore.
+//!
+//! The main file is written under a temporary name, synced, and then renamed. The rename is the
+//! last step, so all listed files are durable by the time the snapshot exists.
 
 mod file_list;
 mod inspect;
@@ -40,7 +48,7 @@ pub use receiver::SnapshotReceiver;
 pub use scrub::Scrub;
 pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_files};
 
-/// Directory of the snapshots.
+/// Name of the directory that contains the snapshots and the state files.
 pub(crate) const SNAPSHOT_DIR: &str = "snap";
 
 /// Number of bytes read so far and in total, for a progress display.
@@ -57,30 +65,32 @@ pub struct ReadProgress {
 pub struct SnapshotInfo {
     /// Last log entry that the snapshot covers.
     pub id: LogId,
-    /// Size of the snapshot's own file in bytes. This file is sent first.
+    /// Size of the snapshot's main file in bytes. This file is sent first.
     pub file_bytes: u64,
-    /// Size of all its files in bytes.
+    /// Total size of the main file and all state files, in bytes.
     pub bytes: u64,
-    /// Checksum of the whole snapshot. Two snapshots that agree in all fields are the same.
+    /// Checksum of the whole snapshot. If all fields are equal, two snapshots are considered
+    /// identical.
     pub checksum: u32,
 }
 
-/// The snapshots in a data directory: lists, writes, opens, receives and removes them. Cloning is
-/// cheap; all clones share their state.
+/// The snapshots of a data directory. This handle lists, writes, opens, receives and removes them.
+/// Cloning is cheap, and all clones share their state.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     store: Arc<SnapshotDirectory>,
 }
 
+/// The state shared by all handles to one `snap/` directory.
 #[derive(Debug)]
 struct SnapshotDirectory {
     disk: Arc<dyn Disk>,
     cluster: u128,
-    /// Files that are being read or made, with their number of users: they are not removed.
+    /// Files that are being read or written and must not be removed, each with a reference count.
     held: Mutex<BTreeMap<String, usize>>,
-    /// Source of the names of state files.
+    /// Generates the random names of state files.
     names: Mutex<NonceGenerator>,
-    /// Names of the state files in which damage was found, each with a description.
+    /// The state files that were found to be corrupt, each with a description of the corruption.
     damaged: Mutex<BTreeMap<u64, String>>,
     /// See [`StateFiles::free_space`].
     free_space: Mutex<Space>,
@@ -98,7 +108,7 @@ impl Snapshots {
         Self { store: Arc::new(SnapshotDirectory::new(disk, cluster)) }
     }
 
-    /// Makes the names of state files follow from a seed, if there is one.
+    /// Seeds the generator of state file names, to make them deterministic if `seed` is set.
     pub(crate) fn seed_names(&self, seed: Option<u64>) {
         *locked(&self.store.names) = NonceGenerator::new(seed.map(|seed| !seed));
     }
@@ -109,13 +119,13 @@ impl Snapshots {
         self.store.disk.path(SNAPSHOT_DIR)
     }
 
-    /// Returns the place for the state files that these snapshots list.
+    /// Returns the handle with which a state machine creates state files in this directory.
     #[must_use]
     pub fn state_files(&self) -> StateFiles {
         StateFiles { store: Arc::clone(&self.store), is_scratch: false }
     }
 
-    /// Returns the id of the cluster that the snapshots belong to.
+    /// Returns the ID of the cluster that the snapshots belong to.
     #[must_use]
     pub fn cluster(&self) -> u128 {
         self.store.cluster
@@ -130,11 +140,13 @@ impl Snapshots {
         Ok(ids)
     }
 
-    /// Writes a snapshot of the state at log entry `id`, which must be durable in the log, and makes it durable. It may
-    /// replace a snapshot of the same entry.
+    /// Durably writes a snapshot of the state at the log entry `id`. That entry must already be
+    /// durable in the log. An existing snapshot of the same entry is replaced.
     ///
-    /// `own` has the bytes that the server adds to those of the state machine, which `state` writes. The snapshot lists
-    /// `files`; those that are not in this directory are copied into it.
+    /// - `own` is the server's own data, which is stored next to the state machine's data.
+    /// - `files` are the state files to list. Files that are not in this directory yet are copied
+    ///   into it.
+    /// - `state` writes the state machine's data.
     pub fn write(
         &self,
         id: LogId,
@@ -145,51 +157,61 @@ impl Snapshots {
         writer::write_snapshot(&self.store, id, own, &files, state)
     }
 
-    /// Opens a snapshot for reading. Checks the headers and ends of its files; the rest is verified
-    /// when it is read.
+    /// Opens a snapshot for reading. Checks the header, the file list and the end section of its
+    /// main file. The rest is verified when it is read.
     pub fn open(&self, id: LogId) -> Result<SnapshotReader, SnapshotError> {
         SnapshotReader::open(&self.store, id, file_name(id))
     }
 
-    /// Begins to receive a snapshot from the leader, or continues an interrupted transfer.
+    /// Starts receiving a snapshot from the leader, or resumes an interrupted transfer.
     pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::begin(&self.store, info, Vec::new())
     }
 
-    /// Like [`Self::receive`], but the state files of this member's last snapshot take the place of those whose
-    /// [spans](Span) they cover. The member's state must not have differed from that of the others.
+    /// Like [`Self::receive`], but reuses the state files of this member's last snapshot instead of
+    /// downloading files whose [spans](Span) they cover. Use it only if this member's state has not
+    /// diverged from that of the other members.
     pub fn catch_up(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
-        // A later state may lack records that the offered one needs.
+        // Reuse only an older snapshot, because a newer state may have dropped records that the
+        // offered snapshot needs.
         let earlier = self.list()?.into_iter().find(|id| id.index < info.id.index);
         let earlier = earlier.and_then(|id| self.open(id).ok());
         let own = earlier.map(|reader| reader.file_rows).unwrap_or_default();
         SnapshotReceiver::begin(&self.store, info, own)
     }
 
-    /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps all files that are
-    /// being read or written. Also keeps one undamaged older snapshot, unless `newest` lists state files: the older one
-    /// would share most of them, and keep the rest from being removed.
+    /// Removes old snapshots and unused files. `newest` is the snapshot that the log now continues
+    /// from.
+    ///
+    /// Files that are being read or written are kept. One intact older snapshot is kept as a
+    /// fallback, unless `newest` lists state files. In that case, the older snapshot would share
+    /// most files with `newest` anyway, and would keep the obsolete ones from being removed.
     pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
         self.remove_needless_files(newest, None)
     }
 
-    /// Removes the snapshots up to this index, which a database has reached. Keeps all files that are being read or
-    /// written, and the received part of a newer snapshot.
+    /// Removes the snapshots up to the index `through`, because the state machine's database has
+    /// reached that index. Files that are being read or written are kept, and so is a partly
+    /// received newer snapshot.
     pub fn discard(&self, through: Index) -> Result<(), SnapshotError> {
         self.remove_needless_files(LogId::default(), Some(through))
     }
 
+    /// Implements [`Self::prune`] and [`Self::discard`].
     fn remove_needless_files(
         &self,
         newest: LogId,
         in_database: Option<Index>,
     ) -> Result<(), SnapshotError> {
         let store = &self.store;
-        let (mut needed, mut unknown, mut older) = (BTreeSet::new(), false, 0);
+
+        // Go through the snapshots from newest to oldest. Once one is kept as the oldest, remove
+        // the rest. Collect the state files that the remaining snapshots list.
+        let (mut needed, mut unknown, mut has_oldest) = (BTreeSet::new(), false, false);
         let mut removed = false;
         for id in self.list()? {
             let name = file_name(id);
-            if (older > 0 || Some(id.index) <= in_database)
+            if (has_oldest || Some(id.index) <= in_database)
                 && !store.lock_held().contains_key(&name)
             {
                 store.remove(&name)?;
@@ -199,18 +221,21 @@ impl Snapshots {
             match self.open(id) {
                 Ok(reader) => {
                     let is_older = (id.index, id.term) < (newest.index, newest.term);
-                    older += u32::from(is_older || id == newest && reader.lists_files());
+                    has_oldest |= is_older || (id == newest && reader.lists_files());
                     needed.extend(reader.file_rows.iter().map(|row| row.id.file_name()));
                 }
-                // The snapshot may be readable again later, and its state files are unknown until then:
-                // all of them are kept.
+                // The snapshot may become readable again. Until then it is unknown which state
+                // files it lists, so all of them are kept.
                 Err(_) => unknown = true,
             }
         }
         if removed {
-            // A state file is removed only after the names of all snapshots that list it.
+            // Make the removal of the snapshots durable before removing their state files.
+            // Otherwise a crash could bring back a snapshot with missing files.
             store.sync_names()?;
         }
+
+        // Remove unlisted state files and leftover temporary files.
         for name in store.names()? {
             let full = format!("{SNAPSHOT_DIR}/{name}");
             let useless = if name.ends_with(STATE_FILE_SUFFIX) {
@@ -227,30 +252,32 @@ impl Snapshots {
     }
 }
 
-/// Returns the snapshots from which a log that begins after `start` can continue, newest first, and
-/// notes on the others. `term_at` returns the term of a log entry.
+/// Returns the snapshots that match the log, newest first, and a message for each snapshot that
+/// cannot be used. Snapshots older than `start`, the entry before the log's first entry, are
+/// skipped silently. `term_at` returns the term of a log entry.
 pub(crate) fn select_snapshots(
     snapshots: &Snapshots,
     start: LogId,
     term_at: impl Fn(Index) -> Option<raftwright_core::Term>,
 ) -> Result<(Vec<LogId>, Vec<String>), SnapshotError> {
-    let (mut sound, mut notes) = (Vec::new(), Vec::new());
+    let (mut usable, mut notes) = (Vec::new(), Vec::new());
     for id in snapshots.list()?.into_iter().filter(|id| id.index >= start.index) {
         if term_at(id.index) != Some(id.term) {
             let path = snapshots.store.disk.path(&file_name(id));
-            notes.push(format!("{}: not used: the log was not reset to it", path.display()));
+            notes.push(format!("{}: not used: its last entry is not in the log", path.display()));
             continue;
         }
         match snapshots.open(id) {
-            // Read errors of the contents are handled when the contents are read.
-            Ok(_) | Err(SnapshotError::Io { .. }) => sound.push(id),
+            // An I/O error does not rule the snapshot out. It is handled when the contents are
+            // read.
+            Ok(_) | Err(SnapshotError::Io { .. }) => usable.push(id),
             Err(error) => notes.push(format!("{error}; not used")),
         }
     }
-    Ok((sound, notes))
+    Ok((usable, notes))
 }
 
-/// Locks a mutex, even if it is poisoned: each change of its contents is a single step.
+/// Locks a mutex, even if it is poisoned. This is safe because every update is a single step.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -271,13 +298,13 @@ impl SnapshotDirectory {
         locked(&self.names).next_u64()
     }
 
-    /// Remembers that a state file is damaged, and returns the error.
+    /// Records that a state file is corrupt, and returns `error` unchanged.
     fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
         locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
         error
     }
 
-    /// Returns the full names of the files in the directory.
+    /// Returns the names of the files in the directory, with the prefix `snap/`.
     fn full_names(&self) -> Result<BTreeSet<String>, SnapshotError> {
         Ok(self.names()?.iter().map(|name| format!("{SNAPSHOT_DIR}/{name}")).collect())
     }
@@ -303,15 +330,15 @@ impl SnapshotDirectory {
         FileId { cluster: self.cluster, at: id, embedded_bytes: None }
     }
 
-    /// Returns the header of a snapshot in this directory that lists these files.
+    /// Returns the header for a snapshot in this directory that lists the files `rows`.
     fn listing_id(&self, id: LogId, rows: &[FileRow]) -> FileId {
         FileId { embedded_bytes: (!rows.is_empty()).then_some(0), ..self.snapshot_id(id) }
     }
 
-    /// Creates the directory of the snapshots and makes its name durable.
+    /// Creates the directory `snap/` if necessary, and makes its directory entry durable.
     fn make_dir(&self) -> Result<(), SnapshotError> {
         let made = self.disk.create_dir(SNAPSHOT_DIR).and_then(|()| self.disk.sync_dir("."));
-        made.map_err(|source| self.error(SNAPSHOT_DIR, "make", source))
+        made.map_err(|source| self.error(SNAPSHOT_DIR, "create", source))
     }
 
     fn sync_names(&self) -> Result<(), SnapshotError> {
@@ -321,9 +348,10 @@ impl SnapshotDirectory {
 
     /// Removes a snapshot file if it exists.
     fn remove(&self, name: &str) -> Result<(), SnapshotError> {
-        let removed = match name.ends_with(STATE_FILE_SUFFIX) {
-            true => self.disk.remove_gradually(name),
-            false => self.disk.remove(name),
+        let removed = if name.ends_with(STATE_FILE_SUFFIX) {
+            self.disk.remove_gradually(name)
+        } else {
+            self.disk.remove(name)
         };
         match removed {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -336,7 +364,7 @@ impl SnapshotDirectory {
     fn rename(&self, from: &str, to: &str) -> Result<(), SnapshotError> {
         self.disk
             .rename(from, to)
-            .map_err(|source| self.error(to, "move the finished file here", source))
+            .map_err(|source| self.error(to, "rename the temporary file to this name", source))
     }
 }
 
@@ -365,26 +393,27 @@ impl Drop for FileRemovalGuard {
     }
 }
 
-/// Returns the name of a snapshot's own file, such as `snap/120-3`.
+/// Returns the name of a snapshot's main file, such as `snap/120-3`.
 fn file_name(id: LogId) -> String {
     format!("{SNAPSHOT_DIR}/{}-{}", id.index.0, id.term.0)
 }
 
-/// Parses the name of a snapshot's own file, which is given without its directory.
+/// Parses the name of a snapshot's main file without its directory, such as `120-3`.
 fn parse_id(name: &str) -> Option<LogId> {
     let (index, term) = name.split_once('-')?;
     let id = LogId::new(index.parse().ok()?, term.parse().ok()?);
     (id.index.0 > 0 && file_name(id).ends_with(&format!("/{name}"))).then_some(id)
 }
 
-/// Returns the index in the name of a snapshot's own file that is being received, such as `120-3-0badcafe.recv`.
+/// Parses the log index from the name of a partly received main file, such as
+/// `120-3-0badcafe.recv`.
 fn received_index(name: &str) -> Option<Index> {
     let (index, _) = name.strip_suffix(".recv")?.split_once('-')?;
     index.parse().ok().map(Index)
 }
 
-/// Returns `true` for the names of temporary snapshot files that an interrupted process left.
-/// Foreign files are left alone.
+/// Returns `true` for the name of a temporary file, which an interrupted process may have left
+/// behind. Files with unknown names are never removed.
 fn is_temporary(name: &str) -> bool {
     name.ends_with(".tmp") || name.ends_with(".recv")
 }

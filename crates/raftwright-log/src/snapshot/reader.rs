@@ -1,5 +1,6 @@
-//! Reads a snapshot: as a stream to restore from, and in pieces to send. Restored data is verified
-//! by its checksums first; data that is sent is verified by the receiver.
+//! Reads a snapshot, either as a stream to restore the state machine from, or in raw chunks to send
+//! to a follower. Data for a restore is verified against its checksums before it is returned. Data
+//! that is sent is verified by the receiver.
 
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
@@ -19,13 +20,15 @@ pub struct SnapshotReader {
     store: Arc<SnapshotDirectory>,
     info: SnapshotInfo,
     name: String,
-    /// The snapshot's own file, after its list of state files. It stays open, because another snapshot of the same
-    /// entry may take its name.
+    /// The snapshot's main file, positioned after the list of state files. It is kept open because
+    /// another snapshot of the same entry may replace the file under the same name.
     pub(super) main: SectionReader,
     pub(super) file_rows: Vec<FileRow>,
-    /// Files in the order in which they are sent, each with its begin and end in the stream of all files.
+    /// The files in the order in which they are sent, each with its start and end offset in the
+    /// concatenation of all files.
     files: Vec<(SentFile, u64, u64)>,
-    /// Checksum of the state file that is being sent, and its name. The sender must learn if its own file is damaged.
+    /// The name and running checksum of the state file that is being sent. The sender verifies the
+    /// file too, because it must find out if its own copy is corrupt.
     sending: Mutex<(u64, RunningChecksum)>,
     _hold: FileRemovalGuard,
 }
@@ -36,7 +39,7 @@ enum SentFile {
     State(StateFileId),
 }
 
-/// Reads the state machine's data from a snapshot, and verifies it on the way.
+/// Reads the state machine's data from a snapshot, and verifies each section before returning it.
 #[derive(Debug)]
 pub struct StateReader {
     main: SectionReader,
@@ -48,7 +51,7 @@ pub struct StateReader {
 }
 
 impl SnapshotReader {
-    /// Opens a snapshot whose own file has this name.
+    /// Opens the snapshot whose main file is `name`.
     pub(super) fn open(
         store: &Arc<SnapshotDirectory>,
         id: LogId,
@@ -60,12 +63,16 @@ impl SnapshotReader {
         let file_rows = read_file_rows(&mut main)?;
         let mut files = vec![(SentFile::Main, 0, main.bytes())];
         let mut bytes = main.bytes();
-        for FileRow { id, .. } in file_rows.iter().filter(|_| main.embedded_bytes == Some(0)) {
-            hold.add(id.file_name());
-            let end = bytes.checked_add(id.bytes);
-            let end = end.ok_or_else(|| main.damaged(0, "the list of files is damaged"))?;
-            files.push((SentFile::State(*id), bytes, end));
-            bytes = end;
+        // In a saved snapshot, the state files are embedded and already counted in the main file.
+        if main.embedded_bytes == Some(0) {
+            for FileRow { id, .. } in &file_rows {
+                hold.add(id.file_name());
+                let Some(end) = bytes.checked_add(id.bytes) else {
+                    return Err(main.damaged(0, "the list of state files is invalid"));
+                };
+                files.push((SentFile::State(*id), bytes, end));
+                bytes = end;
+            }
         }
         let (file_bytes, checksum) = (main.bytes(), main.end.checksum);
         let info = SnapshotInfo { id, file_bytes, bytes, checksum };
@@ -103,14 +110,14 @@ impl SnapshotReader {
         self.info
     }
 
-    /// Returns the id of the cluster that the snapshot belongs to.
+    /// Returns the ID of the cluster that the snapshot belongs to.
     #[must_use]
     pub fn cluster(&self) -> u128 {
         self.store.cluster
     }
 
-    /// Begins to read the snapshot's data from the start. The returned reader has already read the
-    /// bytes that the server added to those of the state machine.
+    /// Returns a reader for the state machine's data, positioned at its start. The server's own
+    /// data has already been read, and is available from [`StateReader::take_server_bytes`].
     pub fn contents(&self) -> Result<StateReader, SnapshotError> {
         let mut main = self.main.clone();
         let mut own = Vec::new();
@@ -121,13 +128,17 @@ impl SnapshotReader {
             }
         }
         if own.len() as u64 != main.end.own_bytes {
-            let what = "the OWN sections do not have the length that the last section names";
+            let what = "the length of the OWN sections does not match the end section";
             return Err(main.damaged(0, what));
         }
         Ok(StateReader { left: main.end.state_bytes, main, own, ready: Bytes::new() })
     }
 
-    /// Converts the error with which reading or using a snapshot's data failed.
+    /// Converts an `io::Error` from reading or restoring this snapshot into a [`SnapshotError`].
+    ///
+    /// Corruption that this crate detected is returned as the original error. Other `InvalidData`
+    /// errors, as well as `Unsupported` and `UnexpectedEof`, become [`SnapshotError::Unusable`].
+    /// All remaining errors become [`SnapshotError::Io`].
     #[must_use]
     pub fn unusable(&self, error: io::Error) -> SnapshotError {
         let file = self.path();
@@ -154,8 +165,8 @@ impl SnapshotReader {
         self.verify_with_progress(&mut |_| {})
     }
 
-    /// Reads the whole snapshot and verifies it; `progress` gets the number of bytes of the state
-    /// machine read so far.
+    /// Reads and verifies the whole snapshot. Calls `progress` with the number of bytes of state
+    /// machine data read so far.
     pub(super) fn verify_with_progress(
         &self,
         progress: &mut dyn FnMut(u64),
@@ -167,15 +178,17 @@ impl SnapshotReader {
         };
         let files = self.state_files()?;
         self.verify_own_file(&mut count)?;
-        files.iter().try_for_each(|listed| {
+        for listed in &files {
             listed.file.read_all(|bytes| {
                 count(bytes.len());
                 Ok(())
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
-    /// Verifies the snapshot without its state files; `count` gets the size of each piece.
+    /// Verifies only the main file, without the state files. Calls `count` with the size of each
+    /// section of state machine data.
     pub(super) fn verify_own_file(
         &self,
         count: &mut dyn FnMut(usize),
@@ -187,14 +200,16 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Returns the number of bytes that [`Self::contents`] has for the state machine.
+    /// Returns the size in bytes of the state machine's data in the main file, which is what
+    /// [`Self::contents`] yields.
     #[must_use]
     pub const fn state_bytes(&self) -> u64 {
         self.main.end.state_bytes
     }
 
-    /// Reads bytes of the snapshot to send them to a follower, from `offset` in the concatenation
-    /// of all files. Returns fewer than `bytes_max` where a file ends, and none at the end.
+    /// Reads up to `bytes_max` raw bytes to send to a follower. `offset` refers to the
+    /// concatenation of the main file and all state files. A read stops at the end of a file, and
+    /// returns no bytes at the end of the snapshot.
     pub fn read_at(&self, offset: u64, bytes_max: usize) -> Result<Bytes, SnapshotError> {
         let position = self.files.partition_point(|(_, _, end)| *end <= offset);
         let Some((file, begin, end)) = self.files.get(position) else { return Ok(Bytes::new()) };
@@ -212,7 +227,8 @@ impl SnapshotReader {
         Ok(bytes.into())
     }
 
-    /// Reads bytes of a state file. If it is read in order from its beginning, it is verified at its end.
+    /// Reads a chunk of a state file. If the file is read sequentially from its start, its checksum
+    /// is verified with the last chunk.
     fn read_state_file(
         &self,
         id: StateFileId,
@@ -224,24 +240,26 @@ impl SnapshotReader {
         if offset == 0 {
             (*name, *checksum) = (id.name, RunningChecksum::default());
         }
-        let bytes = match (*name, checksum.offset) == (id.name, offset) {
-            true => file.read_next(checksum, length)?,
-            false => file.read_bytes(offset, length)?,
+        let is_sequential = *name == id.name && checksum.offset == offset;
+        let bytes = if is_sequential {
+            file.read_next(checksum, length)?
+        } else {
+            file.read_bytes(offset, length)?
         };
         Ok(bytes.into())
     }
 }
 
 impl StateReader {
-    /// Takes the bytes in the snapshot that the server added to those of the state machine;
-    /// afterwards none are left.
+    /// Takes the server's own data, which the snapshot stores next to the state machine's data. A
+    /// second call returns an empty vector.
     #[must_use]
     pub fn take_server_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.own)
     }
 
-    /// Reads and verifies the next section of the state machine's data. Returns `false` at the end of the file, which is
-    /// verified too.
+    /// Reads and verifies the next section of the state machine's data. At the end of the file,
+    /// verifies the end section and returns `false`.
     fn load_next_section(&mut self) -> Result<bool, SnapshotError> {
         match self.main.next()? {
             None if self.left == 0 => Ok(false),
@@ -253,7 +271,7 @@ impl StateReader {
                 Ok(true)
             }
             _ => {
-                let what = "the STATE sections do not have the length that the last section names";
+                let what = "the length of the STATE sections does not match the end section";
                 Err(self.main.damaged(0, what))
             }
         }
@@ -274,7 +292,8 @@ impl Read for StateReader {
     }
 }
 
-/// Reads the list of state files, with which the sections of the snapshot file begin.
+/// Reads the list of state files from the first sections of a main file, and checks it against the
+/// file's header.
 pub(super) fn read_file_rows(main: &mut SectionReader) -> Result<Vec<FileRow>, SnapshotError> {
     let rows = FileRow::decode_all(main.read_file_list()?.into());
     let is_complete = |rows: &Vec<FileRow>| match main.embedded_bytes {
@@ -284,5 +303,5 @@ pub(super) fn read_file_rows(main: &mut SectionReader) -> Result<Vec<FileRow>, S
             embedded == rows.iter().try_fold(0_u64, |sum, row| sum.checked_add(row.id.bytes))
         }
     };
-    rows.filter(is_complete).ok_or_else(|| main.damaged(0, "the list of files is damaged"))
+    rows.filter(is_complete).ok_or_else(|| main.damaged(0, "the list of state files is invalid"))
 }

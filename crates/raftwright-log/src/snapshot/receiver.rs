@@ -1,6 +1,16 @@
-//! Receives a snapshot in pieces, over any number of connections. Received bytes stay in a
-//! temporary file, named after the snapshot and its checksum, so that a later start or another
-//! sender of the same snapshot can continue. The snapshot is valid once all of it was verified.
+//! Receives a snapshot from the leader in chunks, and can resume an interrupted transfer.
+//!
+//! The sender presents the snapshot as one byte stream: the main file, followed by the state files.
+//! The receiver always says which offset it wants next, and skips the state files that it already
+//! has. For example, with a main file of 1000 bytes and the state files A and B of 5000 bytes each:
+//!
+//! 1. The receiver downloads the offsets 0 to 999, verifies the main file, and reads its file list.
+//! 2. It already has A, so it asks for offset 6000 next, and downloads and verifies B.
+//! 3. It renames the main file to its final name. Only then does the snapshot exist.
+//!
+//! Partly received files are kept under temporary names. The main file's temporary name includes
+//! the snapshot's ID and checksum, so a transfer can resume after a reconnect or a restart, even
+//! from another sender of the same snapshot.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,26 +29,28 @@ use super::{
 use crate::disk::DiskFile;
 use crate::error::SnapshotError;
 
-/// Bytes after which a file is synced while it arrives: one sync at the end would delay the syncs of the log.
+/// A file is synced whenever this many bytes have arrived, because a single large fsync at the end
+/// would delay the log's fsyncs.
 const UNSYNCED_MAX: usize = 4 * 1024 * 1024;
 
-/// Receives a snapshot from a leader, and writes it to the disk piece by piece.
+/// Receives a snapshot from the leader, and writes it to disk chunk by chunk.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     store: Arc<SnapshotDirectory>,
     info: SnapshotInfo,
     hold: FileRemovalGuard,
-    /// Temporary name of the snapshot's own file.
+    /// Temporary name of the snapshot's main file.
     temporary: String,
-    /// State files still to be received, the next one last.
+    /// The state files that are still to be received, in reverse order.
     awaited: Vec<ExpectedFile>,
-    /// State files of this member that may serve the snapshot. Once the snapshot's own file is here, all that serve it.
+    /// Before the main file has arrived: this member's own state files that may be reused.
+    /// Afterwards: the complete file list of the new snapshot.
     file_rows: Vec<FileRow>,
-    /// File that is being received; `None` once all are complete.
-    now: Option<IncomingFile>,
+    /// The file that is being received, or `None` once all files are complete.
+    current: Option<IncomingFile>,
 }
 
-/// A snapshot file to be received, and its place in the concatenation of all files.
+/// A file to be received, with its offset and size in the concatenation of all files.
 #[derive(Clone, Debug)]
 struct ExpectedFile {
     kind: ExpectedKind,
@@ -52,14 +64,17 @@ enum ExpectedKind {
     State(StateFileId),
 }
 
+/// The file that is being received.
 #[derive(Debug)]
 struct IncomingFile {
     piece: ExpectedFile,
     name: String,
     file: Arc<dyn DiskFile>,
+    /// Number of bytes that the file has so far.
     have: u64,
     unsynced: usize,
-    /// Checksum of a state file, which is so not read again.
+    /// Running checksum of the received bytes, so that a state file need not be read again to
+    /// verify it.
     checksum: RunningChecksum,
 }
 
@@ -80,6 +95,8 @@ impl IncomingFile {
 }
 
 impl SnapshotReceiver {
+    /// Starts or resumes a transfer. `file_rows` are this member's own state files that may be
+    /// reused.
     pub(super) fn begin(
         store: &Arc<SnapshotDirectory>,
         info: SnapshotInfo,
@@ -91,34 +108,39 @@ impl SnapshotReceiver {
         hold.add(temporary.clone());
         let present = intact_state_files(store)?;
         file_rows.retain(|row| present(row.id));
-        file_rows.iter().for_each(|row| hold.add(row.id.file_name()));
+        for row in &file_rows {
+            hold.add(row.id.file_name());
+        }
 
         let kind = ExpectedKind::Main;
         let piece = ExpectedFile { kind, begin: 0, bytes: info.file_bytes };
-        let (store, now, awaited) = (Arc::clone(store), None, Vec::new());
-        let mut receiver = Self { store, info, hold, temporary, awaited, file_rows, now };
+        let (store, current, awaited) = (Arc::clone(store), None, Vec::new());
+        let mut receiver = Self { store, info, hold, temporary, awaited, file_rows, current };
         receiver.open_incoming_file(piece)?;
         receiver.finish_incoming_file()?;
         Ok(receiver)
     }
 
-    /// Returns the offset of the next snapshot byte that the leader must send; `None` if the
-    /// snapshot is complete.
+    /// Returns the offset of the next byte that the leader must send, or `None` if the snapshot is
+    /// complete.
     #[must_use]
     pub fn next_wanted_offset(&self) -> Option<u64> {
-        self.now.as_ref().map(|incoming| incoming.piece.begin + incoming.have)
+        self.current.as_ref().map(|incoming| incoming.piece.begin + incoming.have)
     }
 
-    /// Writes received snapshot bytes, which the leader sent from `offset` on; ignores those that
-    /// are not needed. If a file turns out to be damaged, it is removed, and must be sent again.
+    /// Writes a chunk that starts at `offset` in the snapshot's byte stream. Bytes that are not
+    /// wanted are ignored.
+    ///
+    /// # Errors
+    /// If a write fails or a completed file is corrupt. That file is removed and must be sent
+    /// again. Drop this receiver after an error, and start a new one.
     pub fn add(&mut self, offset: u64, bytes: &[u8]) -> Result<(), SnapshotError> {
-        while let Some(incoming) = &mut self.now {
+        while let Some(incoming) = &mut self.current {
             let wanted = incoming.piece.begin + incoming.have;
-            let skip = wanted.checked_sub(offset).and_then(|skip| usize::try_from(skip).ok());
-            let rest = skip.and_then(|skip| bytes.get(skip..)).unwrap_or_default();
-            if rest.is_empty() {
+            if wanted < offset || wanted - offset >= bytes.len() as u64 {
                 return Ok(());
             }
+            let rest = &bytes[(wanted - offset) as usize..];
             let left = usize::try_from(incoming.piece.bytes - incoming.have).unwrap_or(usize::MAX);
             if let Err(source) = incoming.append(rest.get(..left).unwrap_or(rest)) {
                 let error = self.store.error(&incoming.name, "write", source);
@@ -130,13 +152,13 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Verifies the whole snapshot, and gives it its final name, durably. The previous snapshot
-    /// must be kept until the log was reset to this one.
+    /// Verifies the snapshot, and durably renames it to its final name. The caller must keep the
+    /// previous snapshot until the log has been reset to the new one.
     ///
     /// # Panics
-    /// If bytes are still wanted.
+    /// If [`Self::next_wanted_offset`] is not `None`.
     pub fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
-        assert!(self.now.is_none(), "a snapshot counts once all of it came");
+        assert!(self.current.is_none(), "the snapshot has not been received completely");
         let reader = SnapshotReader::open(&self.store, self.info.id, self.temporary.clone());
         let verified = reader.and_then(|reader| {
             reader.verify_own_file(&mut |_| {})?;
@@ -147,21 +169,25 @@ impl SnapshotReceiver {
             return Err(error);
         }
         let reader = verified?;
-        let relisted = match reader.file_rows == self.file_rows {
-            true => None,
-            false => Some(self.write_with_own_list(reader.main)?),
+
+        let relisted = if reader.file_rows == self.file_rows {
+            None
+        } else {
+            Some(self.write_with_own_list(reader.main)?)
         };
         let name = relisted.as_ref().map_or(&self.temporary, |relisted| &relisted.name);
-        // The names of new state files must be durable before that of the snapshot that lists them.
+        // The directory entries of new state files must be durable before the snapshot that lists
+        // them.
         self.store.sync_names()?;
         self.store.rename(name, &file_name(self.info.id))?;
         self.store.sync_names()?;
-        // The snapshot has none of the files that were known to be damaged.
+        // The new snapshot lists none of the files that were known to be corrupt.
         locked(&self.store.damaged).clear();
         Ok(self.info)
     }
 
-    /// Copies the sections of the received file, after a list of the state files that serve it here.
+    /// Writes a copy of the received main file with this member's own file list, which differs from
+    /// the leader's if local files were reused.
     fn write_with_own_list(
         &mut self,
         mut received: SectionReader,
@@ -182,7 +208,8 @@ impl SnapshotReceiver {
 
     fn other_snapshot_error(&self) -> SnapshotError {
         let file = self.store.disk.path(&self.temporary);
-        SnapshotError::Damaged { file, offset: 0, what: "not the snapshot that was offered".into() }
+        let what = "the received data does not match the offered snapshot".into();
+        SnapshotError::Damaged { file, offset: 0, what }
     }
 
     /// Opens or creates the next snapshot file to be received.
@@ -194,22 +221,25 @@ impl SnapshotReceiver {
             Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&name),
             opened => opened,
         };
-        let file = file.map_err(|source| self.store.error(&name, "make", source))?;
-        let have = file.bytes().map_err(|source| self.store.error(&name, "measure", source))?;
+        let file = file.map_err(|source| self.store.error(&name, "create", source))?;
+        let have =
+            file.bytes().map_err(|source| self.store.error(&name, "get the file size", source))?;
         let have = have.min(piece.bytes);
         let checksum = RunningChecksum::default();
-        self.now = Some(IncomingFile { piece, name, file, have, unsynced: 0, checksum });
+        self.current = Some(IncomingFile { piece, name, file, have, unsynced: 0, checksum });
         Ok(())
     }
 
-    /// Verifies the snapshot file that is being received if it is complete, and continues with the
-    /// next one.
+    /// If the current file is complete, verifies it and opens the next one. Repeats this while the
+    /// next file is already complete from an earlier transfer.
     fn finish_incoming_file(&mut self) -> Result<(), SnapshotError> {
-        while let Some(incoming) = self.now.take_if(|now| now.have == now.piece.bytes) {
+        while let Some(incoming) =
+            self.current.take_if(|current| current.have == current.piece.bytes)
+        {
             if let Err(error) = self.accept_file(&incoming) {
-                // Best effort. After a failed sync another one would succeed without writing the
-                // bytes.
-                drop(self.store.remove(&incoming.name));
+                // Remove the file, on a best-effort basis. Retrying a failed fsync would not be
+                // safe, because the retry could succeed without writing the data.
+                let _ = self.store.remove(&incoming.name);
                 return Err(error);
             }
             if let Some(piece) = self.awaited.pop() {
@@ -219,6 +249,7 @@ impl SnapshotReceiver {
         Ok(())
     }
 
+    /// Syncs and verifies a completely received file.
     fn accept_file(&mut self, incoming: &IncomingFile) -> Result<(), SnapshotError> {
         let synced = incoming.file.sync_all();
         synced.map_err(|source| self.store.error(&incoming.name, "sync", source))?;
@@ -236,13 +267,15 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Returns `true` if a received state file has its checksum. One of an earlier transfer is read for that.
+    /// Returns `true` if a received state file matches its checksum. If part of the file is from an
+    /// earlier transfer, the file is read from disk to compute the checksum.
     fn is_state_file_intact(&self, incoming: &IncomingFile, id: StateFileId) -> bool {
         let mut checksum = incoming.checksum;
-        // The damage of a file that is not in use must not count as that of the directory.
-        let nowhere = Arc::new(SnapshotDirectory::new(Arc::clone(&self.store.disk), 0));
+        // Use a throwaway `SnapshotDirectory`, so that a corrupt download is not recorded as
+        // corruption of this member's own files.
+        let throwaway = Arc::new(SnapshotDirectory::new(Arc::clone(&self.store.disk), 0));
         let path = self.store.disk.path(&incoming.name);
-        let file = StateFile::new(&nowhere, id, Arc::clone(&incoming.file), 0, path);
+        let file = StateFile::new(&throwaway, id, Arc::clone(&incoming.file), 0, path);
         while checksum.offset < id.bytes {
             if file.read_next(&mut checksum, SECTION_BYTES_MAX).is_err() {
                 return false;
@@ -251,14 +284,18 @@ impl SnapshotReceiver {
         !checksum.contradicts(id)
     }
 
-    /// Lists the state files of the snapshot that this member lacks.
+    /// Reads the file list from the received main file, and queues the state files that this member
+    /// does not have.
     fn plan_other_files(&mut self) -> Result<(), SnapshotError> {
         let id = self.store.snapshot_id(self.info.id);
         let mut main = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
         let mut begin = self.info.file_bytes;
         let offered = read_file_rows(&mut main)?;
         self.file_rows = substitute_own_files(&offered, &self.file_rows);
-        self.file_rows.iter().for_each(|row| self.hold.add(row.id.file_name()));
+        for row in &self.file_rows {
+            self.hold.add(row.id.file_name());
+        }
+
         let present = intact_state_files(&self.store)?;
         let lacking = self.file_rows.iter().filter(|row| !present(row.id));
         let mut lacking: BTreeSet<u64> = lacking.map(|row| row.id.name).collect();
@@ -269,17 +306,23 @@ impl SnapshotReceiver {
             }
             begin = begin.saturating_add(id.bytes);
         }
-        // An own file may have turned out to be damaged since the transfer began. The next one does without it.
+        // `lacking` is not empty if a local file chosen for reuse was found corrupt after the
+        // transfer began. The next transfer will not try to reuse that file.
         if begin != self.info.bytes || !lacking.is_empty() {
             return Err(self.other_snapshot_error());
         }
         self.awaited.reverse();
-        // Transfers that were given up must not pile up until this one has no room.
-        self.awaited.iter().for_each(|piece| self.hold.add(incoming_name(piece, &self.temporary)));
+
+        // Remove the leftovers of abandoned transfers, so that they do not fill the disk. Protect
+        // the partial files that this transfer can resume.
+        for piece in &self.awaited {
+            self.hold.add(incoming_name(piece, &self.temporary));
+        }
         Snapshots { store: Arc::clone(&self.store) }.prune(LogId::default())
     }
 
-    /// Reads the snapshot's own file to its end; returns `true` if it is undamaged and the one that the leader offered.
+    /// Reads the whole main file. Returns `true` if it has the size and checksum that the leader
+    /// offered, and an error if a section is corrupt.
     fn is_main_file_intact(&self) -> Result<bool, SnapshotError> {
         let id = self.store.snapshot_id(self.info.id);
         let mut reader = SectionReader::open(&*self.store.disk, &self.temporary, id)?;
@@ -289,15 +332,16 @@ impl SnapshotReceiver {
 
     /// Removes the incompletely received snapshot files to free their space.
     fn remove_incomplete_files(&mut self) {
-        if let Some(incoming) = self.now.take() {
+        if let Some(incoming) = self.current.take() {
             // Best effort, because everything can be received again.
-            drop(self.store.remove(&incoming.name));
+            let _ = self.store.remove(&incoming.name);
         }
-        drop(self.store.remove(&self.temporary));
+        let _ = self.store.remove(&self.temporary);
     }
 }
 
-/// Returns a test for the state files that the directory has, and in which no damage was found.
+/// Returns a predicate that is `true` for state files that exist in the directory and are not known
+/// to be corrupt.
 fn intact_state_files(
     store: &SnapshotDirectory,
 ) -> Result<impl Fn(StateFileId) -> bool + use<>, SnapshotError> {
@@ -306,14 +350,15 @@ fn intact_state_files(
     Ok(move |id: StateFileId| names.contains(&id.file_name()) && !damaged.contains_key(&id.name))
 }
 
-/// Returns the temporary name of a snapshot file that is being received, such as
-/// `snap/120-3-0badcafe.recv`. The checksum distinguishes snapshots of the same entry.
+/// Returns the temporary name of a main file that is being received, such as
+/// `snap/120-3-0badcafe.recv`. The checksum distinguishes different snapshots of the same entry.
 fn temporary_name(info: &SnapshotInfo) -> String {
     let (index, term) = (info.id.index.0, info.id.term.0);
     format!("{SNAPSHOT_DIR}/{index}-{term}-{:08x}.recv", info.checksum)
 }
 
-/// Returns the name that a file has while it is received. `main` is that of the snapshot's own file.
+/// Returns the temporary name of a file that is being received. `main` is the temporary name of the
+/// main file.
 fn incoming_name(piece: &ExpectedFile, main: &str) -> String {
     match piece.kind {
         ExpectedKind::Main => main.to_owned(),

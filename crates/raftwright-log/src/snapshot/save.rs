@@ -1,5 +1,5 @@
-//! Saves a snapshot as a single file, to be kept elsewhere. The format is the same, with all state
-//! files inside.
+//! Exports a snapshot as a single, self-contained file, for example as a backup. Such a *saved*
+//! snapshot has the same format as a snapshot in a data directory, but embeds its state files.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -13,24 +13,30 @@ use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
 use crate::snapshot::ReadProgress;
 
-/// Highest number of attempts. The list of snapshots is read again if it changed during one.
+/// Maximum number of attempts. A failed attempt is repeated if a running server changed the
+/// snapshots in the meantime.
 const PASSES_MAX: usize = 8;
 
 impl Snapshots {
-    /// Saves the newest sound snapshot as the file `name` on the disk `to`, replacing an existing
-    /// file. All of it is read and verified. Returns its id and the errors of newer snapshots;
-    /// `None` if there is no snapshot.
+    /// Saves the newest intact snapshot as the file `name` on the disk `to`, replacing any existing
+    /// file. The whole snapshot is verified while it is copied.
+    ///
+    /// Returns the ID of the saved snapshot and the errors of any newer snapshots that had to be
+    /// skipped, or `None` if there is no snapshot.
     pub fn save(
         &self,
         to: &dyn Disk,
         name: &str,
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<Option<(LogId, Vec<SnapshotError>)>, SnapshotError> {
-        for look in 1.. {
+        for pass in 1.. {
             let (ids, mut faults) = (self.list()?, Vec::new());
-            // Another snapshot of the same entry may replace the newest one, with other state files.
-            let newest =
-                || self.list().ok()?.first().and_then(|id| self.open(*id).ok()).map(|it| it.info());
+            // Comparing IDs is not enough to detect a change, because the newest snapshot may be
+            // replaced by another snapshot of the same entry with different state files.
+            let newest = || {
+                let id = *self.list().ok()?.first()?;
+                Some(self.open(id).ok()?.info())
+            };
             let before = newest();
             for id in &ids {
                 let saved = self.open(*id).and_then(|reader| reader.save(to, name, progress));
@@ -45,8 +51,11 @@ impl Snapshots {
                     Err(fault) => faults.push(fault),
                 }
             }
-            if look == PASSES_MAX || self.list()? == ids && newest() == before {
-                return faults.into_iter().next().map_or(Ok(None), Err);
+            if pass == PASSES_MAX || (self.list()? == ids && newest() == before) {
+                return match faults.into_iter().next() {
+                    Some(fault) => Err(fault),
+                    None => Ok(None),
+                };
             }
         }
         Ok(None)
@@ -56,8 +65,8 @@ impl Snapshots {
     pub fn open_saved(disk: Arc<dyn Disk>, name: &str) -> Result<SnapshotReader, SnapshotError> {
         let (main, FileId { cluster, at, .. }) = SectionReader::open_unidentified(&*disk, name)?;
         if main.embedded_bytes == Some(0) {
-            let what = "it lists files that it does not contain, so it is not a saved snapshot, but one of a \
-                        data directory";
+            let what = "it lists files that it does not contain; it is a snapshot from a data \
+                        directory, not a saved snapshot";
             return Err(main.damaged(0, what));
         }
         let snapshots = Self::new(disk, cluster);
@@ -66,8 +75,8 @@ impl Snapshots {
 }
 
 impl SnapshotReader {
-    /// Writes the whole snapshot into one file and verifies it on the way. The file gets its name
-    /// once it is durable.
+    /// Writes the whole snapshot into one file, and verifies it while copying. The file is renamed
+    /// to `name` only after it is durable.
     fn save(
         &self,
         to: &dyn Disk,
@@ -77,17 +86,18 @@ impl SnapshotReader {
         let temporary = format!("{name}.tmp");
         let failed = |source: io::Error| {
             let path = to.path(name);
-            match is_full(&source) {
-                true => SnapshotError::NoSpace { path },
-                false => SnapshotError::Io { doing: "write", path, source },
+            if is_full(&source) {
+                SnapshotError::NoSpace { path }
+            } else {
+                SnapshotError::Io { doing: "write", path, source }
             }
         };
         let saved = self.copy_sections(to, &temporary, progress, failed).and_then(|()| {
             to.rename(&temporary, name).and_then(|()| to.sync_dir(".")).map_err(failed)
         });
         if saved.is_err() {
-            // Best effort: it is removed again before the next attempt.
-            drop(remove_file_if_exists(to, &temporary));
+            // Best effort: the next attempt also removes the file.
+            let _ = remove_file_if_exists(to, &temporary);
         }
         saved
     }
@@ -99,15 +109,16 @@ impl SnapshotReader {
         progress: &mut dyn FnMut(ReadProgress),
         failed: impl Fn(io::Error) -> SnapshotError,
     ) -> Result<(), SnapshotError> {
-        // They are opened first, because the server removes them when it has a newer snapshot.
+        // Open the state files first, because a running server removes them once it has a newer
+        // snapshot.
         let state_files = self.state_files()?;
         let embedded: u64 = state_files.iter().map(|listed| listed.file.bytes()).sum();
         let embedded_bytes = (embedded > 0).then_some(embedded);
         let id = FileId { cluster: self.cluster(), at: self.info().id, embedded_bytes };
         let mut contents = self.contents()?;
-        let made = remove_file_if_exists(to, temporary);
-        let made = made.and_then(|()| SectionWriter::create(to, temporary, id));
-        let mut file = made.map_err(&failed)?;
+
+        remove_file_if_exists(to, temporary).map_err(&failed)?;
+        let mut file = SectionWriter::create(to, temporary, id).map_err(&failed)?;
         let total = embedded + self.state_bytes();
         let mut done = 0;
         for listed in &state_files {
@@ -120,7 +131,7 @@ impl SnapshotReader {
 
         let own = contents.take_server_bytes();
         let mut piece = vec![0; SECTION_BYTES_MAX];
-        // A failed read is an error of this snapshot, not of the copy.
+        // Distinguish read errors from write errors, so that the error names the right file.
         let mut is_unreadable = false;
         let written = write_sections(file, &self.file_rows, &own, |to| {
             loop {

@@ -1,25 +1,30 @@
-//! The scrub reads the state files of the newest snapshot in short steps, to find damage before it is needed.
+//! Scrubs the state files of the newest snapshot: reads them in small steps and verifies their
+//! checksums, to find corruption before the data is needed.
 
 use super::Snapshots;
 use super::section::SECTION_BYTES_MAX;
 use super::state_file::{RunningChecksum, StateFile};
 
-/// The position of a scrub. It goes through the files in the order of their names.
+/// The progress of a scrub, which reads and verifies the state files of the newest snapshot in the
+/// order of their names.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scrub {
-    /// Name of the file that is being read, or a number above those that are done.
+    /// Name of the current file. All files with lower names are done.
     name: u64,
     checksum: RunningChecksum,
 }
 
 impl Scrub {
-    /// Reads about this many bytes. Returns `false` if all files are done; the next call begins again. Damage is
-    /// reported by [`StateFiles::damage`](super::StateFiles::damage).
+    /// Verifies up to `bytes` more bytes. Returns `false` when all files are done, and the next
+    /// call then starts over. Corruption is reported through
+    /// [`StateFiles::damage`](super::StateFiles::damage).
     pub fn step(&mut self, snapshots: &Snapshots, bytes: u64) -> bool {
         let newest = snapshots.list().unwrap_or_default().into_iter().next();
         let reader = newest.and_then(|id| snapshots.open(id).ok());
-        let mut ids: Vec<_> =
-            reader.iter().flat_map(|it| &it.file_rows).map(|row| row.id).collect();
+        let mut ids: Vec<_> = match &reader {
+            Some(reader) => reader.file_rows.iter().map(|row| row.id).collect(),
+            None => Vec::new(),
+        };
         ids.sort_by_key(|id| id.name);
 
         let mut left = bytes;

@@ -1,6 +1,16 @@
-//! The format of a snapshot file. A header identifies the
-//! cluster and the file. Sections of at most 1 MiB follow, each with a checksum. The last section
-//! counts all before it, so that a truncated file is noticed at once.
+//! The format of a snapshot's main file: a header, followed by checksummed sections of at most 1
+//! MiB each.
+//!
+//! ```text
+//! header           the cluster ID, and the index and term of the snapshot
+//! state files      their contents, only in a saved (exported) snapshot
+//! FILES sections   the list of state files, if there are any
+//! OWN sections     the server's data
+//! STATE sections   the state machine's data
+//! END section      the number of sections, their sizes, and an overall checksum
+//! ```
+//!
+//! The end section is read when the file is opened, so a truncated file is detected immediately.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,23 +29,23 @@ use crate::format::{DISK_FORMAT, le};
 pub(super) const HEADER_BYTES: usize = 128;
 /// Size of a section's header in bytes.
 const SECTION_HEADER_BYTES: usize = 32;
-/// Size limit of a section's body in bytes.
+/// Maximum size of a section's body in bytes.
 pub(super) const SECTION_BYTES_MAX: usize = 1024 * 1024;
-/// Size of the last section's body in bytes.
+/// Size of the end section's body in bytes.
 const END_BODY_BYTES: usize = 32;
 const END_BYTES: usize = SECTION_HEADER_BYTES + END_BODY_BYTES;
 
 const MAGIC: [u8; 8] = *b"RAFTSNAP";
-/// Feature of a snapshot that lists state files.
+/// Feature bit for a snapshot that lists state files.
 const LISTS_FILES: u64 = 1;
 const SECTION_MAGIC: u32 = u32::from_le_bytes(*b"RSEC");
 
 /// Kind of the bytes in a section of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SectionKind {
-    /// Bytes that the server adds to those of the state machine.
+    /// The server's own data.
     Own = 1,
-    /// Bytes of the state machine.
+    /// The state machine's data.
     State = 2,
     /// The last section.
     End = 4,
@@ -43,13 +53,14 @@ pub(super) enum SectionKind {
     Files = 5,
 }
 
-/// Identity of a snapshot file, as its header states it.
+/// The contents of a snapshot file's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FileId {
     pub(super) cluster: u128,
     /// Last entry that the snapshot covers.
     pub(super) at: LogId,
-    /// `None` unless the snapshot lists state files. A saved one has this many bytes of them after its header.
+    /// Total size of the state files that are embedded after the header. This is `None` if the
+    /// snapshot lists no state files, and `Some(0)` if the listed files are stored separately.
     pub(super) embedded_bytes: Option<u64>,
 }
 
@@ -66,7 +77,7 @@ pub(super) struct EndSection {
     pub(super) checksum: u32,
 }
 
-/// Header of a section, which is the unit in which a snapshot file is checked.
+/// The header of a section, which is the unit in which a snapshot file is verified.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Section {
     pub(super) kind: SectionKind,
@@ -92,11 +103,11 @@ impl FileId {
         bytes
     }
 
-    /// Decodes the header of a snapshot file.
+    /// Decodes the header of a snapshot file. `of` supplies the path for error messages.
     fn decode(bytes: &[u8; HEADER_BYTES], of: &SectionReader) -> Result<Self, SnapshotError> {
         let damaged = |what| Err(of.damaged(0, what));
         if !bytes.starts_with(&MAGIC) {
-            return damaged("no snapshot, or its first bytes are damaged");
+            return damaged("invalid magic number: the file is not a snapshot, or is corrupt");
         }
         if le::u32_at(bytes, 12) != le::crc_without(bytes, 12) {
             return damaged("the header does not match its checksum");
@@ -139,11 +150,12 @@ impl Section {
             2 => SectionKind::State,
             4 => SectionKind::End,
             5 => SectionKind::Files,
-            _ => return Err("a section of a kind that does not exist"),
+            _ => return Err("a section has an unknown kind"),
         };
-        let length = le::u64_at(bytes, 16);
-        let length = usize::try_from(length).ok().filter(|length| *length <= SECTION_BYTES_MAX);
-        let length = length.ok_or("a section longer than 1 MiB")?;
+        let length = match usize::try_from(le::u64_at(bytes, 16)) {
+            Ok(length) if length <= SECTION_BYTES_MAX => length,
+            _ => return Err("a section is longer than the limit of 1 MiB"),
+        };
         let body_crc = le::u32_at(bytes, 24);
         Ok(Self { kind, length, body_crc, bytes: *bytes })
     }
@@ -185,21 +197,26 @@ pub(super) struct SectionReader {
 }
 
 impl SectionReader {
-    /// Opens a snapshot file, and checks its header and its end.
+    /// Opens a snapshot file, checks that its header matches `id`, and reads its end section.
     pub(super) fn open(disk: &dyn Disk, name: &str, id: FileId) -> Result<Self, SnapshotError> {
         let (reader, found) = Self::begin(disk, name)?;
         if found.cluster != id.cluster {
             let (found, ours) = (found.cluster, id.cluster);
-            let what = format!("a snapshot of cluster {found:032x}; this is cluster {ours:032x}");
+            let what = format!(
+                "the snapshot is from cluster {found:032x}, but this is cluster {ours:032x}"
+            );
             return Err(SnapshotError::OtherCluster { file: reader.path, what });
         }
         if found.at != id.at {
-            return Err(reader.damaged(0, "it was made under another name"));
+            return Err(
+                reader.damaged(0, "the index and term in the header do not match the file name")
+            );
         }
         reader.read_end()
     }
 
-    /// Opens a snapshot file that is identified only by its own header.
+    /// Opens a snapshot file whose cluster and last entry are not known in advance, and returns its
+    /// header too.
     pub(super) fn open_unidentified(
         disk: &dyn Disk,
         name: &str,
@@ -207,7 +224,7 @@ impl SectionReader {
         let (reader, id) = Self::begin(disk, name)?;
         let (index, term) = (id.at.index.0, id.at.term.0);
         if index == 0 || index.max(term) >= NUMBER_MAX {
-            return Err(reader.damaged(0, "the snapshot has an impossible index or term"));
+            return Err(reader.damaged(0, "the snapshot's index or term is out of range"));
         }
         Ok((reader.read_end()?, id))
     }
@@ -221,7 +238,7 @@ impl SectionReader {
         let mut reader =
             Self { file, embedded_bytes: None, path, bytes, end, offset, sections: 0, checksum: 0 };
         if bytes < (HEADER_BYTES + END_BYTES) as u64 {
-            return Err(reader.damaged(0, "the file was cut"));
+            return Err(reader.damaged(0, "the file is truncated"));
         }
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header, 0)?;
@@ -230,7 +247,7 @@ impl SectionReader {
         reader.embedded_bytes = id.embedded_bytes;
         reader.offset = reader.offset.saturating_add(id.embedded_bytes.unwrap_or(0));
         if reader.offset > reader.end_section_offset() {
-            return Err(reader.damaged(0, "the file was cut"));
+            return Err(reader.damaged(0, "the file is truncated"));
         }
         Ok((reader, id))
     }
@@ -244,14 +261,14 @@ impl SectionReader {
         self.bytes - END_BYTES as u64
     }
 
-    /// Reads and verifies the next section of the snapshot file; returns `None` at the end, which
-    /// is verified too.
+    /// Reads and verifies the next section. At the end of the file, checks the end section against
+    /// all sections read and returns `None`.
     pub(super) fn next(&mut self) -> Result<Option<(Section, Vec<u8>)>, SnapshotError> {
         let at = self.offset;
         if at == self.end_section_offset() {
             if self.end.sections != self.sections || self.end.checksum != self.checksum {
                 return Err(
-                    self.damaged(at, "the last section does not match the sections before it")
+                    self.damaged(at, "the end section does not match the sections before it")
                 );
             }
             return Ok(None);
@@ -263,7 +280,7 @@ impl SectionReader {
         Ok(Some((section, body)))
     }
 
-    /// Reads the list of state files, with which the sections begin.
+    /// Reads the FILES sections at the start of the file, and returns their concatenated bodies.
     pub(super) fn read_file_list(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let mut list = Vec::new();
         while self.embedded_bytes.is_some() && self.offset < self.end_section_offset() {
@@ -273,7 +290,9 @@ impl SectionReader {
             if section.kind != SectionKind::Files {
                 break;
             }
-            list.extend(self.next()?.into_iter().flat_map(|(_, body)| body));
+            if let Some((_, body)) = self.next()? {
+                list.extend(body);
+            }
         }
         Ok(list)
     }
@@ -285,7 +304,7 @@ impl SectionReader {
         let section = Section::decode(&head).map_err(|what| self.damaged(at, what))?;
         let body_at = at + SECTION_HEADER_BYTES as u64;
         if body_at + section.length as u64 > self.end_section_offset() {
-            return Err(self.damaged(at, "a section reaches behind the last one"));
+            return Err(self.damaged(at, "a section extends into the end section"));
         }
         let mut body = vec![0; section.length];
         self.read_exact(&mut body, body_at)?;
@@ -304,15 +323,14 @@ impl SectionReader {
         let (mut head, mut body) = ([0; SECTION_HEADER_BYTES], [0; END_BODY_BYTES]);
         self.read_exact(&mut head, at)?;
         self.read_exact(&mut body, at + SECTION_HEADER_BYTES as u64)?;
-        let section = Section::decode(&head).ok();
-        let right = section.filter(|section| {
-            (section.kind, section.length) == (SectionKind::End, END_BODY_BYTES)
-                && section.body_crc == crc32c::crc32c(&body)
-        });
-        match right.and_then(|_| EndSection::decode(&body)) {
-            Some(end) => Ok(Self { end, ..self }),
-            None => Err(self.damaged(at, "the end is missing or damaged: the file was cut")),
+        if let Ok(section) = Section::decode(&head)
+            && (section.kind, section.length) == (SectionKind::End, END_BODY_BYTES)
+            && section.body_crc == crc32c::crc32c(&body)
+            && let Some(end) = EndSection::decode(&body)
+        {
+            return Ok(Self { end, ..self });
         }
+        Err(self.damaged(at, "the end section is missing or invalid; the file may be truncated"))
     }
 
     fn read_exact(&self, buffer: &mut [u8], offset: u64) -> Result<(), SnapshotError> {
@@ -322,7 +340,7 @@ impl SectionReader {
             source,
         })?;
         if read < buffer.len() {
-            return Err(self.damaged(offset, "the file was cut"));
+            return Err(self.damaged(offset, "the file is truncated"));
         }
         Ok(())
     }
@@ -334,7 +352,8 @@ pub(super) struct SectionWriter {
     file: StreamedFile,
     sections: u64,
     checksum: u32,
-    /// Bytes in the body of the current section. Room for its header precedes them.
+    /// Size of the current section's body so far. In the write buffer, the body is preceded by a
+    /// placeholder for the section header.
     body: usize,
 }
 
@@ -346,7 +365,7 @@ impl SectionWriter {
         Ok(Self { file, sections: 0, checksum: crc32c::crc32c(&header), body: 0 })
     }
 
-    /// Appends bytes of the state files in a saved snapshot. They precede all sections.
+    /// Appends the contents of a state file to a saved snapshot. Call it before adding any section.
     pub(super) fn embed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.append(bytes)?;
         self.file.write()
@@ -355,12 +374,15 @@ impl SectionWriter {
     /// Adds the list of state files, as the first sections.
     pub(super) fn add_file_list(&mut self, rows: &[FileRow]) -> io::Result<()> {
         let mut list = Vec::new();
-        rows.iter().for_each(|row| row.encode(&mut list));
+        for row in rows {
+            row.encode(&mut list);
+        }
         self.add(SectionKind::Files, &list)?;
         self.flush(SectionKind::Files)
     }
 
-    /// Appends bytes to the sections of this kind in the snapshot file.
+    /// Appends bytes to the current section, and starts another section of the same kind whenever
+    /// one is full.
     pub(super) fn add(&mut self, kind: SectionKind, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.body == 0 {
@@ -378,7 +400,8 @@ impl SectionWriter {
         Ok(())
     }
 
-    /// Ends the sections of this kind in the snapshot file.
+    /// Completes the current section, if it is not empty. Call it before adding bytes of another
+    /// kind.
     pub(super) fn flush(&mut self, kind: SectionKind) -> io::Result<()> {
         let body = std::mem::take(&mut self.body);
         if body == 0 {
@@ -392,7 +415,7 @@ impl SectionWriter {
         self.file.write()
     }
 
-    /// Writes the last section of a snapshot file and makes the file durable, but not its name.
+    /// Writes the end section and syncs the file. The caller must make its directory entry durable.
     pub(super) fn finish(mut self, own_bytes: u64, state_bytes: u64) -> io::Result<()> {
         let Self { sections, checksum, .. } = self;
         let end = EndSection { sections, own_bytes, state_bytes, checksum };

@@ -1,8 +1,12 @@
-//! State files: files of a state machine that never change, and that it reads at random. A snapshot lists them instead
-//! of containing their data, so a start opens them without loading them.
+//! State files: immutable files that a state machine writes once and then reads at random offsets,
+//! such as the SSTables of the key-value store. A snapshot lists these files instead of containing
+//! their data, so a server can open them at startup without loading them.
 //!
-//! They may differ between members. Each has a random name, `snap/<name>.data`, and keeps that
-//! name when it is copied to another member.
+//! Members may have different state files for the same state. Each file has a random name,
+//! `snap/<name>.data`, which it keeps when it is copied to another member.
+//!
+//! A new file is temporary, and is removed when its last handle is dropped. Once a snapshot lists
+//! it, the file is kept until no snapshot lists it anymore.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -16,7 +20,7 @@ use crate::disk::budget::Space;
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::SnapshotError;
 
-/// Ending of the names of state files.
+/// File name extension of state files.
 pub(super) const STATE_FILE_SUFFIX: &str = ".data";
 
 /// Identifies the contents of a state file.
@@ -28,50 +32,54 @@ pub(super) struct StateFileId {
     pub(super) checksum: u32,
 }
 
-/// The place where a state machine creates its files. Cloning is cheap.
+/// The directory in which a state machine creates its immutable files. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct StateFiles {
     pub(super) store: Arc<SnapshotDirectory>,
-    /// The files have no names, and so end with the process.
+    /// `true` if files are unlinked as soon as they are created. See [`scratch_files`].
     pub(super) is_scratch: bool,
 }
 
 /// How a new state file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writing {
-    /// At full speed, and through the page cache, because it will be read soon.
+    /// At full speed through the page cache, for a file that will be read soon.
     Cached,
-    /// At full speed, and past the page cache.
+    /// At full speed, bypassing the page cache.
     Uncached,
-    /// Past the page cache, and with pauses that leave the disk to the log.
+    /// Throttled and bypassing the page cache, so that the log's writes are not delayed.
     Background,
 }
 
-/// Writes a state file from beginning to end. If it is dropped before it is finished, the file is removed.
+/// Writes a state file sequentially. If the writer is dropped before [`Self::finish`], the file is
+/// removed.
 #[derive(Debug)]
 pub struct StateFileWriter {
     stream: StreamedFile,
     file: StateFile,
 }
 
-/// An open state file. It can be read for as long as this value lives, even if a snapshot has removed its name.
+/// An open state file. It stays readable as long as this value exists, even after the file was
+/// removed from the directory.
 #[derive(Debug)]
 pub struct StateFile {
     pub(super) id: StateFileId,
     file: Arc<dyn DiskFile>,
-    /// Offset of the contents in `file`, which may be a saved snapshot.
+    /// Offset of the contents in `file`. It is nonzero if the contents are embedded in a saved
+    /// snapshot.
     base: u64,
     path: PathBuf,
     store: Arc<SnapshotDirectory>,
-    /// Keeps a new file in the directory until a snapshot lists it.
+    /// Protects a new file from being pruned until a snapshot lists it.
     hold: Mutex<Option<FileRemovalGuard>>,
-    /// No snapshot can list this file, so it is removed on drop.
+    /// `true` for a new file that no snapshot lists yet. Such a file is removed on drop.
     is_temporary: AtomicBool,
-    /// The file has no name: see [`scratch_files`].
+    /// `true` if the file is already unlinked. See [`scratch_files`].
     is_scratch: bool,
 }
 
-/// Compares the bytes of a state file with its checksum, while they are read or received in order.
+/// The checksum of the first `offset` bytes of a state file, computed while the file is read or
+/// received sequentially.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunningChecksum {
     pub(super) offset: u64,
@@ -95,25 +103,30 @@ impl RunningChecksum {
         self.checksum = crc32c::crc32c_append(self.checksum, bytes);
     }
 
-    /// Returns `true` if the whole file was added, and has another checksum than it should.
+    /// Returns `true` if the whole file has been added and its checksum differs from the expected
+    /// one.
     pub(super) const fn contradicts(self, id: StateFileId) -> bool {
         self.offset == id.bytes && self.checksum != id.checksum
     }
 }
 
-/// Returns a place for the files of a state that no server runs yet, such as one that is being imported. The
-/// files take space on `disk`, but leave nothing there. The first snapshot copies them, and frees their space as it
-/// goes. The state cannot read them after that.
+/// Returns a [`StateFiles`] for a state that no server is running yet, such as one that is being
+/// imported.
+///
+/// The files take up space on `disk`, but are unlinked immediately, so they leave nothing behind.
+/// The first snapshot that lists them copies them, and frees each file's space after copying it.
+/// The state cannot read its files after that.
 #[must_use]
 pub fn scratch_files(disk: Arc<dyn Disk>) -> StateFiles {
     StateFiles { store: Arc::new(SnapshotDirectory::new(disk, 0)), is_scratch: true }
 }
 
 impl StateFiles {
-    /// Begins a new file.
+    /// Creates a new, empty state file.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if the disk is full; any other error of the disk.
+    /// [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if the disk is full, and
+    /// any other I/O error.
     pub fn create(&self, writing: Writing) -> io::Result<StateFileWriter> {
         let store = &self.store;
         let id = StateFileId { name: store.new_name(), ..StateFileId::default() };
@@ -138,18 +151,19 @@ impl StateFiles {
         Ok(StateFileWriter { stream: StreamedFile::new(Arc::clone(&file.file), writing), file })
     }
 
-    /// Returns the free space of the disk when the server last looked; unknown before that. It does no I/O.
+    /// Returns the free disk space as last measured by the server, without doing any I/O. The space
+    /// is unknown before the first measurement.
     #[must_use]
     pub fn free_space(&self) -> Space {
         *locked(&self.store.free_space)
     }
 
-    /// Records the result of a look at the disk, for [`Self::free_space`].
+    /// Stores a measurement of the free disk space for [`Self::free_space`].
     pub fn set_free_space(&self, free: Space) {
         *locked(&self.store.free_space) = free;
     }
 
-    /// Describes the damage that a read has found in one of these files, if there is any.
+    /// Returns a description of the corruption if any of these files was found to be corrupt.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
         locked(&self.store.damaged).values().next().cloned()
@@ -166,7 +180,7 @@ impl StateFileWriter {
     /// Appends bytes to the file.
     ///
     /// # Errors
-    /// The same as for [`StateFiles::create`]. The writer must be dropped then.
+    /// The same as for [`StateFiles::create`]. After an error, the writer must be dropped.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let id = &mut self.file.id;
         id.bytes += bytes.len() as u64;
@@ -174,8 +188,8 @@ impl StateFileWriter {
         self.stream.append(bytes)
     }
 
-    /// Makes the contents durable, and opens the file for reading. It is removed when the last handle is dropped,
-    /// unless a snapshot has listed it.
+    /// Syncs the file and reopens it for reading. The file is removed when its last handle is
+    /// dropped, unless a snapshot lists it by then.
     ///
     /// # Errors
     /// The same as for [`StateFiles::create`].
@@ -183,7 +197,7 @@ impl StateFileWriter {
         let Self { stream, mut file } = self;
         stream.finish()?;
         if *file.is_temporary.get_mut() {
-            // A file that is open for writing takes two descriptors.
+            // Reopen the file read-only, because a writable file uses two file descriptors.
             file.file = file.store.disk.open_for_reading(&file.id.file_name())?;
         }
         Ok(Arc::new(file))
@@ -212,7 +226,8 @@ impl StateFile {
         }
     }
 
-    /// Opens a file of the directory. A missing one is damage, because a snapshot lists it.
+    /// Opens a state file that a snapshot lists. A missing file is therefore recorded as
+    /// corruption.
     pub(super) fn open(
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
@@ -222,14 +237,14 @@ impl StateFile {
         match store.disk.open_for_reading(&name) {
             Ok(file) => Ok(Self::new(store, id, file, 0, path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let what = "a file that the snapshot lists is missing".into();
+                let what = "the file is missing, although a snapshot lists it".into();
                 Err(store.note_damage(id, SnapshotError::Damaged { file: path, offset: 0, what }))
             }
             Err(source) => Err(store.error(&name, "open", source)),
         }
     }
 
-    /// Returns a number that no other file has, on any member.
+    /// Returns the file's name: a random number that identifies the file across all members.
     #[must_use]
     pub const fn name(&self) -> u64 {
         self.id.name
@@ -241,32 +256,38 @@ impl StateFile {
         self.id.bytes
     }
 
-    /// Reads `length` bytes from `offset` on. They are not verified: the state machine needs checksums of its own.
+    /// Reads `length` bytes at `offset`. The bytes are not verified, so the state machine needs its
+    /// own checksums.
     ///
     /// # Errors
-    /// The file does not have these bytes, or the disk cannot read them. Both count as [damage](StateFiles::damage).
+    /// If the range is beyond the end of the file, or if the disk read fails. Both cases are
+    /// recorded as [corruption](StateFiles::damage).
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         self.read_bytes(offset, length).map_err(SnapshotError::into_io)
     }
 
-    /// Returns a reader of the whole file. It fails at the last bytes if the file does not match its checksum.
+    /// Returns a reader for the whole file. The last read fails if the file does not match its
+    /// checksum.
     #[must_use]
     pub fn reader(&self) -> impl Read {
         StateFileReader { file: self, checksum: RunningChecksum::default() }
     }
 
-    /// Tells the system that these bytes will be read soon, so that several reads can overlap.
+    /// Hints to the operating system that this byte range will be read soon, so that several reads
+    /// can overlap.
     pub fn prefetch(&self, offset: u64, length: u64) {
         self.file.prefetch(self.base.saturating_add(offset), length);
     }
 
-    /// Returns `true` if a read or the scrub has found [damage](StateFiles::damage) in this file. It does no I/O.
+    /// Returns `true` if a read or the [scrub](crate::Scrub) has found
+    /// [corruption](StateFiles::damage) in this file. It does no I/O.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         locked(&self.store.damaged).contains_key(&self.id.name)
     }
 
-    /// Records [damage](StateFiles::damage) that the state machine has found, and returns its error.
+    /// Records [corruption](StateFiles::damage) that the state machine has detected in this file,
+    /// and returns it as an error.
     #[must_use]
     pub fn report_damage(&self, offset: u64, what: &str) -> io::Error {
         self.damaged(offset, what).into_io()
@@ -279,12 +300,12 @@ impl StateFile {
 
     pub(super) fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, SnapshotError> {
         if offset.checked_add(length as u64).is_none_or(|end| end > self.id.bytes) {
-            return Err(self.damaged(offset, "a pointer leads beyond the end of the file"));
+            return Err(self.damaged(offset, "a read extends beyond the end of the file"));
         }
         let mut bytes = vec![0; length];
         match self.file.read_at(&mut bytes, self.base + offset) {
             Ok(read) if read == length => Ok(bytes),
-            Ok(_) => Err(self.damaged(offset, "the file was cut")),
+            Ok(_) => Err(self.damaged(offset, "the file is truncated")),
             Err(source) => {
                 let error = SnapshotError::Io { doing: "read", path: self.path.clone(), source };
                 Err(self.store.note_damage(self.id, error))
@@ -292,7 +313,8 @@ impl StateFile {
         }
     }
 
-    /// Reads the bytes after those in `checksum`, and adds them to it. At the end of the file, compares the checksum.
+    /// Reads up to `bytes_max` bytes at `checksum.offset`, and adds them to `checksum`. Verifies
+    /// the checksum when the end of the file is reached.
     pub(super) fn read_next(
         &self,
         checksum: &mut RunningChecksum,
@@ -307,7 +329,7 @@ impl StateFile {
         Ok(bytes)
     }
 
-    /// Passes all bytes of the file to `visit`, and verifies them.
+    /// Passes the whole file to `visit` in chunks, and verifies its checksum.
     pub(super) fn read_all(
         &self,
         mut visit: impl FnMut(&[u8]) -> Result<(), SnapshotError>,
@@ -319,19 +341,22 @@ impl StateFile {
         Ok(())
     }
 
-    /// Frees the space of a scratch file, because a snapshot has a copy of it. So a restore needs its space only once.
+    /// Frees the space of a scratch file after a snapshot has copied it, so that a restore does not
+    /// need twice the disk space.
     pub(super) fn discard_if_scratch(&self) {
         if self.is_scratch {
             self.file.discard();
         }
     }
 
-    /// Keeps the file when it is dropped, because a snapshot that lists it may get its name from now on.
+    /// Stops the file from being removed on drop. Call it before renaming a snapshot that lists the
+    /// file into place.
     pub(super) fn keep(&self) {
         self.is_temporary.store(false, Ordering::Relaxed);
     }
 
-    /// Leaves the file to the snapshots, because one lists it now.
+    /// Allows the file to be pruned once no snapshot lists it. Call it after a snapshot that lists
+    /// the file is durable.
     pub(super) fn release(&self) {
         locked(&self.hold).take();
     }
@@ -349,8 +374,8 @@ impl Read for StateFileReader<'_> {
 impl Drop for StateFile {
     fn drop(&mut self) {
         if *self.is_temporary.get_mut() {
-            // Best effort: the next snapshot removes it, too.
-            drop(remove_file_if_exists(&*self.store.disk, &self.id.file_name()));
+            // Best effort: pruning after the next snapshot also removes the file.
+            let _ = remove_file_if_exists(&*self.store.disk, &self.id.file_name());
         }
     }
 }

@@ -1,5 +1,6 @@
-//! A long file that is written from beginning to end. Unless it is read soon, it bypasses the page cache,
-//! because copying the bytes there would be most of the work.
+//! Writes large files sequentially, such as snapshots and state files. Unless the file will be read
+//! soon, the writes bypass the page cache, because copying the data into the cache would be most of
+//! the work.
 
 use std::io;
 use std::sync::Arc;
@@ -8,19 +9,19 @@ use super::section::SECTION_BYTES_MAX;
 use super::state_file::Writing;
 use crate::disk::{ALIGNMENT, DiskFile};
 
-/// Size of the buffer in bytes: a section, the rest of the one before it, and room to align both.
+/// Capacity of the write buffer in bytes. It holds one section, the unwritten remainder of the
+/// previous section, and padding for alignment.
 const BUFFER_BYTES: usize = SECTION_BYTES_MAX + 4 * ALIGNMENT;
 
-/// A file that is written from beginning to end in aligned blocks, so that the page cache is not
-/// needed.
+/// A file that is written sequentially in aligned chunks, as direct I/O requires.
 #[derive(Debug)]
 pub(super) struct StreamedFile {
     file: Arc<dyn DiskFile>,
     writing: Writing,
-    /// Bytes to write next. They begin at `begin`, where memory is aligned.
+    /// The write buffer. Its data starts at the index `begin`, which is aligned in memory.
     buffer: Vec<u8>,
     begin: usize,
-    /// Offset of these bytes in the file, which is aligned too.
+    /// File offset of the buffered data. It is always aligned.
     offset: u64,
 }
 
@@ -32,8 +33,8 @@ impl StreamedFile {
         Self { file, writing, buffer, begin, offset: 0 }
     }
 
-    /// Adds bytes to the write buffer of a snapshot file. Adding more than one section at once
-    /// loses the alignment.
+    /// Adds bytes to the buffer without writing. If more than one section is added between two
+    /// writes, the buffer is reallocated and loses its alignment.
     pub(super) fn add(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -52,15 +53,14 @@ impl StreamedFile {
         Ok(())
     }
 
-    /// Returns the last `many` buffered bytes of a snapshot file, to change them. None of them may
-    /// have been written yet.
-    pub(super) fn last_mut(&mut self, many: usize) -> &mut [u8] {
-        let from = self.buffer.len() - many;
+    /// Returns the last `count` buffered bytes for modification. None of them may have been written
+    /// yet.
+    pub(super) fn last_mut(&mut self, count: usize) -> &mut [u8] {
+        let from = self.buffer.len() - count;
         &mut self.buffer[from..]
     }
 
-    /// Writes the buffered bytes to the snapshot file, except a rest that does not fill a block of
-    /// the disk.
+    /// Writes the buffered data to the file, except for a remainder smaller than [`ALIGNMENT`].
     pub(super) fn write(&mut self) -> io::Result<()> {
         let rest = (self.buffer.len() - self.begin) % ALIGNMENT;
         let end = self.buffer.len() - rest;
@@ -73,7 +73,8 @@ impl StreamedFile {
             Writing::Background => self.file.write_bypassing_cache(whole, self.offset, true)?,
             Writing::Cached => {
                 self.file.write_at(&[whole], self.offset)?;
-                // One large sync at the end would delay the syncs of the log.
+                // Sync regularly, because a single large fsync at the end would delay the log's
+                // fsyncs.
                 if whole.len() == SECTION_BYTES_MAX {
                     self.file.sync_data()?;
                 }
@@ -85,7 +86,8 @@ impl StreamedFile {
         Ok(())
     }
 
-    /// Writes the last buffered bytes and makes the snapshot file durable, but not its name.
+    /// Writes the remaining data and syncs the file. The caller must make its directory entry
+    /// durable.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.write()?;
         self.file.write_at(&[&self.buffer[self.begin..]], self.offset)?;

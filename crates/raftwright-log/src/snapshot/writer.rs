@@ -1,4 +1,5 @@
-//! Writes a snapshot, on any thread that may block on the disk.
+//! Writes a new snapshot of the local state. The functions block on disk I/O, and may be called
+//! from any thread.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ pub(super) struct TemporaryFile {
     pub(super) name: String,
 }
 
-/// Implements [`Write`] for the data of the state machine: writes it to the snapshot in sections, and counts the bytes.
+/// The [`Write`] target for the state machine's data. It writes STATE sections and counts the
+/// bytes.
 struct StateWriter<'a> {
     file: &'a mut SectionWriter,
     bytes: u64,
@@ -35,11 +37,14 @@ pub(super) fn write_snapshot(
     state_files: &[ListedFile],
     state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<SnapshotInfo, SnapshotError> {
-    assert!(id.index > Index(0), "a snapshot stands for an entry");
+    assert!(id.index > Index(0), "a snapshot must cover at least one entry");
     store.make_dir()?;
     let mut hold = FileRemovalGuard::new(store);
-    // The directory must keep them from here on, whatever happens to the snapshots that listed them before.
-    state_files.iter().for_each(|listed| hold.add(listed.file.id.file_name()));
+    // Protect the state files from now on, even if the snapshots that listed them so far are
+    // pruned.
+    for listed in state_files {
+        hold.add(listed.file.id.file_name());
+    }
     let mut present = store.full_names()?;
     for ListedFile { file, .. } in state_files {
         if present.insert(file.id.file_name()) {
@@ -54,7 +59,7 @@ pub(super) fn write_snapshot(
     write_sections(file, &file_rows, own, state)
         .map_err(|source| store.error(&temporary.name, "write", source))?;
 
-    // The names of new state files must be durable before that of the snapshot that lists them.
+    // The directory entries of new state files must be durable before the snapshot that lists them.
     store.sync_names()?;
     state_files.iter().for_each(|listed| listed.file.keep());
     store.rename(&temporary.name, &file_name(id))?;
@@ -108,7 +113,8 @@ impl Write for StateWriter<'_> {
 }
 
 impl TemporaryFile {
-    /// Returns the temporary name for a file, and removes what an earlier attempt has left under it.
+    /// Reserves the temporary name for the file `name`, and removes any leftover of an earlier
+    /// attempt.
     fn named_after(
         store: &Arc<SnapshotDirectory>,
         name: &str,
@@ -117,7 +123,7 @@ impl TemporaryFile {
         let name = format!("{name}.tmp");
         hold.add(name.clone());
         let removed = remove_file_if_exists(&*store.disk, &name);
-        removed.map_err(|source| store.error(&name, "make", source))?;
+        removed.map_err(|source| store.error(&name, "create", source))?;
         Ok(Self { store: Arc::clone(store), name })
     }
 
@@ -129,14 +135,14 @@ impl TemporaryFile {
     ) -> Result<(Self, SectionWriter), SnapshotError> {
         let temporary = Self::named_after(store, &name, hold)?;
         let file = SectionWriter::create(&*store.disk, &temporary.name, id);
-        let file = file.map_err(|source| store.error(&temporary.name, "make", source))?;
+        let file = file.map_err(|source| store.error(&temporary.name, "create", source))?;
         Ok((temporary, file))
     }
 }
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // Best effort: it is removed again before the next attempt.
-        drop(remove_file_if_exists(&*self.store.disk, &self.name));
+        // Best effort: the next attempt also removes the file.
+        let _ = remove_file_if_exists(&*self.store.disk, &self.name);
     }
 }

@@ -1,5 +1,5 @@
-//! The location of each block of entries. The writer adds blocks; readers look them up at the same
-//! time. It takes 24 bytes of memory per block.
+//! The catalog, an in-memory index from log indexes to the blocks on disk that contain them. The
+//! writer adds blocks while readers look them up concurrently. It takes 24 bytes per block.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,31 @@ use crate::write::spares::SpareSegment;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockLocation {
     pub(crate) first: Index,
-    /// Number of valid entries: a truncation may have removed later ones.
+    /// Number of entries that are still in the log. A truncation may have removed the block's later
+    /// entries.
     pub(crate) count: u32,
     /// Number of the segment file.
     pub(crate) number: u32,
+    /// Offset of the block in the file, in pages.
     pub(crate) page: u32,
+    /// Size of the block, in pages.
     pub(crate) pages: u32,
 }
 
-/// A segment file that is part of the log, and the values that its blocks must repeat.
+/// A segment that is part of the log: its file, and the sequence number and salt that its blocks
+/// must have.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentUse {
     pub(crate) file: SegmentFile,
     pub(crate) segment_seq: u64,
     pub(crate) salt: u64,
-    /// Last log entry when the segment was taken into use.
+    /// The last entry of the log when this segment was started.
     pub(crate) before: LogId,
     /// Offset of the header copy that may be torn, if any.
     pub(crate) torn: Option<u64>,
 }
 
-/// Result of a log compaction: the segment files that the log no longer needs, and the new
-/// beginning of the log.
+/// The result of a log compaction: the segment files that were freed, and the new start of the log.
 #[derive(Debug)]
 pub(crate) struct CompactionResult {
     pub(crate) free: Vec<SpareSegment>,
@@ -41,11 +44,12 @@ pub(crate) struct CompactionResult {
     pub(crate) start: LogId,
 }
 
-/// Index of the log on disk: the locations of all blocks of entries, and the segment files with
-/// them.
+/// The segments of the log, and the location of every block that contains entries.
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
+    /// The segments by file number.
     pub(crate) segments: BTreeMap<u32, SegmentUse>,
+    /// The blocks in log order.
     blocks: Vec<BlockLocation>,
 }
 
@@ -70,7 +74,7 @@ impl BlockLocation {
 }
 
 impl Catalog {
-    /// Removes the locations of all log entries at and above the index `from`.
+    /// Removes the locations of all entries with an index of `from` or higher.
     pub(crate) fn truncate_from(&mut self, from: Index) {
         while self.blocks.last().is_some_and(|block| block.first >= from) {
             self.blocks.pop();
@@ -90,12 +94,15 @@ impl Catalog {
         self.blocks.get(at).filter(|block| block.first <= index).copied()
     }
 
-    /// Removes the segment files that contain only entries up to `through` from the log, but keeps
-    /// the newest of these, at least `keep_bytes` in total. Returns `None` if there is nothing to
-    /// remove.
+    /// Removes the oldest segments, which contain only entries up to `through`. Keeps enough of the
+    /// newest such segments to total at least `keep_bytes`. Returns `None` if no segment can be
+    /// removed.
     pub(crate) fn compact(&mut self, through: Index, keep_bytes: u64) -> Option<CompactionResult> {
         let mut segments: Vec<&SegmentUse> = self.segments.values().collect();
         segments.sort_by_key(|segment| segment.segment_seq);
+
+        // Find the newest segment that the log could start with. Then move back until enough bytes
+        // are kept and the log can start there too. `count` is the number of segments to remove.
         let last =
             segments.iter().rposition(|segment| self.can_begin_with_segment(segment, through))?;
         let (mut count, mut kept_bytes) = (last, 0);
@@ -104,8 +111,12 @@ impl Catalog {
             kept_bytes += segments.get(count.checked_sub(1)?)?.file.bytes;
             count -= 1;
         }
+        if count == 0 {
+            return None;
+        }
+
         let (free, rest) = segments.split_at(count);
-        let first = rest.first().filter(|_| !free.is_empty())?;
+        let first = rest.first()?;
         let (first_segment_seq, start) = (first.segment_seq, first.before);
         let numbers: Vec<u32> = free.iter().map(|segment| segment.file.number).collect();
         let free = numbers.iter().filter_map(|number| self.segments.remove(number));
@@ -114,7 +125,7 @@ impl Catalog {
         Some(CompactionResult { free, first_segment_seq, start })
     }
 
-    /// Removes all entries from the log's index, and returns the segment files for reuse.
+    /// Removes all blocks and segments, and returns the segment files for reuse.
     pub(crate) fn clear(&mut self) -> Vec<SpareSegment> {
         self.blocks.clear();
         std::mem::take(&mut self.segments)
@@ -123,9 +134,12 @@ impl Catalog {
             .collect()
     }
 
-    /// Returns `true` if the log can begin with this segment once it is compacted up to `through`:
-    /// the entry before the segment is not above `through` and still in an earlier segment, so no
-    /// truncation in this segment or a later one went back over its beginning.
+    /// Returns `true` if `segment` can become the first segment when the log is compacted up to
+    /// `through`.
+    ///
+    /// The entry before the segment must be at or below `through`. It must also still be stored in
+    /// an earlier segment. If it is not, a truncation in this or a later segment has replaced it,
+    /// and a replay could not start at this segment.
     fn can_begin_with_segment(&self, segment: &SegmentUse, through: Index) -> bool {
         let holder =
             self.find_block(segment.before.index).and_then(|at| self.segments.get(&at.number));

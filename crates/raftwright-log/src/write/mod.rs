@@ -1,5 +1,21 @@
-//! The log writer, with group commit: all writes of one call take one positioned write and one sync
-//! in each segment that they touch.
+//! The log writer, which implements group commit.
+//!
+//! An fsync is expensive, so [`LogWriter::write`] takes a whole batch of changes. It lays them out
+//! as blocks ([`plan`]), and then issues one write and one fsync for each segment that the blocks
+//! go into. For example, a batch with a new term and two appends becomes:
+//!
+//! ```text
+//! block 8    HARD_STATE   term 3 and the vote    synced_seq 7
+//! block 9    HARD_STATE   a second copy          synced_seq 7
+//! block 10   ENTRIES      entries 21 to 25       synced_seq 7
+//! ```
+//!
+//! `synced_seq` says that all blocks up to 7 were durable before this batch. Recovery uses it to
+//! distinguish corruption from a torn write. The next batch will likewise prove that block 10 is
+//! durable. If no batch follows, [`LogWriter::attest`] writes an empty ATTEST block as the proof.
+//!
+//! When a segment is full, the writer ends it with a SEAL block and continues in a preallocated
+//! file ([`spares`]).
 
 pub(crate) mod catalog;
 pub(crate) mod plan;
@@ -21,16 +37,16 @@ use crate::write::plan::{BlockDraft, SegmentPlan, WritePlanner};
 use crate::write::spares::{Options, RESERVED_BYTES, SharedLogState, SpareSegment, capacity};
 use crate::write::state::LogState;
 
-/// Changes to write to the log: entries, a truncation, or a new term and vote. Several of them form
-/// a group commit.
+/// A change to the log: entries, a truncation, or a new term and vote. [`LogWriter::write`] makes
+/// several of them durable in one group commit.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
     /// New term and vote, if they changed.
     pub hard_state: Option<HardState>,
-    /// Removes everything that was written before; the log begins anew after this entry, which a
-    /// durable snapshot covers. After a crash either all of this has happened or nothing.
+    /// If set, discards the whole log, which then continues after this entry. A durable snapshot
+    /// must cover the entry. The reset is atomic, even if the process crashes.
     pub reset: Option<LogId>,
-    /// Removes all earlier entries from this index on.
+    /// If set, removes the existing entries from this index on, before `entries` are appended.
     pub truncate_from: Option<Index>,
     /// Index of the first entry.
     pub first: Index,
@@ -38,26 +54,28 @@ pub struct Write {
     pub entries: Vec<Bytes>,
     /// Number of entries.
     pub count: u64,
-    /// Commit index at the time of the call. It is written along, but never synced for (R10).
+    /// The current commit index. It is stored along with other data, but never causes an fsync of
+    /// its own (rule R10 in `docs/learn/paper-to-code.md`).
     pub commit_hint: Index,
-    /// Complete table of peers, if it changed.
+    /// The last known boots of all peers, if any of them changed.
     pub peers: Option<Vec<PeerBoot>>,
-    /// The member needs no lost entries any more: ends [`crate::RecoveredLog::lost_through`].
+    /// `true` if the member is not missing any entries that it may have acknowledged. This clears
+    /// [`crate::RecoveredLog::lost_through`].
     pub is_log_complete: bool,
 }
 
-/// Numbers of syncs, writes and bytes of the log writer since the log was opened.
+/// I/O statistics of the log writer since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounters {
-    /// Number of syncs of segments.
+    /// Number of fsyncs of segment files.
     pub syncs: u64,
-    /// Number of positioned writes to segments.
+    /// Number of writes to segment files.
     pub writes: u64,
     /// Bytes written, including padding.
     pub bytes: u64,
 }
 
-/// Writes the log to the disk. There is one for each open log, and one thread at a time uses it.
+/// Writes the log to disk. Each open log has exactly one writer, which one thread uses at a time.
 #[derive(Debug)]
 pub struct LogWriter {
     pub(crate) shared: Arc<SharedLogState>,
@@ -68,18 +86,18 @@ pub struct LogWriter {
     pub(crate) next_seq: u64,
     pub(crate) chain: u32,
     pub(crate) state: LogState,
-    /// Order number of the log's first segment; zero if nothing was compacted.
+    /// Sequence number of the log's first segment, or 0 if the log was never compacted.
     pub(crate) first_segment_seq: u64,
     pub(crate) rng: NonceGenerator,
     pub(crate) counters: WriteCounters,
-    /// `true` if the last block only states that all before it are durable.
+    /// `true` if the last block is an up-to-date ATTEST block, so that no further one is needed.
     pub(crate) attested: bool,
-    /// First failure. Nothing is written after it (R11).
+    /// The first I/O error. Nothing is written after it (rule R11 in
+    /// `docs/learn/paper-to-code.md`).
     pub(crate) failed: Option<(io::ErrorKind, String)>,
 }
 
-/// The cluster, the member and its start that a segment belongs to, repeated in every segment
-/// header.
+/// The cluster, data directory and boot that are recorded in every new segment header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentOwner {
     pub(crate) cluster: u128,
@@ -87,7 +105,7 @@ pub(crate) struct SegmentOwner {
     pub(crate) boot: Boot,
 }
 
-/// The segment file to which the log is being written.
+/// The segment that is currently being written.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenSegment {
     pub(crate) file: SegmentFile,
@@ -98,17 +116,20 @@ pub(crate) struct OpenSegment {
     pub(crate) ends: SegmentEnd,
 }
 
-/// The time at which the log continues in the next segment.
+/// Determines when the writer switches from the current segment to the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentEnd {
+    /// Switch when the segment is full. This is the normal case.
     WhenFull,
-    /// From a restart until its first compaction. Only the next header records a compaction, so the
-    /// log of a member that always restarts before that would grow forever.
+    /// Also switch after a log compaction. This applies from a restart until its first compaction.
+    /// A compaction is only recorded in the next segment header, so without this rule, the log of a
+    /// member that always restarts before it fills a segment would grow forever.
     WhenFullOrCompacted,
+    /// Switch at the next write, because that first compaction has happened.
     AtNextWrite,
 }
 
-/// Change of the index of log blocks, applied once the group commit is durable.
+/// A change to the catalog, which is applied only after the group commit is durable.
 enum CatalogChange {
     Segment(SegmentUse),
     Reset,
@@ -117,17 +138,22 @@ enum CatalogChange {
 }
 
 impl LogWriter {
-    /// Makes all writes durable, in order, as one group commit. Blocks on the disk. Returns the
-    /// index of the last entry.
+    /// Makes all `writes` durable, in order, as one group commit. Blocks until the fsync has
+    /// finished, and returns the index of the log's last entry.
+    ///
+    /// # Errors
+    /// [`WriteError::NoSpace`] if the disk is full, in which case nothing was written. After
+    /// [`WriteError::Failed`], the log cannot be written anymore.
     ///
     /// # Panics
-    /// If the writes contradict the log or each other: the caller's invariant is broken, and the
-    /// result could not be read back as a log.
+    /// If the writes contradict the log or each other, for example by leaving a gap or truncating
+    /// committed entries. This is a bug in the caller, and the result would not be a readable log.
     pub fn write(&mut self, writes: &[Write]) -> Result<Index, WriteError> {
         self.check_not_failed()?;
-        for write in writes {
-            self.state.lost_through.take_if(|_| write.is_log_complete);
+        if writes.iter().any(|write| write.is_log_complete) {
+            self.state.lost_through = None;
         }
+
         let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
         let planner =
             WritePlanner::new(&self.shared, &self.options, &self.state, segment_bytes, room);
@@ -139,28 +165,34 @@ impl LogWriter {
             Err(SpareSegmentError::Io { source, .. }) => return Err(self.record_failure(source)),
         };
         self.commit(plan).map_err(|error| self.record_failure(error))?;
-        // A commit hint without anything to write is kept for the next block.
+
+        // If a write had a commit hint but no block to store it in, keep the hint for the next
+        // block.
         for write in writes {
             self.state.observe_commit(write.commit_hint);
         }
         Ok(self.state.last().index)
     }
 
-    /// Keeps a commit hint for the next block, which [`Self::attest`] writes if the hint is new. The entries up to it
-    /// must be in the log.
+    /// Records a commit index for the next block, without writing anything. If the index is new,
+    /// the next call of [`Self::attest`] writes it. All entries up to `commit_hint` must be in the
+    /// log.
     pub fn note_commit(&mut self, commit_hint: Index) {
         let before = self.state.commit_hint;
         self.state.observe_commit(commit_hint);
         self.attested &= self.state.commit_hint == before;
     }
 
-    /// Writes a block that records that everything before it is durable, unless the last block
-    /// already says so. Called after a pause and at a clean stop, so that later damage to the last
-    /// commit is noticed. The block begins a new segment if a compaction waits for one. Returns the
-    /// index of the last entry.
+    /// Writes an ATTEST block, which records that all earlier blocks are durable. Returns the index
+    /// of the log's last entry.
+    ///
+    /// Call it when the log is idle and at a clean shutdown, so that recovery can detect later
+    /// corruption of the last commit. No block is written if the last block is already an
+    /// up-to-date ATTEST block, or if the segment has no room for one. If a log compaction is
+    /// waiting to be recorded in a segment header, the block starts a new segment.
     pub fn attest(&mut self) -> Result<Index, WriteError> {
         self.check_not_failed()?;
-        // The last page of a segment is for its SEAL block.
+        // The ATTEST block must leave the segment's last page free for the SEAL block.
         let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
         let spare = {
             let mut pool = self.shared.pool();
@@ -168,24 +200,29 @@ impl LogWriter {
             let wanted = self.segment.file.bytes.min(pool.fitting_bytes.unwrap_or(u64::MAX));
             if ends { pool.take(0, wanted) } else { None }
         };
-        if spare.is_some() || !self.attested && fits {
+        if spare.is_some() || (!self.attested && fits) {
             let drafts = vec![self.new_attest_block()];
-            // The first part gets the SEAL block, if the second has a new segment.
+            // If the second part starts a new segment, `commit` adds a SEAL block to the empty
+            // first part.
             let plan = vec![SegmentPlan::default(), SegmentPlan { spare, reset: None, drafts }];
             self.commit(plan).map_err(|error| self.record_failure(error))?;
         }
         Ok(self.state.last().index)
     }
 
-    /// Removes entries that a durable snapshot covers. Segments without entries above `through`
-    /// become spares, except the newest of them, at least `keep_bytes` in total. Returns the entry
-    /// before the new beginning of the log. Nothing is written: the next segment's header records
-    /// the change, and a spare is written to only after that header. If the log is opened before
-    /// that, it may begin earlier. So after the first compaction since a restart, the next write
-    /// or attestation begins a new segment.
+    /// Compacts the log up to `through`, which a durable snapshot must cover. Returns the entry
+    /// just before the new first entry of the log.
+    ///
+    /// Only whole segments are removed. Segments without entries above `through` become spares,
+    /// except that the newest of them are kept until they total at least `keep_bytes`.
+    ///
+    /// This call writes nothing. The next segment header records the compaction, and no block is
+    /// written to a freed file before that header. If the log is reopened earlier, it may still
+    /// have its old start. To keep frequent restarts from undoing every compaction, the first
+    /// compaction after a restart makes the next write or attestation start a new segment.
     ///
     /// # Panics
-    /// If `through` is not an entry of the log: a broken invariant of the caller.
+    /// If `through` is not an entry of the log, which is a bug in the caller.
     pub fn compact(&mut self, through: LogId, keep_bytes: u64) -> LogId {
         if through.index > self.state.start().index {
             let held = self.state.term_at(through.index) == Some(through.term);
@@ -205,7 +242,8 @@ impl LogWriter {
         self.state.start()
     }
 
-    /// Keeps this many more bytes of spares, because the log will need them before its next compaction.
+    /// Announces that the log will grow by `bytes` before its next compaction, so that this many
+    /// additional bytes of spare segments are kept rather than removed.
     pub fn expect_growth(&mut self, bytes: u64) {
         self.shared.pool().expected_bytes = bytes;
     }
@@ -216,7 +254,7 @@ impl LogWriter {
         self.shared.catalog().segments.values().map(|segment| segment.file.bytes).sum()
     }
 
-    /// Returns the numbers of syncs, writes and bytes of the log writer.
+    /// Returns the writer's I/O statistics.
     #[must_use]
     pub fn counters(&self) -> WriteCounters {
         self.counters
@@ -229,9 +267,8 @@ impl LogWriter {
         }
     }
 
-    /// Records the first failed write or sync of the log, after which all later calls only return
-    /// the error: the contents of the disk are unknown, and a later sync may succeed although the
-    /// bytes are gone.
+    /// Records a failed write or fsync, so that all later calls return the same error. The contents
+    /// of the disk are now unknown, and a retried fsync may succeed although the data was lost.
     fn record_failure(&mut self, error: io::Error) -> WriteError {
         self.failed = Some((error.kind(), error.to_string()));
         WriteError::Failed(error)
@@ -242,6 +279,8 @@ impl LogWriter {
         BlockDraft { flags: Flags::ATTEST, first, commit_hint, ..BlockDraft::default() }
     }
 
+    /// Writes and syncs the planned blocks, one segment after another, and then makes them visible
+    /// to readers.
     fn commit(&mut self, plan: Vec<SegmentPlan>) -> io::Result<()> {
         let mut placed = Vec::new();
         let mut segments = plan.into_iter().peekable();
@@ -256,12 +295,13 @@ impl LogWriter {
                 placed.push(CatalogChange::Segment(open));
             }
             if let Some(next) = segments.peek().and_then(|next| next.spare.as_ref()) {
-                // The segment is complete. Naming its successor makes a lost file noticeable.
+                // Seal the segment. The SEAL block names the next file, so that recovery notices if
+                // that file is lost.
                 let (flags, count) = (Flags::SEAL, next.file.number);
-                let mut first = self.state.last().index.next();
-                if let Some(draft) = drafts.last() {
-                    first = draft.next();
-                }
+                let first = match drafts.last() {
+                    Some(draft) => draft.next(),
+                    None => self.state.last().index.next(),
+                };
                 drafts.push(BlockDraft { flags, count, first, ..BlockDraft::default() });
             }
             if !drafts.is_empty() {
@@ -273,9 +313,9 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Continues the log in a spare segment file. All earlier blocks are durable, and the new
-    /// header certifies them. The header itself is durable before the first block of the segment is
-    /// written.
+    /// Switches to a spare segment file by writing and syncing its header. The header certifies
+    /// that all earlier blocks are durable. It is itself durable before the segment's first block
+    /// is written.
     fn begin_segment(&mut self, spare: SpareSegment) -> io::Result<SegmentUse> {
         let header = SegmentHeader {
             cluster: self.owner.cluster,
@@ -319,11 +359,13 @@ impl LogWriter {
         drafts: &[BlockDraft],
         placed: &mut Vec<CatalogChange>,
     ) -> io::Result<()> {
-        // All blocks before this write are durable, because earlier writes were synced before they
-        // returned.
+        // All earlier blocks are durable, because every write is synced before the next one starts.
         let synced_seq = self.next_seq - 1;
         let begin = self.segment.cursor;
-        let bytes: u64 = drafts.iter().map(|it| block_bytes(it.body_len)).sum();
+        let bytes: u64 = drafts.iter().map(|draft| block_bytes(draft.body_len)).sum();
+        // A write beyond the end would grow the file, and recovery would then reject the segment.
+        assert!(begin + bytes <= self.segment.file.bytes, "the blocks must fit into the segment");
+
         let mut pages = Vec::with_capacity(bytes as usize);
         for draft in drafts {
             let header = draft.header(self, synced_seq);
@@ -334,6 +376,7 @@ impl LogWriter {
             self.next_seq += 1;
             self.segment.cursor += header.bytes();
         }
+
         let file = &self.segment.file.file;
         file.write_pages(&[&pages], begin)?;
         file.sync_data()?;
@@ -343,7 +386,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Updates the log's free and used space for other threads, once a group commit is durable.
+    /// Publishes the log's free and used space to other threads.
     pub(crate) fn publish_free_space(&self) {
         let log_bytes = self.bytes().saturating_sub(self.segment.room());
         let mut pool = self.shared.pool();
@@ -359,7 +402,7 @@ impl LogWriter {
                 match change {
                     CatalogChange::Reset => free.extend(catalog.clear()),
                     CatalogChange::Segment(segment) => {
-                        drop(catalog.segments.insert(segment.file.number, segment))
+                        catalog.segments.insert(segment.file.number, segment);
                     }
                     CatalogChange::Truncated(from) => catalog.truncate_from(from),
                     CatalogChange::Entries(at) => catalog.push_block(at),
@@ -372,7 +415,8 @@ impl LogWriter {
 }
 
 impl OpenSegment {
-    /// Returns the bytes left in the current segment file for all blocks but ATTEST and SEAL.
+    /// Returns the bytes left in this segment, excluding the space reserved for ATTEST and SEAL
+    /// blocks.
     pub(crate) fn room(&self) -> u64 {
         if self.ends == SegmentEnd::AtNextWrite {
             return 0;
@@ -380,8 +424,10 @@ impl OpenSegment {
         self.file.bytes.saturating_sub(RESERVED_BYTES + self.cursor)
     }
 
+    /// Schedules the switch to a new segment after the first compaction since a restart.
     fn note_compaction(&mut self, freed: &[SpareSegment]) {
-        // Writes were admitted for this room, and the disk may be full.
+        // Switch early only if a freed file can replace the room that is left here. Writes have
+        // already been admitted on the basis of that room, and the disk may be full.
         let is_room_replaced = freed.iter().any(|spare| capacity(spare.file.bytes) >= self.room());
         if self.ends == SegmentEnd::WhenFullOrCompacted && is_room_replaced {
             self.ends = SegmentEnd::AtNextWrite;
@@ -390,7 +436,7 @@ impl OpenSegment {
 }
 
 impl BlockDraft {
-    /// Returns the header with which this is the writer's next block.
+    /// Builds the header for this draft as the writer's next block.
     fn header(&self, writer: &LogWriter, synced_seq: u64) -> BlockHeader {
         BlockHeader {
             flags: self.flags,
@@ -431,8 +477,8 @@ impl BlockDraft {
     }
 }
 
-/// Writes both copies of a segment header, the second only once the first is durable: a crash tears
-/// at most one.
+/// Writes both copies of a segment header. The second copy is written only after the first is
+/// durable, so a crash can tear at most one.
 pub(crate) fn write_header(
     segment: &SegmentFile,
     header: &SegmentHeader,

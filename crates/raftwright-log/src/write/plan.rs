@@ -1,5 +1,12 @@
-//! Lays out a group commit as blocks in segments, before anything is written. All segments that it
-//! needs are available when writing begins, so that a full disk is noticed while a retry is safe.
+//! Plans a group commit: splits its changes into blocks and assigns the blocks to segments, before
+//! anything is written.
+//!
+//! The plan acquires all the segment files that it needs. A full disk is therefore detected before
+//! the first write, while the commit can still be retried safely.
+//!
+//! For example, suppose that the current segment has 8 KiB left and the commit has 3 entries of 3
+//! KiB each. The plan puts the first two entries in one block, which fills the segment. It then
+//! takes a spare file, and puts the third entry in a block there.
 
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};
@@ -15,11 +22,11 @@ use crate::write::spares::{
 };
 use crate::write::state::LogState;
 
-/// A log block that has no place in a segment file yet.
+/// A planned block. It gets its number, offset and header when it is written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockDraft {
     pub(crate) flags: Flags,
-    /// Index of the first entry; without entries, the next index of the log.
+    /// Index of the first entry. For a block without entries, the next index of the log.
     pub(crate) first: Index,
     pub(crate) count: u32,
     pub(crate) body: Vec<Bytes>,
@@ -32,11 +39,12 @@ pub(crate) struct BlockDraft {
     pub(crate) runs: Vec<(Index, Term)>,
 }
 
-/// Blocks to write to one segment file of the log: the one in use, or a new one.
+/// The blocks that a group commit writes to one segment.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentPlan {
+    /// The file for a new segment, or `None` to continue in the current segment.
     pub(crate) spare: Option<SpareSegment>,
-    /// If set, the log is empty when this segment begins, and continues after this entry.
+    /// If set, the log is discarded when this segment starts, and continues after this entry.
     pub(crate) reset: Option<LogId>,
     pub(crate) drafts: Vec<BlockDraft>,
 }
@@ -49,7 +57,9 @@ pub(crate) struct WritePlanner<'a> {
     /// Size of the segment that is being filled, and the room left in it, in bytes.
     segment_bytes: u64,
     room: u64,
+    /// The block that is being filled with entries.
     open: Option<BlockDraft>,
+    /// The log's last index and commit hint after everything that is planned so far.
     last: Index,
     commit_hint: Index,
 }
@@ -60,11 +70,14 @@ impl BlockDraft {
         if self.flags.has(Flags::TRUNCATE) {
             state.truncate_from(self.truncate_from);
         }
-        let mut runs = self.runs.iter();
-        while let Some((first, term)) = runs.next() {
-            let last = runs.as_slice().first().map_or(self.next(), |(next, _)| *next).previous();
+        // The state only tracks term boundaries, so the first and last entry of each run suffice.
+        for (position, (first, term)) in self.runs.iter().enumerate() {
+            let end = match self.runs.get(position + 1) {
+                Some((next, _)) => *next,
+                None => self.next(),
+            };
             state.push_entry(*first, *term);
-            state.push_entry(last, *term);
+            state.push_entry(end.previous(), *term);
         }
         if self.flags.has(Flags::HARD_STATE) {
             state.hard_state = self.hard_state;
@@ -81,8 +94,8 @@ impl BlockDraft {
         Index(self.first.0 + u64::from(entries))
     }
 
-    /// Adds an entry to the planned block's counters. [`Self::add_entry_bytes`] adds its bytes,
-    /// together with those of its neighbours.
+    /// Accounts for one more entry in this block. The entry's bytes are added later by
+    /// [`Self::add_entry_bytes`], in one slice with those of the adjacent entries.
     fn count_entry(&mut self, index: Index, term: Term, length: usize) {
         self.body_len += length;
         self.count += 1;
@@ -92,8 +105,7 @@ impl BlockDraft {
         }
     }
 
-    /// Adds the encoded bytes of the entries that were counted since the last call to the planned
-    /// block.
+    /// Adds the encoded bytes of the entries that were counted since the last call.
     fn add_entry_bytes(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.body.push(bytes);
@@ -121,8 +133,8 @@ impl<'a> WritePlanner<'a> {
         }
     }
 
-    /// Returns the blocks and segment files for the writes of a group commit. On an error, segment
-    /// files that were taken for it become spares again.
+    /// Plans the writes of a group commit. On an error, the spare files that were taken are
+    /// returned to the pool.
     pub(crate) fn plan(mut self, writes: &[Write]) -> Result<Vec<SegmentPlan>, SpareSegmentError> {
         match self.try_plan_writes(writes) {
             Ok(()) => Ok(self.segments),
@@ -134,15 +146,16 @@ impl<'a> WritePlanner<'a> {
     }
 
     fn try_plan_writes(&mut self, writes: &[Write]) -> Result<(), SpareSegmentError> {
-        // Hard state precedes the entries of its term (R8), and is written twice, so that one
-        // damaged page cannot lose a vote (R16). If a commit has several, only the last can matter.
+        // The hard state is written before the entries of its term (rule R8 in
+        // `docs/learn/paper-to-code.md`). It is written twice, so that a single corrupt page cannot
+        // lose a vote (rule R16). If the batch has several hard states, only the last one matters.
         if let Some(hard_state) = writes.iter().rev().find_map(|write| write.hard_state) {
             let draft = BlockDraft { hard_state, flags: Flags::HARD_STATE, ..self.empty_draft() };
             self.place_block(draft.clone())?;
             self.place_block(draft)?;
         }
         if let Some(peers) = writes.iter().rev().find_map(|write| write.peers.as_ref()) {
-            assert!(peers.len() <= PEERS_MAX, "more peers than a table holds");
+            assert!(peers.len() <= PEERS_MAX, "too many peers for the peer table");
             let body = Bytes::from(encode_peers(peers));
             let (body_len, flags) = (body.len(), Flags::PEERS);
             let peers = Some(peers.clone());
@@ -160,9 +173,9 @@ impl<'a> WritePlanner<'a> {
         self.close_block()
     }
 
-    /// Returns a planned block without contents at the current end of the log. It has the commit
-    /// hint from before this group commit: a new one may refer to entries that are not replaced
-    /// yet.
+    /// Returns an empty block at the current end of the log. It carries the commit hint from before
+    /// this group commit, because a newer hint may refer to indexes whose entries this commit has
+    /// yet to replace.
     fn empty_draft(&self) -> BlockDraft {
         let commit_hint = self.commit_hint.min(self.last);
         BlockDraft { first: self.last.next(), commit_hint, ..BlockDraft::default() }
@@ -172,11 +185,16 @@ impl<'a> WritePlanner<'a> {
         if let Some(at) = write.reset {
             self.reset(at)?;
         }
+
+        // Plan a truncation if the write replaces existing entries.
         let begins = (write.count > 0).then_some(write.first);
         let cut = [write.truncate_from, begins].into_iter().flatten().min();
         if let Some(cut) = cut.filter(|cut| *cut <= self.last) {
             let allowed = write.truncate_from.is_some() && cut > self.commit_hint;
-            assert!(allowed, "entries from {cut} on may not be replaced");
+            assert!(
+                allowed,
+                "replacing entries from {cut} requires a truncation above the commit index"
+            );
             self.close_block()?;
             self.ensure_segment_room(block_bytes(0))?;
             self.last = cut.previous();
@@ -185,19 +203,21 @@ impl<'a> WritePlanner<'a> {
             self.open =
                 Some(BlockDraft { truncate_from, flags, first: cut, ..BlockDraft::default() });
         }
+
         self.commit_hint = self.commit_hint.max(write.commit_hint.min(self.last));
         let mut count = 0;
         for bytes in &write.entries {
             count += self.add_entries(bytes, write.commit_hint)?;
         }
-        assert_eq!(count, write.count, "a write must hold as many entries as it says");
+        assert_eq!(count, write.count, "the number of encoded entries must equal Write::count");
         Ok(())
     }
 
-    /// Plans that the log begins anew in another segment file, after a snapshot replaced it.
+    /// Plans a reset of the log to the snapshot at `at`. A reset always starts a new segment, whose
+    /// header records it.
     fn reset(&mut self, at: LogId) -> Result<(), SpareSegmentError> {
-        assert!(at.index > Index(0), "a log that is reset goes on after an entry");
-        assert!(at.index >= self.commit_hint, "what is committed up to there is in the snapshot");
+        assert!(at.index > Index(0), "the log cannot be reset to index 0");
+        assert!(at.index >= self.commit_hint, "a reset must not discard committed entries");
         self.close_block()?;
         self.begin_next_segment(block_bytes(0))?;
         if let Some(segment) = self.segments.last_mut() {
@@ -207,16 +227,16 @@ impl<'a> WritePlanner<'a> {
         Ok(())
     }
 
-    /// Distributes encoded log entries over planned blocks, and returns their number. Each block
-    /// gets its share as one slice.
+    /// Distributes encoded entries over blocks, and returns the number of entries. Each block gets
+    /// one slice of `bytes`, so nothing is copied.
     fn add_entries(&mut self, bytes: &Bytes, hint: Index) -> Result<u64, SpareSegmentError> {
         let (mut start, mut at, mut count) = (0, 0, 0);
         while at < bytes.len() {
-            // Only lengths and indexes are read: the entries were verified on arrival.
+            // Checksums are not verified here, because that was done when the entries arrived.
             let header = &bytes[at..at + ENTRY_HEADER_BYTES];
             let length = encoded_len(le::u32_at(header, 0) as usize);
             let (index, term) = (Index(le::u64_at(header, 8)), Term(le::u64_at(header, 16)));
-            assert_eq!(index, self.last.next(), "entries must follow one another");
+            assert_eq!(index, self.last.next(), "entries must have consecutive indexes");
 
             if !self.fits_in_open_block(length) {
                 if let Some(open) = &mut self.open {
@@ -268,8 +288,7 @@ impl<'a> WritePlanner<'a> {
         Ok(())
     }
 
-    /// Continues in another segment file if a log block of this size does not fit into the current
-    /// one.
+    /// Switches to a new segment if a block of `block` bytes does not fit into the current one.
     fn ensure_segment_room(&mut self, block: u64) -> Result<(), SpareSegmentError> {
         if block <= self.room { Ok(()) } else { self.begin_next_segment(block) }
     }

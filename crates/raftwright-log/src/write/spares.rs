@@ -1,5 +1,16 @@
-//! Spare segments: a helper makes them ahead of need, and the writer takes them. This module also
-//! contains the state that the writer, the readers and the helper share.
+//! Manages *spares*: segment files that are ready for the log to use.
+//!
+//! An fsync is fastest if it only has to write data, and no file system metadata. New segment files
+//! are therefore filled with zeros in advance, by a background thread that calls [`SpareMaker`].
+//! Files that log compaction frees become spares too. When the current segment is full, the writer
+//! takes a spare. If there is none, the writer has to create one and wait.
+//!
+//! With the default options, two spares are kept ready, and segment sizes double from 1 MiB to 64
+//! MiB as the log grows. On a small disk, the size is limited further (see
+//! [`SpareMaker::fit_to_disk`]).
+//!
+//! This module also contains [`SharedLogState`], which the writer, the readers and the background
+//! thread share.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -19,12 +30,16 @@ use crate::write::catalog::Catalog;
 #[cfg(test)]
 mod tests;
 
-/// Space at a segment's end that only an ATTEST and a SEAL block may use, in bytes.
+/// Bytes at the end of a segment that are reserved for one ATTEST block and one SEAL block.
 pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
-/// Smallest segment that is only allocated when it is late, in bytes. Each sync there also writes the journal of the
-/// file system. A young log has small segments, which any short burst makes late, and a quiet server stays in them for hours.
+/// If a spare of at least this many bytes is not ready in time, the rest of it is only allocated
+/// instead of being filled with zeros.
+///
+/// The price is that each fsync in the allocated part also writes the file system's journal. That
+/// is not worth it for the small segments of a new log: any short burst of writes makes them late,
+/// and a quiet server then keeps using them for hours.
 const ALLOCATED_BYTES_MIN: u64 = 32 << 20;
-/// Bytes of a reused segment that a start examines at once.
+/// Size of the chunks in which startup checks a recycled file for corrupt sectors, in bytes.
 const ERASE_BYTES: u64 = 1024 * 1024;
 
 /// Options for opening a log.
@@ -32,12 +47,13 @@ const ERASE_BYTES: u64 = 1024 * 1024;
 pub struct Options {
     /// Size of the first segment in bytes: a power of two, at least 32 KiB.
     pub segment_bytes_start: u64,
-    /// Size up to which segments double, in bytes; only an entry that does not fit gets a larger
-    /// one.
+    /// Size up to which segment sizes double, in bytes: a power of two, at most 4 GiB. A segment is
+    /// larger only if a single entry requires it.
     pub segment_bytes_max: u64,
-    /// Number of spare segments that the helper keeps ready.
+    /// Number of spare (preallocated) segment files to keep ready.
     pub spares: usize,
-    /// Seed for repeatable salts and nonces: a different one for each start, or `None`.
+    /// Seed that makes salts and nonces deterministic. It must be different for each startup. With
+    /// `None`, they are random.
     pub seed: Option<u64>,
 }
 
@@ -50,23 +66,24 @@ impl Default for Options {
 impl Options {
     pub(crate) fn validate(&self) {
         let sizes = [self.segment_bytes_start, self.segment_bytes_max];
-        assert!(sizes.iter().all(|s| s.is_power_of_two()), "segment sizes are powers of two");
+        assert!(sizes.iter().all(|s| s.is_power_of_two()), "segment sizes must be powers of two");
         assert!(
             SEGMENT_BYTES_MIN <= sizes[0] && sizes[0] <= sizes[1],
-            "segment sizes from 32 KiB up"
+            "segment_bytes_start must be between 32 KiB and segment_bytes_max"
         );
-        assert!(sizes[1] <= SEGMENT_BYTES_MAX, "segment sizes up to 4 GiB");
+        assert!(sizes[1] <= SEGMENT_BYTES_MAX, "segment_bytes_max must be at most 4 GiB");
     }
 }
 
-/// Creates segment files for the log ahead of need, on any thread that may block on the disk.
+/// Preallocates segment files (*spares*), so that the log writer does not have to wait for them.
+/// Use it from a thread that may block on disk I/O.
 #[derive(Clone, Debug)]
 pub struct SpareMaker {
     pub(crate) shared: Arc<SharedLogState>,
 }
 
 impl SpareMaker {
-    /// Returns the size of the segment file to create now, if the log needs another spare one.
+    /// Returns the size of the spare to create now, or `None` if the log has enough spares.
     #[must_use]
     pub fn needed_spare_bytes(&self) -> Option<u64> {
         let pool = self.shared.pool();
@@ -75,8 +92,8 @@ impl SpareMaker {
         (ready.count() < pool.options.spares).then_some(wanted)
     }
 
-    /// Adapts the log to the free space of its disk: limits the size of new segments, and removes the spares that the
-    /// log does not need soon. Blocks on the disk.
+    /// Adapts the log to the free space on its disk: limits the size of new segments, and removes
+    /// the spares that the log will not need soon. Blocks on disk I/O.
     pub fn fit_to_disk(&self, free: Space) {
         let surplus = {
             let mut pool = self.shared.pool();
@@ -86,22 +103,28 @@ impl SpareMaker {
             pool.take_surplus()
         };
         for spare in surplus {
-            // Best effort, and not synced: the next start finds a file that has stayed, and takes it for a spare.
-            drop(self.shared.disk.remove(&segment_name(spare.file.number)));
+            // Best effort, and without an fsync. If the file survives, the next startup treats it
+            // as a spare.
+            let _ = self.shared.disk.remove(&segment_name(spare.file.number));
         }
     }
 
-    /// Creates a spare segment file of at least `bytes` for the log. Blocks on the disk.
+    /// Creates a spare of at least `bytes` bytes. Blocks on disk I/O.
     pub fn make(&self, bytes: u64) -> Result<(), SpareSegmentError> {
         let _one_at_a_time = self.shared.lock_making();
         self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN), None)
     }
 
-    /// Like `make`, but in small steps, because every sync of any log on this disk waits for the zeros written before
-    /// it. Between steps `pause` sleeps for some milliseconds, or returns `false` to give up.
+    /// Creates a spare like [`Self::make`], but in small steps, because every fsync of a log on
+    /// this disk has to wait for the zeros written before it.
     ///
-    /// Once the log fills up faster than the new segment, or waits for it, there are no more pauses, and the rest of
-    /// a large segment is only allocated. Zeros would take half of a disk that is busy already.
+    /// `pause` is called between steps. It should sleep for a few milliseconds and return `true`,
+    /// or return `false` to cancel.
+    ///
+    /// The pauses are skipped if the log is filling up faster than the spare is being created, or
+    /// if the writer is waiting for the spare. In that case, the rest of a large spare is only
+    /// allocated, because writing zeros would take half the bandwidth of a disk that is already
+    /// busy.
     pub fn make_slowly(
         &self,
         bytes: u64,
@@ -111,18 +134,17 @@ impl SpareMaker {
         let bytes = bytes.next_power_of_two().max(SEGMENT_BYTES_MIN);
         let free = self.free_bytes();
         let mut pace = |filled: u64| {
-            // The segment is on time if it is complete when half of the free space is used up.
+            // The spare should be complete by the time the log has used half of the space that was
+            // free at the start. It is late if `used / (free / 2) > filled / bytes`.
             let used = free.saturating_sub(self.free_bytes());
             let is_late =
                 u128::from(2 * used) * u128::from(bytes) > u128::from(filled) * u128::from(free);
             let is_awaited = self.shared.waits.load(Ordering::Relaxed);
             if is_late || is_awaited {
-                let is_large = bytes >= ALLOCATED_BYTES_MIN;
-                return Ok(if is_large {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                });
+                if bytes >= ALLOCATED_BYTES_MIN {
+                    return Ok(ControlFlow::Break(()));
+                }
+                return Ok(ControlFlow::Continue(()));
             }
             if filled == bytes || pause() {
                 return Ok(ControlFlow::Continue(()));
@@ -132,21 +154,20 @@ impl SpareMaker {
         self.shared.make_spare(bytes, Some(&mut pace))
     }
 
-    /// Returns the log bytes that can be written without new space on the disk.
+    /// Returns the number of bytes that the log can grow by without needing more disk space.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.shared.pool().free_bytes()
     }
 
-    /// Returns the disk space that the log uses, in bytes: whole pages, however little they
-    /// contain.
+    /// Returns the disk space that the log uses, in bytes. Partly filled pages count in full.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.shared.pool().log_bytes
     }
 }
 
-/// A segment file that the log does not use at present and may reuse.
+/// A segment file that is not currently part of the log and is ready for use.
 #[derive(Clone, Debug)]
 pub(crate) struct SpareSegment {
     pub(crate) file: SegmentFile,
@@ -156,14 +177,16 @@ pub(crate) struct SpareSegment {
 }
 
 impl SpareSegment {
-    /// Makes both copies of the header sound before anything else is written to the segment.
-    /// Otherwise the next header could tear the other copy while this one is still torn. It could
-    /// also be torn itself in exactly the sectors that complete the old header, which would then
-    /// describe blocks that are no longer its own.
+    /// Repairs the header copy that may be torn on disk. This must happen before anything else is
+    /// written to the file, for two reasons:
     ///
-    /// The first copy is filled with zeros, or the second one is made equal to the first. If this
-    /// write is lost behind the cache too, the next start can tell from the contents which copy to
-    /// mend (R12).
+    /// - A crash while writing the next header could tear the other copy, and leave both torn.
+    /// - A torn write of the next header could happen to fill in exactly the sectors that make the
+    ///   old header valid again. The old header would then describe blocks that are not its own.
+    ///
+    /// Copy 0 is repaired by zeroing it, and copy 1 by rewriting it from copy 0. If this write also
+    /// reaches only the page cache, the next startup can tell from the contents which copy to
+    /// repair (rule R12 in `docs/learn/paper-to-code.md`).
     pub(crate) fn repair_header(&self) -> io::Result<()> {
         let file = &self.file.file;
         match self.torn {
@@ -173,7 +196,7 @@ impl SpareSegment {
                 let mut page = [0; PAGE_BYTES];
                 file.read_at(&mut page, 0)?;
                 let HeaderCopy::Valid(header) = SegmentHeader::decode(&page, 0) else {
-                    let what = "the first copy of the header is gone since it was read";
+                    let what = "the first copy of the segment's header is no longer valid";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 };
                 file.write_at(&[&header.encode(second_at)], second_at)?;
@@ -182,8 +205,11 @@ impl SpareSegment {
         file.sync_data()
     }
 
-    /// Erases old corrupt pages, which would look like a corrupt last write if the log ended just before them. A start
-    /// needs this, because it often reuses a segment whose log ended at nearly the same offset.
+    /// Overwrites the corrupt sectors in a recycled file with zeros.
+    ///
+    /// If the log later ended just before such a sector, recovery would mistake it for a corrupt
+    /// last write. This is likely after a startup, which often reuses a file whose log ended at
+    /// nearly the same offset.
     pub(crate) fn erase_unknown_sectors(&self) -> io::Result<()> {
         if !self.recycled {
             return Ok(());
@@ -193,7 +219,7 @@ impl SpareSegment {
         for offset in (DATA_OFFSET..self.file.bytes).step_by(ERASE_BYTES as usize) {
             let mut chunk = vec![0; ERASE_BYTES.min(self.file.bytes - offset) as usize];
             file.read_at(&mut chunk, offset)?;
-            // The salt decides only between the other two classes.
+            // Any salt will do, because it only distinguishes `Written` from `Unwritten`.
             let sectors = classify_sectors(&chunk, offset, 0);
             if let Some(last) = sectors.iter().rposition(|sector| *sector == Sector::Unknown) {
                 let zeros = vec![0; ((last + 1) * SECTOR_BYTES).next_multiple_of(PAGE_BYTES)];
@@ -212,14 +238,15 @@ pub(crate) struct SparePool {
     pub(crate) options: Options,
     /// Size of the segment that is being written; zero before there is one.
     pub(crate) segment_bytes: u64,
-    /// Largest segment for which the disk is large enough; `None` until [`SpareMaker::fit_to_disk`] is called.
+    /// Maximum segment size that the free disk space allows, or `None` until
+    /// [`SpareMaker::fit_to_disk`] is called.
     pub(crate) fitting_bytes: Option<u64>,
     /// See [`LogWriter::expect_growth`](crate::LogWriter::expect_growth).
     pub(crate) expected_bytes: u64,
-    /// Numbers of the spares that a start would still take for a part of the log, because no header records their
-    /// compaction yet.
+    /// File numbers of the spares whose compaction is not recorded in a segment header yet. After a
+    /// restart, these files would be part of the log again, so they must not be removed.
     pub(crate) unrecorded: Vec<u32>,
-    /// Number of the next segment file.
+    /// File number for the next new segment file.
     pub(crate) next_number: u32,
     /// Bytes left in the segment that is being written.
     pub(crate) room: u64,
@@ -228,8 +255,8 @@ pub(crate) struct SparePool {
 }
 
 impl SparePool {
-    /// Returns the size of the new segment file that follows one of `bytes` bytes: sizes double up
-    /// to a limit.
+    /// Returns the size of the segment that follows a segment of `bytes` bytes. Sizes double until
+    /// they reach the configured maximum or the limit for this disk.
     pub(crate) fn next_segment_bytes(&self, bytes: u64) -> u64 {
         let fitting = bytes.saturating_mul(2).min(self.fitting_bytes.unwrap_or(u64::MAX));
         fitting.clamp(self.options.segment_bytes_start, self.options.segment_bytes_max)
@@ -239,42 +266,51 @@ impl SparePool {
         self.next_segment_bytes(self.segment_bytes)
     }
 
-    /// Returns the numbers of the spares that the log does not need soon. One always stays, because a start needs it.
+    /// Returns the file numbers of the spares that the log will not need soon. At least one spare
+    /// is always kept, because a restart needs one.
     fn surplus(&self) -> Vec<u32> {
         if self.fitting_bytes.is_none() {
             return Vec::new();
         }
         let wanted = self.wanted_bytes();
-        // Twice the usual number, so that a steady load neither makes nor removes segments.
+        // Allow twice the configured number, so that a steady load does not keep creating and
+        // removing files.
         let allowed = self.expected_bytes.saturating_add(2 * self.options.spares as u64 * wanted);
         let mut files: Vec<&SegmentFile> = self.spares.iter().map(|spare| &spare.file).collect();
         files.sort_by_key(|file| {
-            // A start cannot use an unrecorded one.
+            // Prefer to keep spares that a restart can use, and then those closest to the wanted
+            // size.
             let is_unrecorded = self.unrecorded.contains(&file.number);
             (is_unrecorded, file.bytes < wanted, file.bytes.abs_diff(wanted))
         });
         let mut kept = 0;
-        let is_surplus = |file: &&SegmentFile| {
-            let is_kept = kept == 0 || kept + file.bytes <= allowed;
-            kept += if is_kept { file.bytes } else { 0 };
-            !is_kept
-        };
-        files.into_iter().filter(is_surplus).map(|file| file.number).collect()
+        let mut surplus = Vec::new();
+        for file in files {
+            if kept == 0 || kept + file.bytes <= allowed {
+                kept += file.bytes;
+            } else {
+                surplus.push(file.number);
+            }
+        }
+        surplus
     }
 
+    /// Removes the surplus spares from the pool, except for the unrecorded ones.
     fn take_surplus(&mut self) -> Vec<SpareSegment> {
         let mut numbers = self.surplus();
         numbers.retain(|number| !self.unrecorded.contains(number));
         self.spares.extract_if(.., |spare| numbers.contains(&spare.file.number)).collect()
     }
 
-    /// Returns `true` if a new segment would free space: it takes one spare, and its header lets others be removed.
+    /// Returns `true` if starting a new segment now would free disk space. That requires at least
+    /// two unrecorded surplus spares: the new segment uses up one, and its header allows the others
+    /// to be removed.
     pub(crate) fn awaits_header(&self) -> bool {
         self.surplus().iter().filter(|number| self.unrecorded.contains(number)).count() > 1
     }
 
-    /// Takes a spare segment file of at least `least` bytes: the smallest one with at least
-    /// `wanted` bytes, otherwise the largest.
+    /// Takes a spare of at least `least` bytes from the pool. Prefers the smallest spare with at
+    /// least `wanted` bytes, and otherwise takes the largest.
     pub(crate) fn take(&mut self, least: u64, wanted: u64) -> Option<SpareSegment> {
         let sizes = self.spares.iter().enumerate().map(|(at, spare)| (spare.file.bytes, at));
         let fitting = sizes.filter(|(bytes, _)| *bytes >= least);
@@ -288,15 +324,16 @@ impl SparePool {
     }
 }
 
-/// State of the log that its writer, its readers and the thread for new segment files share. Its
-/// locks are held for look-ups only, never during a disk operation, except for `making`, which is
-/// held while a segment file is created.
+/// The state that the log's writer, its readers and the thread that creates spares share.
+///
+/// No lock is held during disk I/O, except for `making`, which is held while a segment file is
+/// created.
 #[derive(Debug)]
 pub(crate) struct SharedLogState {
     pub(crate) disk: Arc<dyn Disk>,
     pool: Mutex<SparePool>,
     making: Mutex<()>,
-    /// `true` while the writer waits for a segment that is being made.
+    /// `true` while the writer is waiting for a spare that is being created.
     waits: AtomicBool,
     catalog: RwLock<Catalog>,
 }
@@ -307,7 +344,8 @@ impl SharedLogState {
         Self { disk, pool, making: Mutex::new(()), waits: AtomicBool::new(false), catalog }
     }
 
-    // A panic while a lock is held leaves nothing half done: each change is a single step.
+    // Poisoned locks are ignored. Every update is a single step, so a panic leaves nothing half
+    // done.
     pub(crate) fn pool(&self) -> MutexGuard<'_, SparePool> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -320,12 +358,13 @@ impl SharedLogState {
         self.catalog.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the creation of segment files, because only one is created at a time.
+    /// Takes the lock that ensures that only one segment file is created at a time.
     fn lock_making(&self) -> MutexGuard<'_, ()> {
         self.making.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a spare segment file for the log; creates one if there is none.
+    /// Takes a spare of at least `least` bytes, preferably `wanted` bytes. Creates one if there is
+    /// none.
     pub(crate) fn take_spare(
         &self,
         least: u64,
@@ -334,7 +373,7 @@ impl SharedLogState {
         if let Some(spare) = self.pool().take(least, wanted) {
             return Ok(spare);
         }
-        // The helper may be making a segment slowly.
+        // The background thread may be creating a spare slowly. Tell it to skip its pauses.
         self.waits.store(true, Ordering::Relaxed);
         let _one_at_a_time = self.lock_making();
         self.waits.store(false, Ordering::Relaxed);
@@ -343,7 +382,7 @@ impl SharedLogState {
                 return Ok(spare);
             }
             match self.make_spare(wanted.max(least), None) {
-                // A smaller one may still fit on a disk that is nearly full.
+                // A smaller file may still fit on a nearly full disk.
                 Err(SpareSegmentError::NoSpace { .. }) if wanted > least => {
                     self.make_spare(least, None)?
                 }
@@ -352,8 +391,8 @@ impl SharedLogState {
         }
     }
 
-    /// Creates a segment file filled with zeros and adds it to the spares. Its size and name are
-    /// durable before the log uses it, so that later writes change neither. The caller holds
+    /// Creates a zero-filled segment file and adds it to the pool. Its size and directory entry are
+    /// durable before the log uses it, so that later writes change neither. The caller must hold
     /// [`Self::lock_making`].
     fn make_spare(
         &self,
@@ -365,12 +404,12 @@ impl SharedLogState {
             Ok(file) => file,
             Err(error) => {
                 let path = self.disk.path(&segment_name(number));
-                // Best effort: it is removed again before the next attempt.
-                drop(self.disk.remove(&temporary_name(number)));
-                return Err(match is_full(&error) {
-                    true => SpareSegmentError::NoSpace { path, bytes },
-                    false => SpareSegmentError::Io { path, source: error },
-                });
+                // Best effort: the next attempt also removes the file.
+                let _ = self.disk.remove(&temporary_name(number));
+                if is_full(&error) {
+                    return Err(SpareSegmentError::NoSpace { path, bytes });
+                }
+                return Err(SpareSegmentError::Io { path, source: error });
             }
         };
         let mut pool = self.pool();

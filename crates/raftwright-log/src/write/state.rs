@@ -1,23 +1,25 @@
-//! State derived from the log: term runs, term and vote, commit hint, peers. Recovery builds it
-//! block by block. The writer keeps it up to date, because every new segment's header repeats it.
+//! The state that is derived from the log: its first and last entry, the terms of its entries, the
+//! current term and vote, the commit hint, and the peer table. Recovery rebuilds this state block
+//! by block. The writer keeps it up to date, because every new segment header stores it.
 
 use raftwright_core::{HardState, Index, LogId, Term};
 
 use crate::format::segment::PeerBoot;
 
-/// State of the log after a block was read or written: its bounds and terms, the vote, the commit
-/// hint, and the starts of the peers.
+/// The state of the log after a block was replayed or written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogState {
-    /// First index of each term, ascending.
+    /// The first index of each term, in ascending order.
     runs: Vec<(Index, Term)>,
-    /// Entry before the first one of the log.
+    /// The entry just before the first entry of the log.
     start: LogId,
     /// Index of the last entry.
     last: Index,
     pub(crate) hard_state: HardState,
+    /// Lower bound of the commit index.
     pub(crate) commit_hint: Index,
     pub(crate) peers: Vec<PeerBoot>,
+    /// See [`crate::RecoveredLog::lost_through`].
     pub(crate) lost_through: Option<LogId>,
 }
 
@@ -27,18 +29,19 @@ impl LogState {
         LogId { term, index: self.last }
     }
 
-    /// Returns the entry before the first one of the log.
+    /// Returns the entry just before the first entry of the log.
     pub(crate) fn start(&self) -> LogId {
         self.start
     }
 
-    /// Returns the term of a log entry, or of the one before the first; `None` for other indexes.
+    /// Returns the term of the entry `index`, or `None` unless that entry is in the log or is
+    /// `start`.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index < self.start.index || index > self.last {
             return None;
         }
         let at = self.runs.partition_point(|(first, _)| *first <= index);
-        Some(at.checked_sub(1).and_then(|at| self.runs.get(at)).map_or(Term(0), |run| run.1))
+        Some(self.runs[..at].last().map_or(Term(0), |(_, term)| *term))
     }
 
     /// Empties the log, which then continues after the committed entry `at`.
@@ -50,7 +53,7 @@ impl LogState {
         (self.start, self.last, self.commit_hint) = (at, at.index, at.index);
     }
 
-    /// Removes all entries up to `start`, which is in the log and committed, from the log's state.
+    /// Forgets all entries up to `start`, which must be a committed entry of the log.
     pub(crate) fn compact(&mut self, start: LogId) {
         let below = self.runs.iter().take_while(|(first, _)| *first <= start.index).count();
         self.runs.splice(..below, [(start.index, start.term)]);
@@ -70,7 +73,7 @@ impl LogState {
         self.last = index;
     }
 
-    /// Continues the log's state after an unreadable part whose last entry was `last`.
+    /// Skips an unreadable part of the log, so that `last` becomes the last entry.
     pub(crate) fn skip_to(&mut self, last: LogId) {
         self.truncate_from(last.index.next());
         if self.last() != last && last.index > Index(0) {
@@ -79,7 +82,7 @@ impl LogState {
         }
     }
 
-    /// Removes all entries at and above the index `from` from the log's state.
+    /// Removes all entries with an index of `from` or higher.
     pub(crate) fn truncate_from(&mut self, from: Index) {
         self.last = self.last.min(from.previous());
         while self.runs.last().is_some_and(|(first, _)| *first >= from) {
@@ -87,8 +90,8 @@ impl LogState {
         }
     }
 
-    /// Raises the commit index that the log records. It is only a lower bound, and never beyond the
-    /// last entry.
+    /// Raises the commit hint to `hint`, but not beyond the last entry. The commit hint is only a
+    /// lower bound of the commit index.
     pub(crate) fn observe_commit(&mut self, hint: Index) {
         self.commit_hint = self.commit_hint.max(hint.min(self.last));
     }

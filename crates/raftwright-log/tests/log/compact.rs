@@ -247,15 +247,15 @@ fn a_gap_between_snapshot_and_log_is_damage() {
     disk.damage("snap/18-1", |bytes| bytes.truncate(300));
     let found = recovered(&disk);
     assert_eq!(found.snapshot, Some(older));
-    assert!(found.notes.iter().any(|note| note.contains("snap/18-1: damaged")), "{found:?}");
+    assert!(found.notes.iter().any(|note| note.contains("snap/18-1: corrupt")), "{found:?}");
 
     disk.take_away("snap/14-1");
     let what = damage(&disk);
-    let gap = format!("/disk/snap: damaged at byte 0: the log begins after entry {start}");
+    let gap = format!("/disk/snap: corrupt at byte 0: the log begins after entry {start}");
     assert!(what.starts_with(&gap), "{what}");
-    assert!(what.contains("snap/18-1: damaged at byte"), "{what}");
+    assert!(what.contains("snap/18-1: corrupt at byte"), "{what}");
     disk.take_away("snap/18-1");
-    assert!(damage(&disk).contains("no snapshot goes so far: there is none"));
+    assert!(damage(&disk).contains("no usable snapshot covers it: no snapshot was found"));
     disk.put("snap/18-1", whole);
     assert_eq!(recovered(&disk).snapshot, Some(id));
 }

@@ -182,7 +182,7 @@ fn control_characters_in_file_names_are_escaped() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("a\u{1b}[2Jb"), "mine").unwrap();
     let error = DataDir::open(real(temp.path()), holder()).unwrap_err();
-    assert!(error.to_string().contains("not ours (a\\u{1b}[2Jb)"), "{error}");
+    assert!(error.to_string().contains("unrecognized files (a\\u{1b}[2Jb)"), "{error}");
 }
 
 #[test]
@@ -328,7 +328,7 @@ fn the_shown_mark_rises_and_survives() {
     }
     disk.damage("SHOWN", |bytes| bytes.fill(7));
     let (mut mark, shown) = dir.open_shown_mark().unwrap();
-    assert_eq!(shown, Shown::Lost("SHOWN is damaged".into()));
+    assert_eq!(shown, Shown::Lost("SHOWN is corrupt".into()));
     mark.advance(Index(9)).unwrap();
     assert_eq!(dir.open_shown_mark().unwrap().1, Shown::At(Index(9)));
     disk.take_away("SHOWN");
@@ -344,7 +344,7 @@ fn the_shown_mark_of_another_cluster_does_not_count() {
     other.cluster += 1;
     dir.set_identity(NodeState::Member(other)).unwrap();
     let (mark, shown) = dir.open_shown_mark().unwrap();
-    assert_eq!(shown, Shown::Lost("SHOWN is of another cluster".into()));
+    assert_eq!(shown, Shown::Lost("SHOWN is from another cluster".into()));
     assert_eq!(mark.index(), Index(0));
 }
 

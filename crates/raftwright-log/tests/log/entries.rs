@@ -47,10 +47,10 @@ fn gaps_and_falling_terms_are_refused() {
     gap.extend(encode_entry(Index(1), Term(1), Kind::NOOP, &[]));
     gap.extend(encode_entry(Index(3), Term(1), Kind::NOOP, &[]));
     let error = decode_entries(&gap.freeze()).unwrap_err();
-    assert_eq!(error.to_string(), "entry 3 where entry 2 belongs, at byte 32");
+    assert_eq!(error.to_string(), "found entry 3 where entry 2 belongs, at byte 32");
     let mut fall = BytesMut::new();
     fall.extend(encode_entry(Index(1), Term(2), Kind::NOOP, &[]));
     fall.extend(encode_entry(Index(2), Term(1), Kind::NOOP, &[]));
     let error = decode_entries(&fall.freeze()).unwrap_err();
-    assert_eq!(error.to_string(), "the term falls at entry 2, at byte 32");
+    assert_eq!(error.to_string(), "the term decreases at entry 2, at byte 32");
 }

@@ -81,7 +81,11 @@ fn a_start_with_a_spare_needs_no_space() {
         assert_eq!(log.recovered.last_index, Index(1));
         assert_eq!(log.recovered.boot.epoch, start);
         let notes = log.recovered.notes.join("\n");
-        assert!(notes.contains("not counted") && notes.contains("starts not kept"), "{notes}");
+        assert!(
+            notes.contains("cannot record boot epoch")
+                && notes.contains("cannot record earlier startups"),
+            "{notes}"
+        );
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tests the two copies of a segment's header against all sequences of failing syncs and power
-//! cuts: one copy is always sound.
+//! Checks that a segment's header stays readable when its file is recycled repeatedly, under every
+//! sequence of failed fsyncs and power failures.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,19 +9,21 @@ use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, tests::head
 use crate::recover::{LogOwner, load_and_check_segment};
 use crate::write::{WriteCounters, write_header};
 
-/// Number of successive uses of the segment: a copy is torn, mending it fails, the other is torn.
+/// How often the file is recycled in a row. This is enough for one copy to be torn, for its repair
+/// to fail, and for the other copy to be torn.
 const USES: u64 = 4;
 
 type HeaderPage = [u8; PAGE_BYTES];
 
-/// The two pages of the header, as in the cache and as on the disk.
+/// The two header pages, both in the page cache and on disk.
 #[derive(Clone, Copy, Debug)]
 struct Copies {
     cache: [HeaderPage; 2],
     disk: [HeaderPage; 2],
     /// Pages written since the last sync.
     dirty: [bool; 2],
-    /// Number of syncs before one fails, and the pages that then reach the disk.
+    /// The number of fsyncs that succeed before one fails, and what the failing fsync leaves on
+    /// disk.
     fails: Option<(u32, Kept)>,
 }
 
@@ -32,7 +34,7 @@ enum Kept {
     All,
 }
 
-/// The beginning of a segment's file.
+/// A fake segment file that consists only of the two header pages.
 #[derive(Debug)]
 struct FakeSegmentFile(Mutex<Copies>);
 
@@ -42,24 +44,25 @@ impl FakeSegmentFile {
     }
 }
 
-fn place(offset: u64) -> usize {
+fn page_number(offset: u64) -> usize {
     usize::try_from(offset).unwrap() / PAGE_BYTES
 }
 
 impl DiskFile for FakeSegmentFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        buffer.copy_from_slice(&self.copies().cache[place(offset)]);
+        buffer.copy_from_slice(&self.copies().cache[page_number(offset)]);
         Ok(buffer.len())
     }
 
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
         let mut copies = self.copies();
-        copies.cache[place(offset)].copy_from_slice(&parts.concat());
-        copies.dirty[place(offset)] = true;
+        copies.cache[page_number(offset)].copy_from_slice(&parts.concat());
+        copies.dirty[page_number(offset)] = true;
         Ok(())
     }
 
-    /// After a failure the system treats the pages as written: no later sync writes them.
+    /// Models a kernel that marks pages as clean after a failed fsync, so that no later fsync
+    /// writes them.
     fn sync_data(&self) -> io::Result<()> {
         let mut copies = self.copies();
         let kept = match &mut copies.fails {
@@ -95,12 +98,13 @@ impl DiskFile for FakeSegmentFile {
     }
 }
 
-/// Reuses the segment with every possible outcome; returns the number of outcomes checked.
+/// Recycles the file once with every possible fsync failure, and recurses on each result. Returns
+/// the number of states checked.
 fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
     let fails = (0..3).flat_map(|syncs| {
         [Kept::Nothing, Kept::Garbage, Kept::All].map(|kept| Some((syncs, kept)))
     });
-    let mut ends = 0;
+    let mut checked = 0;
     for fails in fails.chain([None]) {
         let file = Arc::new(FakeSegmentFile(Mutex::new(Copies { fails, ..before })));
         let SegmentHeader { cluster, incarnation, number, .. } = header();
@@ -108,9 +112,9 @@ fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
         let found =
             load_and_check_segment(disk, number, "wal/05.seg", Arc::clone(&file) as _, &owner);
         let found = found.unwrap_or_else(|error| panic!("after {so_far} uses: {error}"));
-        ends += 1;
+        checked += 1;
         if so_far == USES {
-            return ends;
+            return checked;
         }
         let next = SegmentHeader { segment_seq: so_far + 3, ..header() };
         let segment =
@@ -119,12 +123,12 @@ fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
         let used = used.and_then(|()| write_header(&segment, &next, &mut WriteCounters::default()));
         assert_eq!(used.is_ok(), file.copies().fails.is_none_or(|(syncs, _)| syncs > 0));
         let killed = *file.copies();
-        ends += use_again(disk, killed, so_far + 1);
+        checked += use_again(disk, killed, so_far + 1);
         if used.is_err() {
-            ends += use_again(disk, Copies { cache: killed.disk, ..killed }, so_far + 1);
+            checked += use_again(disk, Copies { cache: killed.disk, ..killed }, so_far + 1);
         }
     }
-    ends
+    checked
 }
 
 #[test]
