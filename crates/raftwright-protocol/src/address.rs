@@ -1,47 +1,54 @@
-//! Addresses as users write them: `9990`, `:9990`, `host:9990`, `[::1]:9990`, and lists of them.
+//! Parses server addresses in the forms that users write: `9990`, `:9990`, `host:9990` and
+//! `[::1]:9990`, and comma-separated lists of them.
 //!
-//! A member is known by its address as given, and the name is resolved at every dial. An address
-//! without a host means this machine, for listening too. The members of such a cluster all run on
-//! one machine, so a list may not mix host-less addresses with remote ones.
+//! A member is identified by its address as written. The host name is resolved again for every
+//! connection attempt.
 //!
-//! A member with several places to dial has one address with alternatives: `10.0.0.1:9990+a:9990`.
+//! An address without a host means the local machine, both for connecting and for listening. Such
+//! addresses only work if all members run on one machine, so a list must not mix them with remote
+//! addresses.
+//!
+//! If a member can be reached at several hosts or ports, its address lists these *alternatives*
+//! separated by `+`, for example `10.0.0.1:9990+a:9990`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Maximum length of a host name in the domain name system, in bytes.
+/// Maximum length of a DNS host name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
-/// Listening address of a member: an optional host and a port. Displayed as given; without a host,
-/// as `:9990`. It may have [alternatives](Self::any_of), with `+` between them.
+/// The listening address of a member: an optional host and a port.
+///
+/// An address is displayed as it was written, except that a bare port is displayed as `:9990`. It
+/// may have [alternatives](Self::any_of), which are separated by `+`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// Empty for this machine; an IPv6 address without its brackets.
+    /// The host name or IP address, without brackets for IPv6. Empty for the local machine.
     host: String,
     port: u16,
-    /// The alternatives after the first, which have none of their own.
+    /// The remaining alternatives. Their own `others` are always empty.
     others: Vec<Self>,
 }
 
-/// Addresses of a cluster's members, in the order given. There is at least one, and no two of them
-/// are the same place.
+/// The addresses of a cluster's members, in the order given. The list is never empty and contains
+/// no duplicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressList(Vec<Address>);
 
-/// Error in an address or in a list of addresses. The text tells the user what is wrong, why, and
-/// what to write instead.
+/// An error in an address or a list of addresses. The message tells the user what is wrong and what
+/// to write instead.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// The text is empty.
-    #[error("an empty address: write a port like 9990, or host:9990")]
+    /// The address is empty.
+    #[error("the address is empty; use a port such as 9990, or host:9990")]
     Empty,
     /// The port is not a number from 1 to 65535.
     #[error(
-        "'{given}' is no address: its port '{port}' is not a number from 1 to 65535; \
-         write 9990, :9990, host:9990 or [::1]:9990"
+        "'{given}' is not a valid address: the port '{port}' is not a number from 1 to 65535; use \
+         9990, :9990, host:9990 or [::1]:9990"
     )]
     Port {
         /// The address as given.
@@ -50,23 +57,21 @@ pub enum AddressError {
         port: String,
     },
     /// The address has a host but no port.
-    #[error("'{given}' is no address: it names a host but no port; write '{given}:9990'")]
+    #[error("'{given}' is not a valid address: the port is missing; try '{given}:9990'")]
     NoPort {
         /// The address as given.
         given: String,
     },
-    /// An IPv6 address has no brackets, so its last group could be the port.
-    #[error(
-        "'{given}' can be read in two ways: put an IPv6 address into brackets, as in [::1]:9990"
-    )]
+    /// An IPv6 address has no brackets, so its last group could be mistaken for the port.
+    #[error("'{given}' is ambiguous; put the IPv6 address in brackets, as in [::1]:9990")]
     Unbracketed {
         /// The address as given.
         given: String,
     },
     /// The host is neither a host name nor an IP address.
     #[error(
-        "'{given}' is no address: '{host}' is neither a host name nor an IP address; \
-         write host:9990 or [::1]:9990"
+        "'{given}' is not a valid address: '{host}' is neither a host name nor an IP address; use \
+         host:9990 or [::1]:9990"
     )]
     Host {
         /// The address as given.
@@ -74,19 +79,20 @@ pub enum AddressError {
         /// The part that should be a host.
         host: String,
     },
-    /// The text looks like a URL, but not like that of a server.
-    #[error("'{given}' is no address: write host:9990, http://host:9990 or https://host:9990")]
+    /// The text is not an `http` or `https` URL with a host and a port.
+    #[error(
+        "'{given}' is not a valid address; use host:9990, http://host:9990 or https://host:9990"
+    )]
     Url {
         /// The address as given.
         given: String,
     },
     /// The list is empty.
-    #[error("an empty list of addresses: name the members of the cluster, as in ':9990,:9991'")]
+    #[error("the address list is empty; list the members of the cluster, as in ':9990,:9991'")]
     EmptyList,
-    /// The list contains one place twice.
+    /// Two addresses in the list refer to the same host and port.
     #[error(
-        "'{first}' and '{second}' are the same place: every member of a cluster needs an \
-         address of its own; name each of them once"
+        "'{first}' and '{second}' are the same address; list each member once, with its own address"
     )]
     Duplicate {
         /// The first of the two addresses.
@@ -94,22 +100,22 @@ pub enum AddressError {
         /// The second of the two addresses.
         second: Address,
     },
-    /// Some addresses have no host, and others are on remote machines. `:9990` would mean a
-    /// different machine to each member.
+    /// The list mixes remote addresses with addresses that have no host. An address such as `:9990`
+    /// would then mean a different machine to each member.
     #[error(
-        "'{hostless}' has no host and means this machine, which '{remote}' could not reach by \
-         that name: give every member of the list a host, or none of them"
+        "'{hostless}' has no host, so the remote member '{remote}' could not reach it; specify a \
+         host for every member in the list, or for none"
     )]
     Mixed {
         /// An address without a host.
         hostless: Address,
-        /// An address of another machine.
+        /// An address on another machine.
         remote: Address,
     },
 }
 
 impl Address {
-    /// Creates an address without a host: a port of this machine.
+    /// Creates an address without a host, which refers to a port on the local machine.
     #[must_use]
     pub const fn local(port: u16) -> Self {
         Self::at(String::new(), port)
@@ -119,33 +125,37 @@ impl Address {
         Self { host, port, others: Vec::new() }
     }
 
-    /// Creates the address of a server that can be reached at any of these; `None` if there is none. They are sorted,
-    /// so that all members write the address alike. [`Self::host`] and [`Self::port`] are those of the first.
+    /// Combines several addresses of one server into a single address with alternatives. Returns
+    /// `None` if `addresses` is empty.
+    ///
+    /// The alternatives are sorted, so that all members format the address identically.
+    /// [`Self::host`] and [`Self::port`] return the host and port of the first alternative.
     #[must_use]
     pub fn any_of(addresses: impl IntoIterator<Item = Self>) -> Option<Self> {
         let mut by_text = BTreeMap::new();
-        for one in addresses.into_iter().flat_map(|address| address.alternatives()) {
-            by_text.insert(one.to_string(), one);
+        for alternative in addresses.into_iter().flat_map(|address| address.alternatives()) {
+            by_text.insert(alternative.to_string(), alternative);
         }
         let mut all = by_text.into_values();
         let first = all.next()?;
         Some(Self { others: all.collect(), ..first })
     }
 
-    /// Returns each host and port of this address; at least one.
+    /// Returns each alternative as a separate address. The result has at least one element.
     #[must_use]
     pub fn alternatives(&self) -> Vec<Self> {
         let first = Self::at(self.host.clone(), self.port);
         [first].into_iter().chain(self.others.iter().cloned()).collect()
     }
 
-    /// Parses an `http` or `https` URL with a host and a port. Also returns `true` for `https`.
+    /// Parses an `http` or `https` URL that has a host and a port. Returns the address, and `true`
+    /// if the scheme is `https`.
     pub fn parse_url(text: &str) -> Result<(Self, bool), AddressError> {
         let given = text.trim();
         let parse = || {
             let (scheme, rest) = given.split_once("://")?;
             let is_https = scheme.eq_ignore_ascii_case("https");
-            // A URL escapes the percent sign before a zone.
+            // In a URL, the percent sign before an IPv6 zone is escaped as `%25`.
             let rest = rest.strip_suffix('/').unwrap_or(rest).replacen("%25", "%", 1);
             let address = parse_single(&rest).ok().filter(|address| !address.is_hostless())?;
             (is_https || scheme.eq_ignore_ascii_case("http")).then_some((address, is_https))
@@ -153,7 +163,8 @@ impl Address {
         parse().ok_or_else(|| AddressError::Url { given: given.into() })
     }
 
-    /// Returns a URL for each alternative. A URL needs a host, so this machine is `127.0.0.1`.
+    /// Returns a URL for each alternative. An address without a host becomes `127.0.0.1`, because a
+    /// URL requires a host.
     #[must_use]
     pub fn urls(&self, is_https: bool) -> Vec<String> {
         let scheme = if is_https { "https" } else { "http" };
@@ -164,13 +175,16 @@ impl Address {
         self.alternatives().iter().map(url).collect()
     }
 
-    /// Parses an address that a user wrote, which may also be a URL. Its scheme is dropped, because the options
-    /// of a server decide about encryption. Members send each other no URLs, and use [`FromStr`].
+    /// Parses an address or a URL that a user entered.
+    ///
+    /// The scheme of a URL is ignored, because the server's options determine whether encryption is
+    /// used. Addresses received from other members are never URLs, and are parsed with [`FromStr`].
     pub fn parse_or_url(text: &str) -> Result<Self, AddressError> {
         if text.contains("://") { Ok(Self::parse_url(text)?.0) } else { text.parse() }
     }
 
-    /// Returns the host of the address, if one was given; an IPv6 address has no brackets.
+    /// Returns the host, or `None` if the address has no host. An IPv6 address is returned without
+    /// brackets.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
         (!self.host.is_empty()).then_some(self.host.as_str())
@@ -182,23 +196,24 @@ impl Address {
         self.port
     }
 
-    /// Returns `true` if the address has no host, which means this machine.
+    /// Returns `true` if the address has no host, and therefore refers to the local machine.
     #[must_use]
     pub fn is_hostless(&self) -> bool {
         self.host.is_empty()
     }
 
-    /// Returns `true` if the text shows that only this machine can reach the address: it has no
-    /// host, `localhost`, or a loopback address.
+    /// Returns `true` if every alternative is reachable only from the local machine: its host is
+    /// empty, `localhost` or a loopback IP address. Host names are not resolved.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
-        let is_first = self.is_hostless()
+        let first_is_loopback = self.is_hostless()
             || self.host.eq_ignore_ascii_case("localhost")
             || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        is_first && self.others.iter().all(Self::is_loopback)
+        first_is_loopback && self.others.iter().all(Self::is_loopback)
     }
 
-    /// Returns `true` if both addresses are certainly the same place, or have one in common. No name is resolved.
+    /// Returns `true` if the two addresses have an alternative in common. Host names are not
+    /// resolved, so two different names for one machine are not detected.
     #[must_use]
     pub fn is_same_address(&self, other: &Self) -> bool {
         let is_same = |one: &Self, other: &Self| {
@@ -210,7 +225,8 @@ impl Address {
         self.alternatives().iter().any(|own| theirs.iter().any(|their| is_same(own, their)))
     }
 
-    /// Returns `true` for the loopback addresses on which a host-less member listens.
+    /// Returns `true` if the host is empty, `localhost`, `127.0.0.1` or `::1`. A member whose
+    /// address has no host listens on these loopback addresses.
     fn is_own_loopback(&self) -> bool {
         self.is_hostless()
             || self.host.eq_ignore_ascii_case("localhost")
@@ -228,9 +244,10 @@ impl FromStr for Address {
         let parts = || text.split('+').map(parse_single);
         let has_alternatives =
             text.contains('+') && parts().all(|part| part.is_ok_and(|part| !part.is_hostless()));
-        match has_alternatives {
-            true => Self::any_of(parts().flatten()).ok_or(AddressError::Empty),
-            false => parse_single(text),
+        if has_alternatives {
+            Self::any_of(parts().flatten()).ok_or(AddressError::Empty)
+        } else {
+            parse_single(text)
         }
     }
 }
@@ -242,13 +259,19 @@ impl fmt::Display for Address {
         } else {
             write!(f, "{}:{}", self.host, self.port)?;
         }
-        self.others.iter().try_for_each(|other| write!(f, "+{other}"))
+        for other in &self.others {
+            write!(f, "+{other}")?;
+        }
+        Ok(())
     }
 }
 
 impl AddressList {
-    /// Checks a list of members' addresses: it must not be empty, contain a place twice, or mix
-    /// host-less and remote addresses.
+    /// Creates a list of member addresses.
+    ///
+    /// # Errors
+    /// Fails if the list is empty, contains the same address twice, or mixes remote addresses with
+    /// addresses that have no host.
     pub fn new(addresses: Vec<Address>) -> Result<Self, AddressError> {
         if addresses.is_empty() {
             return Err(AddressError::EmptyList);
@@ -276,7 +299,7 @@ impl AddressList {
         &self.0
     }
 
-    /// Converts the list of members' addresses into a vector.
+    /// Converts the list into a vector.
     #[must_use]
     pub fn into_vec(self) -> Vec<Address> {
         self.0
@@ -295,7 +318,7 @@ impl IntoIterator for AddressList {
 impl FromStr for AddressList {
     type Err = AddressError;
 
-    /// Parses addresses separated by commas. Spaces around them are ignored.
+    /// Parses comma-separated addresses, ignoring whitespace around each address.
     fn from_str(text: &str) -> Result<Self, AddressError> {
         if text.trim().is_empty() {
             return Err(AddressError::EmptyList);
@@ -324,7 +347,8 @@ fn parse_single(text: &str) -> Result<Address, AddressError> {
         return parse_bracketed(given, rest);
     }
     let Some((host, port)) = given.rsplit_once(':') else {
-        // Without a colon, digits are a port; anything else is a host without a port.
+        // Without a colon, the text is a port if it consists of digits. Otherwise it is a host
+        // whose port is missing.
         if given.bytes().all(|b| b.is_ascii_digit()) {
             return Ok(Address::local(parse_port(given, given)?));
         }
@@ -339,12 +363,15 @@ fn parse_single(text: &str) -> Result<Address, AddressError> {
     Ok(Address::at(host.into(), parse_port(given, port)?))
 }
 
-/// Parses an address with an IPv6 host in brackets; `rest` is the part after `[`.
+/// Parses an address whose IPv6 host is in brackets. `rest` is the text after `[`.
 fn parse_bracketed(given: &str, rest: &str) -> Result<Address, AddressError> {
     let Some((host, after)) = rest.split_once(']') else {
         return Err(AddressError::Host { given: given.into(), host: rest.into() });
     };
-    let (ip, zone) = host.split_once('%').map_or((host, None), |(ip, zone)| (ip, Some(zone)));
+    let (ip, zone) = match host.split_once('%') {
+        Some((ip, zone)) => (ip, Some(zone)),
+        None => (host, None),
+    };
     if ip.parse::<Ipv6Addr>().is_err() || !zone.is_none_or(is_host) {
         return Err(AddressError::Host { given: given.into(), host: host.into() });
     }
@@ -354,7 +381,8 @@ fn parse_bracketed(given: &str, rest: &str) -> Result<Address, AddressError> {
     Ok(Address::at(host.into(), parse_port(given, port)?))
 }
 
-/// Parses the port of an address. Only digits are allowed, because `parse` would accept `+9990`.
+/// Parses the port of an address. The digits are checked first, because `parse` would also accept
+/// `+9990`.
 fn parse_port(given: &str, port: &str) -> Result<u16, AddressError> {
     let number = if port.bytes().all(|b| b.is_ascii_digit()) { port.parse().ok() } else { None };
     match number {
@@ -363,8 +391,10 @@ fn parse_port(given: &str, port: &str) -> Result<u16, AddressError> {
     }
 }
 
-/// Returns `true` if the text is a valid host name or IPv4 address. Underscores are not allowed in
-/// host names, but many networks use them. A final dot marks a name as complete.
+/// Returns `true` if `host` is a valid host name or IPv4 address.
+///
+/// Underscores are accepted because many networks use them, although the standard does not allow
+/// them. A trailing dot, which marks a fully qualified name, is accepted too.
 fn is_host(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     host.len() <= HOST_BYTES_MAX

@@ -1,17 +1,20 @@
-//! The cause of an error that is cloned and compared.
+//! A wrapper that lets an error type contain an arbitrary underlying error and still implement
+//! `Clone` and `PartialEq`.
 
 use std::error::Error;
 use std::sync::Arc;
 
-/// The underlying error of another error. Programs get it from [`Error::source`], and can downcast it to its own type.
+/// The underlying cause of another error. Applications get the cause from [`Error::source`], and
+/// can downcast it to its original type.
 ///
-/// Clones share the error. Two sources are equal if their messages are.
-// This type dereferences to the error instead of implementing `Error`, so that `source` returns the original error.
+/// Clones share the same error. Two sources are equal if their messages are equal.
+// This type dereferences to the error instead of implementing `Error`, so that `source`
+// returns the original error.
 #[derive(Clone, Debug)]
 pub struct ErrorSource(Arc<Box<dyn Error + Send + Sync>>);
 
 impl ErrorSource {
-    /// Wraps an error, or a message.
+    /// Wraps an error or a message.
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self(Arc::new(error.into()))
     }

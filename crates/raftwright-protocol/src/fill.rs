@@ -1,7 +1,11 @@
-//! Struct expressions for types that are `#[non_exhaustive]`.
+//! The `fill!` macro, which provides struct literal syntax for `#[non_exhaustive]` types.
 
-/// Evaluates a struct expression by assigning its fields, which other crates may do even if the type is
-/// `#[non_exhaustive]`. The expression after `..` is evaluated first; without one, it is the default.
+/// Builds a struct with the syntax of a struct literal, even if the struct is `#[non_exhaustive]`
+/// and defined in another crate.
+///
+/// The macro starts from a base value and then assigns the listed fields. The base is the
+/// expression after `..`, which is evaluated first. Without `..`, the base is the type's default
+/// value.
 #[macro_export]
 macro_rules! fill {
     ($name:ident { $($field:ident $(: $value:expr)?,)* ..$base:expr }) => {{

@@ -1,62 +1,65 @@
-//! Format version of a cluster: which log entries, frames and snapshots its members write.
+//! The cluster's format version, which determines the log entries, frames and snapshots that its
+//! members may write.
 //!
-//! The number has two parts. The first is the version of this library. An application has versions of its own
-//! commands, from zero on, each of which adds [`COMMANDS_STEP`]. So a release with newer commands must not use an
-//! older library.
+//! The number combines two versions: this library's format version, and the version of the
+//! application's own commands, which starts at zero and is multiplied by [`COMMANDS_STEP`]. For
+//! example, 2003 means commands version 2 with library format 3. Versions are compared as single
+//! numbers, so an application release with newer commands must not use an older library.
 //!
-//! A program understands a range of versions. A cluster uses one of them, which is part of its
-//! replicated state. A new cluster uses the newest; an existing one keeps its version until `raft
-//! member finish-upgrade`, which requires that every member understands the new version. Before that, each
-//! member can go back to the previous program; after it, older programs are refused.
+//! Each binary supports a range of format versions. The cluster uses exactly one version, which is
+//! part of its replicated state. A new cluster uses the newest version. An existing cluster keeps
+//! its version until an operator runs `raft member finish-upgrade`, which requires every member to
+//! support the new version. Before that command, any member can be rolled back to the previous
+//! binary. After it, older binaries are rejected.
 
-/// The oldest version that this program reads and writes. Versions 1 and 2 were never released.
+/// The oldest format version that this library reads and writes. Versions 1 and 2 were never
+/// released.
 pub const FORMAT_OLDEST: u32 = 3;
-/// The newest version that this program reads and writes.
+/// The newest format version that this library reads and writes.
 pub const FORMAT_NEWEST: u32 = 3;
 
-/// Step of the format version from one version of an embedding program's commands to the next.
+/// The amount that each version of an application's commands adds to the format version.
 pub const COMMANDS_STEP: u32 = 1000;
 
-/// Returns the newest format version of a program whose own commands have this version.
+/// Returns the newest format version that an application with this commands version supports.
 #[must_use]
 pub const fn newest_format(commands_version: u32) -> u32 {
     commands_version.saturating_mul(COMMANDS_STEP).saturating_add(FORMAT_NEWEST)
 }
 
-/// Returns the version of the embedding program's commands that a format version includes.
+/// Extracts the version of the application's commands from a format version.
 #[must_use]
 pub const fn commands_version(format: u32) -> u32 {
     format / COMMANDS_STEP
 }
 
-/// Longest program version that is read, in bytes.
+/// Maximum length of [`FormatChange::program`] when decoding, in bytes.
 const PROGRAM_BYTES_MAX: usize = 64;
 
-/// Change of the cluster's format version, as an entry of the log.
+/// The payload of a log entry that changes the cluster's format version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatChange {
     /// The new format version.
     pub version: u32,
-    /// Version of the program that made the entry. It understands the format.
+    /// Version of the binary that created the entry, and which therefore supports the new format.
     pub program: String,
 }
 
 impl FormatChange {
-    /// Creates the log entry that changes the cluster's format version to `version`.
+    /// Creates a change to the format version `version`.
     #[must_use]
     pub fn to(version: u32) -> Self {
         Self { version, program: env!("CARGO_PKG_VERSION").into() }
     }
 
-    /// Encodes the payload of an entry of kind `Kind::FORMAT`, or of the first no-op of a cluster:
-    /// `version u32 | program version`.
+    /// Encodes the change as `version u32 | program version`. This is the payload of a
+    /// `Kind::FORMAT` entry, and of a cluster's first no-op entry.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         [&self.version.to_le_bytes()[..], self.program.as_bytes()].concat()
     }
 
-    /// Decodes a change of the cluster's format version from a log entry; `None` if it has another
-    /// form.
+    /// Decodes the payload of a log entry. Returns `None` if the payload is malformed.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
         let (version, program) = payload.split_first_chunk()?;

@@ -1,45 +1,49 @@
-//! Idempotency keys: names that callers give to writes, so that a repeated call is applied only once.
+//! Idempotency keys. A caller attaches a key to a write so that the write is applied only once,
+//! even if the caller retries it.
 
 use std::time::Duration;
 
 use crate::session::short_hash;
 
-/// Prefix that separates these hashes from other hashes.
+/// Domain separation prefix for the hash of a key.
 const KEY_DOMAIN: &[u8] = b"raft idempotency key, version 1\0";
 
-/// A name that the caller gives to a write, and the time for which the cluster must remember it.
+/// A caller-chosen key that identifies a write, and the time for which the cluster must remember
+/// the key.
 ///
-/// A session protects a write from the library's own retries. An idempotency key also protects it from the retries of
-/// the library's caller, for example an HTTP client that sends its request again to another member.
+/// A client session deduplicates only the retries that the library makes itself. An idempotency key
+/// also deduplicates retries by the application, for example when an HTTP client resends its
+/// request to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdempotencyKey {
     hash: [u8; 16],
     retention_ms: u32,
 }
 
-/// Reason why [`IdempotencyKey::new`] has failed.
+/// The error returned by [`IdempotencyKey::new`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdempotencyKeyError {
-    /// The name has no bytes.
+    /// The name is empty.
     #[error("the idempotency key is empty; use a unique value for each write, such as a UUID")]
     Empty,
-    /// The retention is shorter than a millisecond, or longer than [`IdempotencyKey::RETENTION_MAX`].
+    /// The retention is shorter than 1 ms or longer than [`IdempotencyKey::RETENTION_MAX`].
     #[error("the retention of an idempotency key must be between 1 ms and 24 hours, but is {0:?}")]
     Retention(Duration),
 }
 
 impl IdempotencyKey {
-    /// Longest time for which the cluster remembers a key.
+    /// The maximum retention of a key.
     pub const RETENTION_MAX: Duration = Duration::from_secs(24 * 3600);
 
     /// Creates a key that the cluster remembers for `retention` after it has applied the write.
     ///
-    /// `name` may have any length, because only 16 bytes of its SHA-256 hash are sent and stored. `retention` is
-    /// measured in cluster time, which stands still while there is no leader. A repeat does not extend it.
+    /// `name` can have any length, because only 16 bytes of its SHA-256 hash are sent and stored.
+    /// `retention` is measured in cluster time, a replicated clock that pauses while there is no
+    /// leader. Retrying the write does not extend the retention.
     ///
     /// # Errors
-    /// `name` is empty, or `retention` is not between 1 ms and 24 hours.
+    /// Fails if `name` is empty, or if `retention` is not between 1 ms and 24 hours.
     pub fn new(name: impl AsRef<[u8]>, retention: Duration) -> Result<Self, IdempotencyKeyError> {
         let name = name.as_ref();
         if name.is_empty() {

@@ -1,8 +1,12 @@
-//! Messages between members and clients of a cluster.
+//! The protocol that the members of a cluster use to talk to each other and to their clients.
 //!
-//! [`Request`] and [`Answer`] are the requests of clients, [`wire`] encodes all messages as frames,
-//! and [`hello`] decides which connections are allowed. [`client_core`] is the logic of a client:
-//! sessions, retries and the choice of a server. Nothing here has a socket, a thread or a clock.
+//! - [`Request`] and [`Answer`] are client requests and their responses.
+//! - [`wire`] encodes all messages as frames.
+//! - [`hello`] implements the handshake, which decides whether a connection is allowed.
+//! - [`client_core`] contains the client's logic: sessions, retries and failover between servers.
+//! - [`report`] defines the status and diagnostics that a server reports about itself.
+//!
+//! This crate uses no sockets, threads or clocks.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
@@ -40,7 +44,7 @@ pub use status::{
 };
 pub use users::UserId;
 
-/// Joins words, as in `a, b and c`.
+/// Joins words into an English list, such as `a, b and c`.
 #[must_use]
 pub fn join_words(words: &[&str]) -> String {
     match words {

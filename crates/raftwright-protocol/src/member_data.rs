@@ -1,4 +1,7 @@
-//! The data of members, as the log and snapshots contain it: a JSON object with an object of texts for each id.
+//! Encodes the metadata that members publish, for log entries and snapshots.
+//!
+//! The encoding is a JSON object that maps each node ID to an object of strings, for example
+//! `{"1":{"name":"infra1"}}`.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +9,14 @@ use raftwright_core::NodeId;
 
 use crate::MemberData;
 
-/// Name of the member data with the name of a server for people. The data of a member that has one is replicated.
+/// The metadata key for a member's human-readable name. A member's metadata is replicated if it
+/// contains this key.
 pub const MEMBER_NAME: &str = "name";
 
-/// The data of several members.
+/// The metadata of several members, by node ID.
 pub type DataByMember = BTreeMap<NodeId, MemberData>;
 
-/// Encodes the payload of an entry of kind `Kind::MEMBER_DATA`. The data of no member has no bytes.
+/// Encodes the payload of a `Kind::MEMBER_DATA` entry. An empty map is encoded as zero bytes.
 #[must_use]
 pub fn encode_member_data(members: &DataByMember) -> Vec<u8> {
     if members.is_empty() {
@@ -21,7 +25,7 @@ pub fn encode_member_data(members: &DataByMember) -> Vec<u8> {
     serde_json::json!(members).to_string().into_bytes()
 }
 
-/// Decodes what [`encode_member_data`] returned; `None` if the bytes have another form.
+/// Decodes the output of [`encode_member_data`]. Returns `None` if the bytes are malformed.
 #[must_use]
 pub fn decode_member_data(bytes: &[u8]) -> Option<DataByMember> {
     if bytes.is_empty() {

@@ -1,17 +1,39 @@
-//! Payloads of log entries, by the kind of the entry.
+//! Decodes the payloads of log entries. The layout of a payload depends on the entry's [`Kind`].
+//! All integers are little-endian.
 //!
-//! A command is `session u64 | sequence u64 | lowest unacknowledged u64 | cluster time u64 | date u64 | the
-//! client's bytes`. A time entry contains only the two times. Commands of users other than root, and
-//! changes of the users and roles, have the user (u128) after the times.
+//! # Commands
 //!
-//! A command with an idempotency key always has the user, followed by a [`CommandKey`]. If the leader has not admitted
-//! the command, the entry has the reason as JSON in place of the client's bytes.
+//! ```text
+//! session                 u64
+//! sequence                u64
+//! lowest unacknowledged   u64
+//! cluster time in ms      u64
+//! wall-clock time in ms   u64
+//! user                    u128       omitted for Kind::COMMAND, whose user is root
+//! idempotency key         36 bytes   only for Kind::KEYED_COMMAND and Kind::REFUSED_COMMAND
+//! command                 the remaining bytes
+//! ```
 //!
-//! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
-//! ends a session (followed by the session, u64), 3 withdraws a request (followed by session and
-//! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). The nonce for the backup is one u64. All numbers are little-endian.
+//! [`CommandKey`] describes the idempotency key. If the leader rejected a command that has such a
+//! key (`Kind::REFUSED_COMMAND`), the remaining bytes are the reason as JSON. A change to users and
+//! roles (`Kind::ADMIN`) has the same header as a command.
 //!
-//! A verification is JSON, like all reports. So is the [data of members](crate::member_data).
+//! # Session entries
+//!
+//! The first byte selects the operation.
+//!
+//! | byte | operation | followed by |
+//! |---|---|---|
+//! | 0 | register a session | |
+//! | 1 | register a session for a single write | |
+//! | 2 | end a session | session (u64) |
+//! | 3 | withdraw a request | session (u64), sequence (u64) |
+//! | 4, 5 | same as 0 and 1, with an owner | owner (u128) |
+//!
+//! # Other entries
+//!
+//! A time entry contains only the cluster time and the wall-clock time. A backup nonce is a single
+//! u64. A verification result and [member metadata](crate::member_data) are JSON.
 
 use bytes::{Buf, Bytes};
 use raftwright_core::Membership;
@@ -24,21 +46,22 @@ use crate::verification::Verification;
 use crate::wire::{decode_admin_command, decode_membership};
 use crate::{ClientId, IdempotencyKey, Reason, RequestName};
 
-/// Number of bytes before the client's bytes in the payload of a command.
+/// Size of the header of a command, in bytes.
 pub const COMMAND_HEADER_BYTES: usize = 40;
 
-/// Number of bytes before the client's bytes in the payload of a command with a user.
+/// Size of the header of a command that includes a user, in bytes.
 pub const USER_COMMAND_HEADER_BYTES: usize = 56;
 
-/// Number of bytes before the client's bytes in the payload of a command with an idempotency key.
+/// Size of the header of a command that includes an idempotency key, in bytes.
 pub const KEYED_COMMAND_HEADER_BYTES: usize = USER_COMMAND_HEADER_BYTES + CommandKey::BYTES;
 
-/// Idempotency key in a log entry: `hash of the key [16] | retention in ms u32 | hash of the command [16]`.
+/// The idempotency key in a log entry, encoded as `key hash [16] | retention in ms u32 | command
+/// hash [16]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandKey {
     /// The caller's key.
     pub key: IdempotencyKey,
-    /// Hash of the client's bytes. It tells a repeat from another command with the same key.
+    /// Hash of the command. It distinguishes a retry from a different command that reuses the key.
     pub command_hash: [u8; 16],
 }
 
@@ -55,6 +78,7 @@ impl CommandKey {
         bytes
     }
 
+    /// Decodes a key from the front of `rest`, and advances `rest` past it.
     fn take(rest: &mut &[u8]) -> Option<Self> {
         let hash = rest.try_get_u128().ok()?.to_be_bytes();
         let key = IdempotencyKey::from_parts(hash, rest.try_get_u32_le().ok()?)?;
@@ -62,95 +86,98 @@ impl CommandKey {
     }
 }
 
-/// Time of a log entry.
+/// The timestamps of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryTime {
-    /// Cluster time in milliseconds. It never goes back.
+    /// The cluster time in milliseconds. This is a replicated clock that never goes backward.
     pub cluster_ms: u64,
-    /// Date of the leader in milliseconds since 1970, for display. It may jump.
+    /// The leader's wall-clock time in milliseconds since the Unix epoch. It is meant for display,
+    /// and can jump.
     pub date_ms: u64,
 }
 
-/// Decoded payload of a log entry, such as a command, a configuration or the start of a session.
+/// The decoded payload of a log entry, such as a command, a configuration or a session
+/// registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Empty first entry of a leader.
+    /// The empty entry that a new leader appends.
     Noop,
-    /// A configuration.
+    /// A cluster configuration.
     Membership(Box<Membership>),
-    /// Command for the state machine.
+    /// A command for the state machine.
     Command {
-        /// The client's session; zero for a command of the leader.
+        /// The client's session, or zero if the leader proposed the command itself.
         session: u64,
-        /// Sequence of the request in the session.
+        /// Sequence number of the request within the session.
         sequence: u64,
-        /// Lowest sequence whose answer the client still needs.
+        /// The lowest sequence number whose response the client still needs.
         lowest_unacknowledged: u64,
-        /// Time of the command.
+        /// When the leader appended the command.
         time: EntryTime,
-        /// User who sent the command.
+        /// The user who sent the command.
         user: UserId,
-        /// Idempotency key, if the caller gave one.
+        /// The idempotency key, if the caller provided one.
         key: Option<CommandKey>,
-        /// The client's bytes.
+        /// The command, as the client sent it.
         bytes: Bytes,
     },
-    /// Write with an idempotency key whose command the leader has not admitted. It is never applied. It gets the
-    /// stored response if it repeats an earlier write, and is refused otherwise.
+    /// A write with an idempotency key whose command the leader rejected. The command is never
+    /// applied. If the write is a retry of an earlier write, the client receives the stored
+    /// response. Otherwise it receives the rejection.
     RefusedCommand {
         /// The client's session.
         session: u64,
-        /// Sequence of the request in the session.
+        /// Sequence number of the request within the session.
         sequence: u64,
-        /// Lowest sequence whose answer the client still needs.
+        /// The lowest sequence number whose response the client still needs.
         lowest_unacknowledged: u64,
-        /// Time of the entry.
+        /// When the leader appended the entry.
         time: EntryTime,
-        /// User who sent the command.
+        /// The user who sent the command.
         user: UserId,
-        /// Idempotency key of the command.
+        /// The command's idempotency key.
         key: CommandKey,
-        /// Reason why the leader has not admitted the command.
+        /// Why the leader rejected the command.
         reason: Reason,
     },
-    /// Change of the users and roles, or a note about another administrative change.
+    /// A change to users and roles, or an audit note about another administrative change.
     Admin {
-        /// The client's session; zero for a note of the leader.
+        /// The client's session, or zero for a note that the leader wrote itself.
         session: u64,
-        /// Sequence of the request in the session.
+        /// Sequence number of the request within the session.
         sequence: u64,
-        /// Lowest sequence whose answer the client still needs.
+        /// The lowest sequence number whose response the client still needs.
         lowest_unacknowledged: u64,
-        /// Time of the command.
+        /// When the leader appended the command.
         time: EntryTime,
-        /// The administrator.
+        /// The administrator who made the change.
         user: UserId,
         /// The change.
         command: AdminCommand,
     },
-    /// Wakes the state machine.
+    /// Advances the cluster time, so that the state machine can run its timers.
     Time(EntryTime),
-    /// Opens a session, whose id is the entry's index.
+    /// Opens a session. The session ID is the index of this entry.
     Register {
-        /// `true` if the session is for a single write.
+        /// Whether the session is for a single write.
         one_shot: bool,
-        /// Client that owns the session.
+        /// The client that owns the session.
         owner: ClientId,
     },
     /// Ends a session.
     EndSession {
-        /// Id of the session.
+        /// The session ID.
         session: u64,
     },
-    /// Withdraws a request: if it is not applied yet, it never will be.
+    /// Withdraws a request. If the request has not been applied yet, it never will be.
     Withdraw(RequestName),
     /// Changes the cluster's format version.
     Format(FormatChange),
-    /// Result of a comparison of the members' states.
+    /// The result of comparing the members' state hashes.
     Verification(Box<Verification>),
-    /// Replaces the recorded data of these members.
+    /// Replaces the recorded metadata of these members.
     MemberData(DataByMember),
-    /// Gives the backup of the cluster another id.
+    /// Changes the ID of the cluster's continuous backup.
     BackupNonce(u64),
 }
 
@@ -158,49 +185,50 @@ impl Payload {
     /// Decodes the payload of a log entry.
     ///
     /// # Errors
-    /// A description of the unknown entry, which completes "entry 7 is ...". An entry that is not
-    /// understood is never skipped.
+    /// If the entry is malformed or has an unknown kind, returns a description that completes the
+    /// sentence "entry 7 is ...". A member must never skip such an entry.
     pub fn decode(kind: Kind, payload: &Bytes) -> Result<Self, String> {
         match kind {
             Kind::NOOP if payload.is_empty() => Ok(Self::Noop),
             // The first no-op of a cluster contains its initial format version.
             Kind::NOOP | Kind::FORMAT => match FormatChange::decode(payload) {
                 Some(change) => Ok(Self::Format(change)),
-                None => Err("a format entry of unknown form".into()),
+                None => Err("a format entry with an unrecognized layout".into()),
             },
             Kind::MEMBERSHIP => match decode_membership(payload) {
                 Ok(membership) => Ok(Self::Membership(Box::new(membership))),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(format!("a configuration that cannot be decoded ({error})")),
             },
             Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND => {
-                decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
+                decode_command(kind, payload)
+                    .ok_or_else(|| "a command with an incomplete or invalid header".into())
             }
             Kind::REFUSED_COMMAND => decode_command(kind, payload)
-                .ok_or_else(|| "a refused command of unknown form".into()),
+                .ok_or_else(|| "a rejected command with an unrecognized layout".into()),
             Kind::ADMIN => decode_command(kind, payload)
-                .ok_or_else(|| "a change of the users and roles of unknown form".into()),
-            Kind::TIME => match take_numbers(&mut &payload[..]).filter(|_| payload.len() == 16) {
-                Some([cluster_ms, date_ms]) => Ok(Self::Time(EntryTime { cluster_ms, date_ms })),
-                None => Err("a time entry of unknown form".into()),
+                .ok_or_else(|| "a change to users and roles with an unrecognized layout".into()),
+            Kind::TIME => match time_of(kind, payload) {
+                Some(time) if payload.len() == 16 => Ok(Self::Time(time)),
+                _ => Err("a time entry with an unrecognized layout".into()),
             },
-            Kind::SESSION => {
-                decode_session(payload).ok_or_else(|| "a session entry of unknown form".into())
-            }
+            Kind::SESSION => decode_session(payload)
+                .ok_or_else(|| "a session entry with an unrecognized layout".into()),
             Kind::VERIFICATION => serde_json::from_slice(payload)
                 .map(Self::Verification)
-                .map_err(|_| "a verification of unknown form".into()),
+                .map_err(|_| "a verification result with an unrecognized layout".into()),
             Kind::MEMBER_DATA => decode_member_data(payload)
                 .map(Self::MemberData)
-                .ok_or_else(|| "data of members of unknown form".into()),
+                .ok_or_else(|| "member metadata with an unrecognized layout".into()),
             Kind::BACKUP_NONCE => <[u8; 8]>::try_from(&payload[..])
                 .map(|bytes| Self::BackupNonce(u64::from_le_bytes(bytes)))
-                .map_err(|_| "a nonce for the backup of unknown form".into()),
+                .map_err(|_| "a backup nonce with an unrecognized layout".into()),
             Kind(other) => Err(format!("an entry of kind {other}")),
         }
     }
 }
 
-/// Returns the time of an entry, if it has one. Only such an entry can change the state machine or the users.
+/// Returns the timestamps of an entry, if it has any. Only entries with timestamps can change the
+/// state machine or the users.
 #[must_use]
 pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
     let [cluster_ms, date_ms] = match kind {
@@ -218,7 +246,7 @@ pub fn time_of(kind: Kind, mut payload: &[u8]) -> Option<EntryTime> {
     Some(EntryTime { cluster_ms, date_ms })
 }
 
-/// Decodes a command for the state machine, or one for the users and roles. Both have the same header.
+/// Decodes a state machine command or a change to users and roles, which share the same header.
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     let mut rest = &payload[..];
     let [session, sequence, lowest_unacknowledged, cluster_ms, date_ms] = take_numbers(&mut rest)?;
@@ -253,6 +281,7 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     })
 }
 
+/// Decodes a session entry. The module documentation lists the meaning of the first byte.
 fn decode_session(mut rest: &[u8]) -> Option<Payload> {
     match rest.try_get_u8().ok()? {
         kind @ (0 | 1) => {
@@ -271,6 +300,7 @@ fn decode_session(mut rest: &[u8]) -> Option<Payload> {
     }
 }
 
+/// Reads `N` little-endian integers from the front of `rest`, and advances `rest` past them.
 fn take_numbers<const N: usize>(rest: &mut &[u8]) -> Option<[u64; N]> {
     (rest.len() >= 8 * N).then(|| std::array::from_fn(|_| rest.get_u64_le()))
 }

@@ -1,4 +1,8 @@
-//! Names of sessions, requests and clients.
+//! Identifiers for clients and their writes.
+//!
+//! A client opens a session and numbers its writes within that session, so that the servers can
+//! recognize retries. The session ID and sequence number together form a [`RequestName`]. If the
+//! outcome of a write is unknown, the client can query it later with a [`RequestToken`].
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,61 +11,61 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use sha2::{Digest, Sha256};
 
-/// Maximum number of unacknowledged requests of one session.
+/// Maximum number of unacknowledged requests in one session.
 pub const WINDOW_MAX: u64 = 1024;
 
 /// Identifies a client's write by its session and sequence number, written as `17/1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{session}/{sequence}")]
 pub struct RequestName {
-    /// Number of the client's session.
+    /// The session ID.
     pub session: u64,
-    /// Sequence number of the request within the session, from 1 on.
+    /// Sequence number of the request within the session, starting at 1.
     pub sequence: u64,
 }
 
-/// Outcome of a client's earlier write, as far as the servers still know it.
+/// The outcome of an earlier write, as far as the servers still know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteResult {
     /// The request was applied.
     Applied {
         /// Log position of the request.
         at: LogId,
-        /// Answer of the state machine.
+        /// The state machine's response.
         response: Bytes,
     },
-    /// The request is not applied, and never will be.
+    /// The request was not applied, and never will be.
     Withdrawn {
         /// Log position of the entry that withdrew it.
         at: LogId,
     },
-    /// The client stated that it no longer needs the answer. It is unknown if the request was
-    /// applied before; it will not be applied from now on.
+    /// The response is no longer stored, because the client declared that it did not need it. The
+    /// request may have been applied earlier, but will not be applied in the future.
     Forgotten,
-    /// The session does not exist: it ended, expired, or was never opened. It is unknown if the
-    /// request was applied before; it will not be applied from now on.
+    /// The session does not exist, because it was closed, expired or was never opened. The request
+    /// may have been applied earlier, but will not be applied in the future.
     Expired,
 }
 
-/// Prefix that separates these hashes from other hashes and from other versions.
+/// Domain separation prefix for the hash of a client's secret.
 const CLIENT_ID_DOMAIN: &[u8] = b"raft client id, version 1\0";
 
-/// Id of a client: the hash of its secret. Zero if the client has none.
+/// Identifies a client by the hash of its secret. Zero if the client has no secret.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u128);
 
-/// Identifies a client's write, and contains the client's secret, which proves ownership:
-/// `17/1/SECRET`.
+/// A token for querying the outcome of a write, written as `17/1/SECRET`. It identifies the write,
+/// and includes the client's secret as proof that the caller owns the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestToken {
-    /// Name of the write.
+    /// The session and sequence number of the write.
     pub name: RequestName,
-    /// The client's secret; zero if it has none.
+    /// The client's secret, or zero if it has none.
     pub secret: u128,
 }
 
 impl ClientId {
-    /// Returns the id of the client with this secret.
+    /// Returns the ID of the client with this secret.
     #[must_use]
     pub fn of_secret(secret: u128) -> Self {
         if secret == 0 {
@@ -70,16 +74,13 @@ impl ClientId {
         Self(u128::from_be_bytes(short_hash(&[CLIENT_ID_DOMAIN, &secret.to_be_bytes()])))
     }
 
-    /// Encodes a client's id for snapshots: 16 bytes, or none for a client without a secret.
+    /// Encodes the ID for a snapshot as 16 bytes, or as zero bytes if the client has no secret.
     #[must_use]
     pub fn to_bytes(self) -> Bytes {
-        match self.is_known() {
-            true => Bytes::copy_from_slice(&self.0.to_be_bytes()),
-            false => Bytes::new(),
-        }
+        if self.is_known() { Bytes::copy_from_slice(&self.0.to_be_bytes()) } else { Bytes::new() }
     }
 
-    /// Decodes a client's id from a snapshot; `None` if it has another length.
+    /// Decodes the output of [`Self::to_bytes`]. Returns `None` if the length is neither 0 nor 16.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         match bytes {
@@ -88,7 +89,8 @@ impl ClientId {
         }
     }
 
-    /// Returns `true` if the client has an id, which it derives from its secret.
+    /// Returns `true` if the ID was derived from a secret, and `false` for a client without a
+    /// secret.
     #[must_use]
     pub const fn is_known(self) -> bool {
         self.0 != 0
@@ -103,7 +105,7 @@ impl FromStr for RequestName {
         let numbers = parts.map(|(session, sequence)| (session.parse(), sequence.parse()));
         match numbers {
             Some((Ok(session), Ok(sequence))) => Ok(Self { session, sequence }),
-            _ => Err(format!("'{text}' names no request; one is written 17/1")),
+            _ => Err(format!("'{text}' is not a request ID; use SESSION/REQUEST, as in 17/1")),
         }
     }
 }
@@ -125,16 +127,16 @@ impl FromStr for RequestToken {
         else {
             return Ok(Self { name: text.parse()?, secret: 0 });
         };
-        let secret = u128::from_str_radix(secret, 16).ok().filter(|_| secret.len() == 32);
-        let secret = secret.ok_or_else(|| {
-            "the secret has 32 hexadecimal digits; copy the request as the error message named it"
-                .to_owned()
-        })?;
-        Ok(Self { name: name.parse()?, secret })
+        match u128::from_str_radix(secret, 16) {
+            Ok(value) if secret.len() == 32 => Ok(Self { name: name.parse()?, secret: value }),
+            _ => Err("the secret must have 32 hexadecimal digits; copy the complete request ID \
+                      from the error message"
+                .into()),
+        }
     }
 }
 
-/// Returns the first bytes of the SHA-256 hash of these parts.
+/// Returns the first `N` bytes of the SHA-256 hash of the concatenated `parts`.
 pub(crate) fn short_hash<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     let hash = parts.iter().fold(Sha256::new(), Sha256::chain_update).finalize();
     std::array::from_fn(|at| hash[at])

@@ -1,7 +1,7 @@
-//! Users and roles: who may read and write which data of a cluster.
+//! Users, roles and permissions, which determine who may read and write which data in a cluster.
 //!
-//! A user has roles, and a role has permissions for ranges of keys, as in etcd. The user of the cluster's
-//! secret is `root`, and may do everything.
+//! As in etcd, a user has roles, and a role has permissions for ranges of keys. A client that
+//! presents the cluster secret is the user `root`, who may do everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,61 +12,67 @@ use raftwright_core::Index;
 
 use crate::session::short_hash;
 
-/// Role that allows everything, including the administration of the cluster. It always exists.
+/// The built-in role that allows everything, including cluster administration. It always exists.
 pub const ROOT_ROLE: &str = "root";
 
-/// Longest name of a user or a role, in bytes.
+/// Maximum length of a user name or role name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// Prefix that separates these hashes from other hashes and from other versions.
+/// Domain separation prefix for the hash of a certificate's name.
 const CERTIFICATE_DOMAIN: &[u8] = b"raft user with a certificate, version 1\0";
 
-/// Text before the data of a user's number: separates this use of the hash from others.
+/// Domain separation prefix for the hash from which a user's number is derived.
 const NUMBER_DOMAIN: &[u8] = b"raft number of a user, version 1\0";
 
-/// Bit that distinguishes users with certificates from those with numbers.
+/// The bit that is set in the ID of every user who authenticates with a certificate.
 const CERTIFICATE_BIT: u128 = 1 << 127;
 
-/// First part of the name of a user who logs in with a certificate. The name in the certificate follows.
+/// The name prefix of users who authenticate with a certificate. The rest of the user name is the
+/// name in the certificate.
 pub const CERTIFICATE_PREFIX: &str = "cert:";
 
-/// Identifies the user of a connection, and of the requests on it.
+/// Identifies the user of a connection, and of the requests sent on that connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UserId(pub u128);
 
 impl UserId {
-    /// User of the cluster's secret, and the one who runs the server.
+    /// The user of a client that presents the cluster secret, and of the server's own operator.
     pub const ROOT: Self = Self(0);
 
-    /// A client of a front end without a login. It may do everything until logins are required, and then nothing.
+    /// An unauthenticated client of a front end, such as the etcd API. It may do everything while
+    /// authentication is disabled, and nothing once authentication is enabled.
     pub const ANONYMOUS: Self = Self(1 << 64);
 
-    /// A server that may act as a member, but not as a client: it may only ask for the status.
+    /// A server that may act as a member. As a client, it may only request the status.
     pub const PEER: Self = Self(2 << 64);
 
-    /// Returns the id of a user with this number.
+    /// Returns the ID of the user with this number.
     #[must_use]
     pub fn of_number(number: u64) -> Self {
         Self(number.into())
     }
 
-    /// Returns the number of a new user, from the index and the date of the log entry that creates it. No two
-    /// users have the same, even if one was removed or belongs to another cluster with the same secret. So old
-    /// logins stay invalid.
+    /// Derives the number of a new user from its name, and from the index and timestamp of the log
+    /// entry that creates it.
+    ///
+    /// A new user gets a different number than a removed user with the same name, and than a user
+    /// in another cluster with the same secret. Credentials issued to those users therefore remain
+    /// invalid.
     #[must_use]
     pub fn new_number(index: u64, date_ms: u64, name: &str) -> u64 {
         let parts = [NUMBER_DOMAIN, &index.to_be_bytes(), &date_ms.to_be_bytes(), name.as_bytes()];
         u64::from_be_bytes(short_hash(&parts)).max(1)
     }
 
-    /// Returns the id of a user with a certificate for this name.
+    /// Returns the ID of the user whose certificate contains this name.
     #[must_use]
     pub fn of_certificate(name: &str) -> Self {
         let half = short_hash(&[CERTIFICATE_DOMAIN, name.as_bytes()]);
         Self(u128::from_be_bytes(half) | CERTIFICATE_BIT)
     }
 
-    /// Returns the number of the user; `None` for a user with a certificate.
+    /// Returns the user's number. Returns `None` for a user who authenticates with a certificate,
+    /// and for [`Self::ANONYMOUS`] and [`Self::PEER`].
     #[must_use]
     pub fn number(self) -> Option<u64> {
         u64::try_from(self.0).ok()
@@ -79,7 +85,7 @@ impl UserId {
     }
 }
 
-/// Writes `root`, the number of the user, or the hash of the name in the certificate.
+/// Formats the ID as `root`, as the user's number, or as the hash of the name in the certificate.
 impl fmt::Display for UserId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number() {
@@ -90,7 +96,7 @@ impl fmt::Display for UserId {
     }
 }
 
-/// Kind of access to data.
+/// A kind of access to data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Reading.
@@ -99,26 +105,28 @@ pub enum Access {
     Write,
 }
 
-/// Data that a permission allows to use.
+/// The data that a permission applies to.
 ///
-/// As text: `log` for the messages, `/app/*` for all keys that begin with `/app/`, and any other word
-/// for one key. `key:log` is the key `log`, and `key:a*` the key `a*`.
+/// In text form, `log` is the message log, `/app/*` is all keys that start with `/app/`, and any
+/// other word is a single key. The prefix `key:` forces a literal key: `key:log` is the key `log`,
+/// and `key:a*` is the key `a*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// The messages.
+    /// The message log.
     Log,
-    /// The keys from the first (included) to the second (excluded) in byte order, or to the end.
+    /// A range of keys in byte order. The start is inclusive and the end is exclusive. If the end
+    /// is `None`, the range is unbounded.
     Keys(Bytes, Option<Bytes>),
 }
 
 /// Permission to read or write some data.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Permission {
-    /// The data.
+    /// The data that the permission applies to.
     pub scope: Scope,
-    /// Reading is allowed.
+    /// Whether reading is allowed.
     pub read: bool,
-    /// Writing is allowed.
+    /// Whether writing is allowed.
     pub write: bool,
 }
 
@@ -126,14 +134,15 @@ pub struct Permission {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions(pub Vec<Permission>);
 
-/// Change of the users and roles, or a note about another administrative change. Carried out once, as
-/// an entry of the log.
+/// A change to users and roles, or an audit note about another administrative change. Each command
+/// is a log entry, and is applied exactly once.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum AdminCommand {
-    /// Creates a user with these roles, or gives them to an existing one instead of the roles before.
+    /// Creates a user with these roles, or replaces the roles of an existing user.
     #[display("set user {name}, roles: {}", join_or_none(roles))]
     SetUser {
-        /// Name of the user. For one with a certificate, [`CERTIFICATE_PREFIX`] and the name in it.
+        /// Name of the user. For a user with a certificate, this is [`CERTIFICATE_PREFIX`] followed
+        /// by the name in the certificate.
         name: String,
         /// Names of the roles.
         roles: BTreeSet<String>,
@@ -144,15 +153,16 @@ pub enum AdminCommand {
         /// Name of the user.
         name: String,
     },
-    /// Creates a role with these permissions, or gives them to an existing one instead of those before.
-    #[display("set role {name}, may {}", join_or_none(permissions))]
+    /// Creates a role with these permissions, or replaces the permissions of an existing role.
+    #[display("set role {name}, permissions: {}", join_or_none(permissions))]
     SetRole {
         /// Name of the role.
         name: String,
         /// The permissions.
         permissions: Vec<Permission>,
     },
-    /// Stands for [`Self::SetRole`] in an audit record, if the difference is shorter. It is refused as a command.
+    /// Records a [`Self::SetRole`] in the audit log as a difference, if that is shorter than the
+    /// full list of permissions. It is rejected if submitted as a command.
     #[display(
         "change role {name}, granted: {}; revoked: {}",
         join_or_none(granted),
@@ -161,25 +171,27 @@ pub enum AdminCommand {
     ChangeRole {
         /// Name of the role.
         name: String,
-        /// Permissions that the role has got.
+        /// The permissions that were added to the role.
         granted: Vec<Permission>,
-        /// Permissions that it has lost.
+        /// The permissions that were removed from the role.
         revoked: Vec<Permission>,
     },
-    /// Removes a role, also from all users who have it.
+    /// Removes a role, and revokes it from all users who have it.
     #[display("remove role {name}")]
     RemoveRole {
         /// Name of the role.
         name: String,
     },
-    /// Adds an audit record, such as a membership change.
+    /// Adds an audit record for another change, such as a membership change.
     #[display("{_0}")]
     Note(String),
-    /// Carries out several commands, unless users or roles have changed since the entry at this index. Only here,
-    /// the user `root` can get a password and roles. Ends at the first command that is refused.
+    /// Executes several commands, unless users or roles have changed after the index `since`.
+    /// Execution stops at the first command that is rejected.
+    ///
+    /// This is the only way to give the user `root` a password or roles.
     #[display("{}", commands.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     IfUnchanged {
-        /// Index of the last change that the administrator knows.
+        /// Index of the last change that the administrator has seen.
         since: Index,
         /// The commands.
         commands: Vec<Self>,
@@ -189,31 +201,36 @@ pub enum AdminCommand {
     SetPassword {
         /// Name of the user.
         name: String,
-        /// Salted hash of the password. Empty in the list of audit records.
+        /// Salted hash of the password. Empty in audit records.
         hash: String,
     },
-    /// Requires a login at the front end, or ends that.
-    #[display("require {}logins for etcd's API", if token_key.is_some() { "" } else { "no " })]
+    /// Enables or disables authentication for the front end (the etcd API).
+    #[display(
+        "{} authentication for etcd's API",
+        if token_key.is_some() { "enable" } else { "disable" }
+    )]
     RequireLogins {
-        /// New random key for the tokens of clients that have logged in; `None` if no login is required. Empty in
-        /// the list of audit records.
+        /// A new random key for authentication tokens, or `None` to disable authentication. The key
+        /// is empty in audit records.
         token_key: Option<Bytes>,
     },
-    /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
-    #[display("end all tokens, because a member has left")]
+    /// Revokes all authentication tokens by deleting their key. The cluster does this automatically
+    /// when a member is removed.
+    #[display("revoke all tokens because a member was removed")]
     RevokeTokens,
-    /// Sets a new random key for tokens, if logins are required. Empty in the list of audit records.
+    /// Sets a new random key for authentication tokens, if authentication is enabled. The key is
+    /// empty in audit records.
     #[display("create a new key for tokens")]
     SetTokenKey(Bytes),
 }
 
-/// An audit record: a change that an administrator made.
+/// The record of a change that an administrator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AuditRecord {
-    /// Index of its log entry.
+    /// Index of the log entry that made the change.
     pub at: Index,
-    /// Date of the leader in milliseconds since 1970.
+    /// The leader's wall-clock time, in milliseconds since the Unix epoch.
     pub date_ms: u64,
     /// Name of the administrator.
     pub user: String,
@@ -222,42 +239,43 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// Creates the record of a change that `user` made in the entry `at`.
+    /// Creates the record of a change that `user` made in the log entry at index `at`.
     #[must_use]
     pub const fn new(at: Index, date_ms: u64, user: String, command: AdminCommand) -> Self {
         Self { at, date_ms, user, command }
     }
 }
 
-/// A user, as clients see it.
+/// A user's number, roles and password hash. The name is the key in [`UsersView::users`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct User {
-    /// Number of the user, from [`UserId::new_number`].
+    /// The user's number, from [`UserId::new_number`].
     pub number: u64,
     /// Names of the roles.
     pub roles: BTreeSet<String>,
-    /// Salted hash of the password, which clients never get. Empty if there is no password.
+    /// Salted hash of the password, or empty if the user has no password. It is never sent to
+    /// clients.
     pub password_hash: String,
 }
 
-/// The users and roles of a cluster, and the last audit records.
+/// The users and roles of a cluster, and its most recent audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UsersView {
     /// Users by name.
     pub users: BTreeMap<String, User>,
-    /// Permissions by the name of the role, without [`ROOT_ROLE`].
+    /// The permissions of each role, by name. [`ROOT_ROLE`] is not included.
     pub roles: BTreeMap<String, Permissions>,
-    /// Audit records, the oldest first.
+    /// Audit records, oldest first.
     pub audit_records: Vec<AuditRecord>,
-    /// Key for the tokens of clients that have logged in, which clients never get. `None` if the front end needs no
-    /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
+    /// The key for authentication tokens, which is never sent to clients. `None` if authentication
+    /// is disabled. After [`AdminCommand::RevokeTokens`], the key is empty until the next login.
     pub token_key: Option<Bytes>,
 }
 
 impl User {
-    /// Returns the id of the user, who has this name.
+    /// Returns the ID of this user, given the user's name.
     #[must_use]
     pub fn id(&self, name: &str) -> UserId {
         match name.strip_prefix(CERTIFICATE_PREFIX) {
@@ -268,26 +286,27 @@ impl User {
 }
 
 impl Scope {
-    /// Returns all keys.
+    /// Returns the scope of all keys.
     #[must_use]
     pub const fn all_keys() -> Self {
         Self::Keys(Bytes::new(), None)
     }
 
-    /// Returns one key.
+    /// Returns the scope of a single key.
     #[must_use]
     pub fn key(key: &[u8]) -> Self {
         Self::Keys(Bytes::copy_from_slice(key), Some([key, b"\0"].concat().into()))
     }
 
-    /// Returns all keys with this prefix.
+    /// Returns the scope of all keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: &[u8]) -> Self {
         Self::Keys(Bytes::copy_from_slice(prefix), end_of_prefix(prefix))
     }
 }
 
-/// Returns the lowest key above all keys with this prefix, if there is one.
+/// Returns the lowest key that is greater than all keys with this prefix. Returns `None` if there
+/// is no such key, because the prefix is empty or consists only of `0xff` bytes.
 #[must_use]
 pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
@@ -306,13 +325,16 @@ impl Permission {
 }
 
 impl Permissions {
-    /// Returns `true` if this access to all of the data is allowed. Several permissions can allow it
-    /// together.
+    /// Returns `true` if these permissions allow `access` to the whole of `scope`.
+    ///
+    /// Several permissions can cover a range together. For example, permissions for `a..f` and
+    /// `d..m` allow access to `b..k`.
     #[must_use]
     pub fn allow(&self, access: Access, scope: &Scope) -> bool {
-        let scopes = self.0.iter().filter(|one| one.allows(access)).map(|one| &one.scope);
+        let granted = self.0.iter().filter(|permission| permission.allows(access));
+        let mut scopes = granted.map(|permission| &permission.scope);
         let Scope::Keys(first, end) = scope else {
-            return scopes.into_iter().any(|allowed| allowed == scope);
+            return scopes.any(|allowed| allowed == scope);
         };
         let ranges: Vec<(&Bytes, &Option<Bytes>)> = scopes
             .filter_map(|allowed| match allowed {
@@ -320,14 +342,17 @@ impl Permissions {
                 Scope::Log => None,
             })
             .collect();
-        // All keys below `covered` are allowed.
+
+        // Advance through the requested range. The keys from `first` up to, but not including,
+        // `covered` are known to be allowed.
         let mut covered = first;
         loop {
             if end.as_ref().is_some_and(|end| end <= covered) {
                 return true;
             }
             let next = ranges.iter().filter(|(from, _)| *from <= covered).map(|(_, until)| *until);
-            // No end is above all ends.
+            // Of the permissions that start at or before `covered`, pick the one that reaches
+            // farthest. An unbounded range reaches farther than any other.
             match next.max_by_key(|until| (until.is_none(), until.as_ref())) {
                 Some(None) => return true,
                 Some(Some(until)) if until > covered => covered = until,
@@ -342,19 +367,22 @@ impl FromStr for Scope {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.strip_prefix("key:") {
-            Some("") => Err("a key is empty".into()),
+            Some("") => Err("the key is empty".into()),
             Some(key) => Ok(Self::key(key.as_bytes())),
             None if text == "log" => Ok(Self::Log),
-            None if text.is_empty() => Err("it names no data; * stands for all keys".into()),
+            None if text.is_empty() => Err("the scope is empty; use * for all keys".into()),
             None => {
                 let prefix = text.strip_suffix('*');
                 if prefix.unwrap_or(text).contains('*') {
                     return Err(
-                        "* is only possible at the end; for a key with a *, write key:KEY".into()
+                        "* is only allowed at the end; for a key that contains *, use key:KEY"
+                            .into(),
                     );
                 }
-                let key = || Self::key(text.as_bytes());
-                Ok(prefix.map_or_else(key, |prefix| Self::prefix(prefix.as_bytes())))
+                match prefix {
+                    Some(prefix) => Ok(Self::prefix(prefix.as_bytes())),
+                    None => Ok(Self::key(text.as_bytes())),
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Handling of answers, refusals and timeouts.
+//! The part of [`ClientCore`] that handles replies and timeouts. For each operation, it decides
+//! whether to retry or to finish, and which outcome to report.
 
 use raftwright_core::Time;
 
@@ -10,6 +11,8 @@ use crate::request::{Answer, Outcome, Reason, Refusal, Reply, Request};
 use crate::session::{RequestName, RequestToken};
 
 impl ClientCore {
+    /// Handles the reply to the request that opens a session. `attempts` is the number of earlier
+    /// registrations that were rejected.
     pub(super) fn handle_registration_answer(
         &mut self,
         now: Time,
@@ -24,7 +27,8 @@ impl ClientCore {
                 if self.left_sessions.len() > LEFT_SESSIONS_MAX
                     && let Some(session) = self.left_sessions.pop_front()
                 {
-                    // If this is lost, the session expires by the limits of the servers.
+                    // This request is never retried. If it is lost, the servers expire the session
+                    // when they reach their session limit.
                     let request = self.take_request();
                     let body = Request::EndSession { session };
                     out.push(Output::Send { request, body, op: None });
@@ -35,7 +39,8 @@ impl ClientCore {
                 self.session = Session::Wanted { from, attempts: attempts + 1 };
             }
             other => {
-                // Without a session, none of the waiting writes was sent.
+                // The registration failed permanently, so fail the queued writes. None of them was
+                // sent, because there was no session.
                 self.session = Session::None;
                 let error = match other {
                     Answer::Refused(refusal) => ClientError::refused(refusal.reason),
@@ -48,7 +53,8 @@ impl ClientCore {
         }
     }
 
-    /// Ends an operation after a server's answer, or lets it be sent again.
+    /// Handles the reply to an operation's request, by finishing the operation or scheduling a
+    /// retry.
     pub(super) fn answered(&mut self, now: Time, id: OpId, reply: Reply, out: &mut Vec<Output>) {
         let worth_waiting = match &reply.answer {
             Answer::Refused(refusal) => self.is_worth_retrying(&refusal.reason),
@@ -56,6 +62,8 @@ impl ClientCore {
         };
         let Some(op) = self.ops.get_mut(&id) else { return };
         op.request = None;
+
+        // Record the rejected attempt.
         if let Answer::Refused(Refusal { outcome, reason }) = &reply.answer {
             op.attempts += 1;
             op.last_reason = Some(reason.clone());
@@ -66,17 +74,22 @@ impl ClientCore {
                 self.session = Session::None;
             }
         }
+
+        // Determine the result, or return early if the operation will be retried.
         let result = match reply.answer {
             Answer::Refused(Refusal { reason, .. }) => match reason {
-                // The withdrawal is in the log and holds for every attempt.
+                // The withdrawal is recorded in the log, which proves that none of the attempts was
+                // applied.
                 Reason::Withdrawn { .. } => Err(ClientError::refused(reason)),
                 Reason::SessionExpired { .. } if op.op == Op::EndSession => {
                     Ok(Answer::SessionEnded)
                 }
-                // The write is sent again in a new session.
+                // No attempt can have been applied, so it is safe to resend the write in a new
+                // session.
                 Reason::SessionExpired { .. } if !op.unknown => {
                     self.free_write_slot(id);
-                    return self.fresh.push_front(id);
+                    self.fresh.push_front(id);
+                    return;
                 }
                 _ if worth_waiting && (op.may_repeat() || !op.unknown) => {
                     let attempts = op.attempts - 1;
@@ -87,8 +100,7 @@ impl ClientCore {
                     self.retries.insert((at, id));
                     return;
                 }
-                // An earlier attempt may have been carried out, so the outcome of the operation is
-                // unknown.
+                // This attempt or an earlier one may have been applied, so the outcome is unknown.
                 _ if op.unknown => {
                     Err(ClientError { outcome: Outcome::Unknown, ..ClientError::refused(reason) })
                 }
@@ -103,14 +115,14 @@ impl ClientCore {
         self.finish_operation(id, result.map(success), out);
     }
 
-    /// Returns `true` if the client should repeat a request that was refused for this reason.
+    /// Returns `true` if the client should retry a request that was rejected for this reason.
     pub(super) fn is_worth_retrying(&self, reason: &Reason) -> bool {
         reason.retryable()
             || (matches!(reason, Reason::Removed { .. }) && self.settings.endpoints.len() > 1)
     }
 
-    /// Returns the time at which the client repeats a refused request. Some refusals also make it
-    /// change to another server.
+    /// Returns the time at which to retry a rejected request, using exponential backoff. If another
+    /// server is more likely to accept the request, the client also switches to the next server.
     fn wait_for(
         &mut self,
         now: Time,
@@ -118,16 +130,17 @@ impl ClientCore {
         reason: Reason,
         out: &mut Vec<Output>,
     ) -> Time {
-        let elsewhere = match reason {
+        let should_switch_server = match reason {
             Reason::NotLeader { .. }
             | Reason::NotReady
             | Reason::ShuttingDown
             | Reason::Removed { .. } => true,
-            // This server may be cut off from the others.
+            // If a server repeatedly reports no leader, it may be partitioned from the other
+            // members.
             Reason::NoLeader => attempts >= 3,
             _ => false,
         };
-        if elsewhere && self.settings.endpoints.len() > 1 {
+        if should_switch_server && self.settings.endpoints.len() > 1 {
             self.link.leave_server_when_idle();
         }
         if attempts == 0 {
@@ -137,10 +150,13 @@ impl ClientCore {
         now + backoff(attempts, &mut self.random)
     }
 
-    /// Restarts the timeout of a client's operation that a server is working on, or that waits for
-    /// another change.
+    /// Restarts the timeout of a long-running operation, such as a membership change. Does nothing
+    /// for other operations.
+    ///
+    /// Called when the server that is working on the operation sends a message, and when the
+    /// operation has to wait for another membership change.
     pub(super) fn restart_operation_timeout(&mut self, now: Time, id: OpId) {
-        let Some(op) = self.ops.get_mut(&id).filter(|op| op.is_patient()) else {
+        let Some(op) = self.ops.get_mut(&id).filter(|op| op.is_long_running()) else {
             return;
         };
         self.deadlines.remove(&(op.deadline, id));
@@ -148,6 +164,7 @@ impl ClientCore {
         self.deadlines.insert((op.deadline, id));
     }
 
+    /// Fails an operation with a timeout error.
     pub(super) fn time_out_operation(&mut self, id: OpId, out: &mut Vec<Output>) {
         let Some(op) = self.ops.get(&id) else {
             self.deadlines.retain(|(_, other)| *other != id);
@@ -157,12 +174,16 @@ impl ClientCore {
         self.finish_operation(id, Err(error), out);
     }
 
+    /// Removes an operation and reports its result to the caller.
     pub(super) fn finish_operation(
         &mut self,
         id: OpId,
         mut result: Result<Success, ClientError>,
         out: &mut Vec<Output>,
     ) {
+        // If the outcome of a write is unknown, give the caller a token with which to query it
+        // later. Stop using the write's session, because later writes in that session would allow
+        // the servers to discard the stored result.
         if let Err(error) = &mut result
             && error.outcome == Outcome::Unknown
             && let Some(op) = self.ops.get(&id).filter(|op| op.wants_token)
@@ -175,6 +196,7 @@ impl ClientCore {
                 self.left_sessions.push_back(session);
             }
         }
+
         self.free_write_slot(id);
         self.end_server_time_limit(id);
         if let Some(op) = self.ops.remove(&id) {
@@ -189,6 +211,7 @@ impl ClientCore {
         }
     }
 
+    /// Removes a write from the window of unfinished writes, and clears its sequence number.
     pub(super) fn free_write_slot(&mut self, id: OpId) {
         if let Some(op) = self.ops.get_mut(&id)
             && let Some(slot) = op.slot.take()

@@ -1,22 +1,26 @@
-//! Last result of contacting each endpoint. The error of an operation that times out is derived
-//! from all of them, not only from the endpoint that was asked last.
+//! Remembers the result of the client's last attempt at each endpoint.
+//!
+//! When an operation times out, its error message is built from the results of all endpoints. The
+//! last endpoint alone could be misleading: it might be down, while the other endpoints report that
+//! the cluster has no leader.
 
 use crate::join_words;
 use crate::request::Reason;
 
-/// Last result of the client's attempts at each server address, to explain a failure to the user.
+/// Each endpoint's address, with the result of the last attempt to use it.
 #[derive(Debug)]
 pub(super) struct EndpointResults(Vec<(String, EndpointResult)>);
 
+/// The result of the last attempt to use an endpoint.
 #[derive(Debug)]
 pub(super) enum EndpointResult {
-    /// Not contacted since the last success.
+    /// The endpoint has not been contacted since the last successful request.
     Untried,
-    /// No connection could be made, for this reason.
+    /// The connection failed or was lost. The string is the error message.
     Unreachable(String),
-    /// It did not answer a request in time.
+    /// The server did not respond to a read in time.
     Silent,
-    /// The server refused the request for now.
+    /// The server rejected the request with a retryable error, or rejected the connection.
     Refused(Reason),
 }
 
@@ -25,16 +29,19 @@ impl EndpointResults {
         Self(endpoints.iter().map(|name| (name.clone(), EndpointResult::Untried)).collect())
     }
 
-    /// Returns `true` if no server lets this client in.
+    /// Returns `true` if every server has denied this client access.
     pub(super) fn are_all_denied(&self) -> bool {
         self.0.iter().all(
             |(_, result)| matches!(result, EndpointResult::Refused(reason) if is_denial(reason)),
         )
     }
 
-    /// Clears the recorded failures of all servers after a success: they explain nothing any more.
+    /// Forgets all recorded failures. Called after a successful request, which makes them
+    /// irrelevant.
     pub(super) fn clear_failures(&mut self) {
-        self.0.iter_mut().for_each(|(_, contact)| *contact = EndpointResult::Untried);
+        for (_, result) in &mut self.0 {
+            *result = EndpointResult::Untried;
+        }
     }
 
     pub(super) fn set(&mut self, endpoint: usize, result: EndpointResult) {
@@ -43,15 +50,15 @@ impl EndpointResults {
         }
     }
 
-    /// Returns the most informative refusal of a client's request and its description, if any
-    /// server refused.
+    /// Returns the most informative rejection and a message that describes it, or `None` if no
+    /// server rejected a request.
     pub(super) fn refusal(&self) -> Option<(Reason, String)> {
         let refusals = self.0.iter().filter_map(|(name, contact)| match contact {
             EndpointResult::Refused(reason) => Some((name, reason)),
             _ => None,
         });
-        // `max_by_key` returns the last of equal elements, so the order is reversed to get the
-        // first.
+        // Iterate in reverse so that the first endpoint wins a tie, because `max_by_key` returns
+        // the last of several equal elements.
         let (name, reason) = refusals.rev().max_by_key(|(_, reason)| refusal_rank(reason))?;
         let text = match reason {
             _ if refusal_rank(reason) == NO_LEADER => {
@@ -63,8 +70,9 @@ impl EndpointResults {
         Some((reason.clone(), text))
     }
 
-    /// Describes why servers did not answer the client, if known: `:9990 and :9991: nobody listens
-    /// there`.
+    /// Describes the endpoints that were unreachable or did not respond, grouped by error, for
+    /// example `:9990 and :9991: the connection was lost`. Returns `None` if there are no such
+    /// endpoints.
     pub(super) fn describe_failures(&self) -> Option<String> {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for (name, contact) in &self.0 {
@@ -83,9 +91,11 @@ impl EndpointResults {
         (!text.is_empty()).then_some(text)
     }
 
-    /// Describes to the client's user that no leader is known. The text says that the cluster has
-    /// none only if most servers were contacted; otherwise it says only what the answering ones
-    /// know.
+    /// Builds the error message for the case that no leader was found.
+    ///
+    /// The message claims that the cluster has no leader only if there are several endpoints and
+    /// most of them were contacted. Otherwise it only says that the servers that responded do not
+    /// know of a leader.
     fn describe_missing_leader(&self) -> String {
         let named = |wanted: fn(&EndpointResult) -> bool| -> Vec<&str> {
             let found = self.0.iter().filter(|(_, contact)| wanted(contact));
@@ -95,39 +105,38 @@ impl EndpointResults {
         let silent = named(|contact| {
             matches!(contact, EndpointResult::Unreachable(_) | EndpointResult::Silent)
         });
-        let one = answering.len() == 1;
-        let verb = if silent.len() == 1 { "does" } else { "do" };
-        let answers =
-            format!("{} {}", join_words(&answering), if one { "answers" } else { "answer" });
+        let responded = join_words(&answering);
+
         if self.0.len() == 1 || (answering.len() + silent.len()) * 2 <= self.0.len() {
-            return format!(
-                "{} {} no leader",
-                join_words(&answering),
-                if one { "knows" } else { "know" }
-            );
+            return format!("no leader is known to {responded}");
         }
         if silent.is_empty() {
-            return format!("the cluster has no leader: {answers}, and none of them leads");
+            return format!(
+                "the cluster has no leader: {responded} responded, but none of them is the leader"
+            );
         }
-        format!("the cluster has no leader: {answers}, {} {verb} not", join_words(&silent))
+        let silent = join_words(&silent);
+        format!("the cluster has no leader: {responded} responded, but {silent} did not")
     }
 }
 
-/// Returns `true` if a server that refuses for this reason does not let the client in at all.
+/// Returns `true` if this reason means that the server denies the client access altogether.
 pub(super) const fn is_denial(reason: &Reason) -> bool {
     matches!(reason, Reason::Denied { .. } | Reason::OtherStateMachine { .. } | Reason::Invalid(_))
 }
 
+/// The [`refusal_rank`] of the reasons which indicate that there is no leader.
 const NO_LEADER: u8 = 2;
 
-/// Ranks the reason of a refusal by how much it says about the cluster as a whole; more is higher.
+/// Ranks a rejection by how much it reveals about the cluster as a whole. A higher rank is more
+/// informative.
 const fn refusal_rank(reason: &Reason) -> u8 {
     match reason {
-        // These concern only this one server.
+        // These reasons apply only to the contacted server.
         Reason::NotReady | Reason::Removed { .. } | Reason::ShuttingDown => 0,
         Reason::NotLeader { leader: Some(_) } => 1,
         Reason::NoLeader | Reason::NotLeader { leader: None } | Reason::LeaderLost => NO_LEADER,
-        // Refusals by the leader itself.
+        // The remaining reasons come from the leader itself.
         _ => 3,
     }
 }

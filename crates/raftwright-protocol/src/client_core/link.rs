@@ -1,49 +1,61 @@
-//! The client's only connection: the endpoint to dial, the time of the next dial, and detection of
-//! servers that do not respond.
+//! Tracks the state of the client's connection.
+//!
+//! A client is connected to at most one server at a time. This module decides which endpoint to
+//! connect to next, how long to back off after failures, and when to give up on a server that does
+//! not respond.
 
 use raftwright_core::{Random, Time};
 
-/// First pause between attempts, in milliseconds.
+/// Initial backoff between attempts, in milliseconds.
 const BACKOFF_MIN: u64 = 50;
-/// Longest pause between attempts, in milliseconds.
+/// Maximum backoff between attempts, in milliseconds.
 const BACKOFF_MAX: u64 = 1000;
 
-/// Number of times that the timeout for a dial doubles, at most.
+/// Maximum number of times that the connect timeout doubles.
 const DIAL_DOUBLINGS_MAX: u32 = 4;
 
-/// Upper limit for the time without any message from a server, in milliseconds.
+/// Maximum time to wait for any message from a server, in milliseconds.
 const SILENCE_MAX: u64 = 1500;
 
-/// The client's connection to one server at a time, and its choice of the next server.
+/// The state of the client's connection, and the endpoint to try next.
 #[derive(Debug)]
 pub(super) struct ServerLink {
+    /// Number of configured endpoints.
     endpoints: usize,
-    /// Position of the endpoint in use, or of the next one to dial.
+    /// Index of the current endpoint, or of the next endpoint to connect to.
     at: usize,
     state: State,
-    /// Number of failed dials and lost connections since the last reply.
+    /// Number of failed connection attempts and lost connections since the last reply.
     failures: u32,
-    /// Milliseconds without any message after which a server is given up while a reply is
-    /// outstanding.
+    /// How long a server may send nothing while a reply is outstanding, in milliseconds. After this
+    /// time, the client closes the connection.
     time_limit: u64,
+    /// Number of pings sent so far, which is also the nonce of the latest ping.
     pings: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
+    /// Not connected. The next attempt may start at `dial_from`.
     Down { dial_from: Time },
+    /// A connection attempt is in progress.
     Dialling { since: Time },
+    /// Connected. `heard` and `pinged` are the times of the last received message and the last
+    /// ping. If `leaving` is set, the client sends no new requests, and switches to the next server
+    /// once all outstanding replies have arrived.
     Up { heard: Time, pinged: Time, leaving: bool },
 }
 
-/// Returns the time in milliseconds after which the client gives up a server that sends nothing. A
-/// live server answers pings at once, so a long timeout is no reason to wait longer for a dead one.
+/// Returns how long a server may send nothing before the client gives up on it, in milliseconds.
+///
+/// The limit is a third of the operation timeout, capped at [`SILENCE_MAX`]. A live server responds
+/// to pings immediately, so a long operation timeout is no reason to wait longer for a dead server.
 const fn silence_limit(timeout: u64) -> u64 {
     if timeout / 3 < SILENCE_MAX { timeout / 3 } else { SILENCE_MAX }
 }
 
-/// Returns the pause in milliseconds before the client's next attempt. It doubles with each attempt
-/// up to a limit; half of it is random.
+/// Returns the delay before the next attempt, in milliseconds. The delay doubles with each attempt
+/// up to [`BACKOFF_MAX`], and half of it is random jitter.
 pub(super) fn backoff(attempts: u32, random: &mut Random) -> u64 {
     let full = BACKOFF_MIN.saturating_mul(1 << attempts.min(10)).min(BACKOFF_MAX);
     full / 2 + random.below(full / 2 + 1)
@@ -77,8 +89,8 @@ impl ServerLink {
         matches!(self.state, State::Up { leaving: true, .. })
     }
 
-    /// Returns the next time at which the client's connection needs attention, such as a ping or a
-    /// timeout. `asking` is `true` while a reply is outstanding.
+    /// Returns the next time at which a connection attempt, a ping or a timeout is due. `asking` is
+    /// `true` while a reply is outstanding.
     pub(super) fn next_deadline(&self, asking: bool) -> Option<Time> {
         match self.state {
             State::Down { dial_from } => (self.endpoints > 0).then_some(dial_from),
@@ -89,7 +101,8 @@ impl ServerLink {
         }
     }
 
-    /// Returns the server to which the client must connect, if an attempt is due.
+    /// Starts a connection attempt if one is due, and returns the index of the endpoint to connect
+    /// to.
     pub(super) fn dial(&mut self, now: Time) -> Option<usize> {
         match self.state {
             State::Down { dial_from } if dial_from <= now && self.endpoints > 0 => {
@@ -104,8 +117,8 @@ impl ServerLink {
         self.state = State::Up { heard: now, pinged: now, leaving: false };
     }
 
-    /// Handles a failed or lost connection of the client. Selects the next server, and pauses once
-    /// all have failed.
+    /// Handles a failed connection attempt or a lost connection by selecting the next endpoint. The
+    /// client backs off only after every endpoint has failed.
     pub(super) fn failed(&mut self, now: Time, random: &mut Random) {
         let endpoints = self.endpoints.max(1);
         self.at = (self.at + 1) % endpoints;
@@ -115,18 +128,21 @@ impl ServerLink {
         self.state = State::Down { dial_from: now + wait };
     }
 
-    /// Returns how often all servers have failed since the client last received a reply.
+    /// Returns the number of complete rounds over all endpoints that have failed since the last
+    /// reply.
     fn failed_rounds(&self) -> u32 {
         self.failures / u32::try_from(self.endpoints.max(1)).unwrap_or(u32::MAX)
     }
 
-    /// Returns the milliseconds after which a dial is given up. They double with each round: if thousands
-    /// of clients connect at once, their handshakes take a while, and each new attempt costs another one.
+    /// Returns the timeout for a connection attempt, in milliseconds.
+    ///
+    /// The timeout doubles with each failed round. If thousands of clients connect at once, their
+    /// handshakes are slow, and giving up early would only add more handshakes.
     fn dial_timeout(&self) -> u64 {
         self.time_limit << self.failed_rounds().min(DIAL_DOUBLINGS_MAX)
     }
 
-    /// Makes the client change to another server once all outstanding replies have arrived.
+    /// Makes the client switch to the next server once all outstanding replies have arrived.
     pub(super) const fn leave_server_when_idle(&mut self) {
         if let State::Up { leaving, .. } = &mut self.state {
             *leaving = true;
@@ -149,8 +165,8 @@ impl ServerLink {
         }
     }
 
-    /// Restarts the time limit for the server's answer when the client sends a request and no other
-    /// reply is outstanding.
+    /// Restarts the silence timer and the ping timer. Called before the client sends a request
+    /// while no other reply is outstanding.
     pub(super) const fn start_reply_timeout(&mut self, now: Time) {
         if let State::Up { heard, pinged, .. } = &mut self.state {
             *heard = now;
@@ -163,7 +179,7 @@ impl ServerLink {
         self.failures as usize >= self.endpoints
     }
 
-    /// Records that the server replied to the client, which ends a series of failures.
+    /// Records a reply from the server, which resets the failure count.
     pub(super) const fn answered(&mut self) {
         self.failures = 0;
     }
@@ -177,7 +193,7 @@ impl ServerLink {
         }
     }
 
-    /// Returns the nonce of a ping that the client must send now, if one is due.
+    /// Returns the nonce for a ping if one must be sent now.
     pub(super) fn ping(&mut self, now: Time, asking: bool) -> Option<u64> {
         let interval = self.ping_interval();
         let State::Up { pinged, .. } = &mut self.state else {

@@ -1,30 +1,67 @@
-//! The client's logic without sockets and clocks: where to send requests, when to repeat them, and
-//! how to conclude their outcome.
+//! The client's logic, without any I/O: which server to send a request to, when to retry it, and
+//! which outcome to report.
 //!
-//! - A session is registered before the first write. A lost registration is simply repeated.
-//! - A write keeps its session and sequence number in every attempt, so it takes effect once. When
-//!   a connection ends, the requests in flight are sent to the next endpoint unchanged.
-//! - A session ends with its cluster: see [`ClientCore::set_cluster`].
-//! - A later write in the same session would let the servers delete the answer to a write that ended as
-//!   unknown. So the client leaves that session to those who ask for the result, and opens another.
-//! - Reads are repeated freely, and sent to the next endpoint if one does not answer soon.
-//! - Membership changes carry a request id that is the same in every attempt. A transfer without a
-//!   named target is not repeated after an attempt with an unknown outcome.
-//! - After an attempt with an unknown outcome, the request can only end as applied or unknown,
-//!   whatever a later attempt returns. So `SessionExpired` ends a write that an earlier attempt may
-//!   have carried out. Any other write is sent again in a new session.
-//! - At the timeout, a request that was never sent ends as *nothing sent*. One with an unanswered
-//!   attempt ends as *unknown*. One that was refused in every attempt ends as *not applied*.
-//! - A membership change and a transfer may take any time. Their timeout runs only while no server
-//!   works on them: it restarts whenever the server with the request sends anything, and whenever a
-//!   server answers that another change is in progress. The server itself gives up when a new
-//!   member makes no progress.
-//! - At most [`WINDOW_MAX`] writes and [`WINDOW_BYTES_MAX`] are in flight; further writes are
+//! A client that receives no reply cannot tell whether the request or the reply was lost. It must
+//! retry, but a write must not be applied twice. The client therefore opens a *session* before its
+//! first write, and numbers its writes within that session. Every attempt of a write carries the
+//! same session and sequence number, so the servers can recognize a retry and return the stored
+//! result.
+//!
+//! # Example
+//!
+//! A client with the endpoints A and B submits one write.
+//!
+//! ```text
+//! client -> A   Register
+//! A -> client   Registered, session 7
+//! client -> A   Write, session 7, sequence 1
+//!               A commits the write, but the connection is lost before it replies.
+//! client -> B   Write, session 7, sequence 1
+//! B -> client   Written (the stored result; the write is not applied again)
+//! ```
+//!
+//! If B had rejected the retry instead, the client would report an unknown outcome, because the
+//! attempt at A may have been applied.
+//!
+//! # Retries
+//!
+//! - A lost session registration is simply retried.
+//! - When a connection is lost, the requests in flight are resent unchanged to the next endpoint.
+//! - Reads can always be retried. A read also moves to the next endpoint if a server is slow to
+//!   respond.
+//! - A membership change carries the same request ID in every attempt.
+//! - A leadership transfer without a target is not retried after an attempt with an unknown
+//!   outcome.
+//! - If a write is rejected with `SessionExpired`, it is resent in a new session, unless an earlier
+//!   attempt may have been applied. In that case it fails with an unknown outcome.
+//!
+//! # Outcomes and timeouts
+//!
+//! - Once an attempt has an unknown outcome, a later rejection cannot make the outcome *not
+//!   applied*. The only exception is a withdrawal, which is recorded in the log and covers all
+//!   attempts.
+//! - When an operation times out, its outcome is *nothing was sent* if it was never sent, *unknown*
+//!   if an attempt received no reply, and *not applied* if every attempt was rejected.
+//! - Membership changes and leadership transfers can take arbitrarily long. Their timeout restarts
+//!   whenever the server that is handling the request sends any message, and whenever a server
+//!   replies that another change is in progress. If a new member makes no progress, the server
+//!   itself aborts the change.
+//!
+//! # Sessions
+//!
+//! - At most [`WINDOW_MAX`] writes and [`WINDOW_BYTES_MAX`] bytes are in flight. Further writes are
 //!   queued.
+//! - After a write fails with an unknown outcome, the client abandons the session and opens a new
+//!   one. The caller can then still query the write's result, which the servers could discard after
+//!   later writes in the same session.
+//! - A session is valid in only one cluster. See [`ClientCore::set_cluster`].
 //!
-//! The caller carries out the outputs. Each [`Output::Dial`] ends in a call of
-//! [`ClientCore::connected`] or [`ClientCore::refused`], and a connection ends in
-//! [`ClientCore::disconnected`]. After [`Output::Close`], neither is called.
+//! # Driving the client
+//!
+//! The caller (the *driver*) owns the socket and executes each [`Output`]. It reports the result of
+//! an [`Output::Dial`] by calling [`ClientCore::connected`] or [`ClientCore::refused`], and reports
+//! a lost connection by calling [`ClientCore::disconnected`]. After an [`Output::Close`], it must
+//! not report anything more about that connection.
 
 mod answers;
 mod contacts;
@@ -47,105 +84,117 @@ use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 pub use self::operation::Op;
 pub use self::outcome::{ClientError, ClientNotice, Success};
 
-/// Maximum bytes of commands in flight. A single larger command is sent alone.
+/// Maximum total size of the commands in flight, in bytes. A single larger command is sent on its
+/// own.
 pub const WINDOW_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Maximum number of sessions that a client has left, and keeps for their results. It ends the older ones.
+/// Maximum number of abandoned sessions that a client keeps open so that their results can be
+/// queried. Older sessions are closed.
 pub const LEFT_SESSIONS_MAX: usize = 64;
 
-/// Id of a client's operation, chosen by its submitter. Ids are never reused.
+/// Identifies an operation. The caller chooses the ID, and must never reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpId(pub u64);
 
-/// Settings of the Raft client. Times are in milliseconds.
+/// Settings for a [`ClientCore`].
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Addresses of the servers, tried in turn.
+    /// Server addresses, which are tried in round-robin order.
     pub endpoints: Vec<String>,
-    /// Maximum duration of an operation.
+    /// Default timeout for an operation, in milliseconds.
     pub timeout: u64,
-    /// Register a one-shot session, for a client that sends a single write.
+    /// Whether to register a one-shot session, which is meant for a client that sends a single
+    /// write.
     pub one_shot: bool,
-    /// Maximum size of a command in bytes; larger ones are refused without sending them.
+    /// Maximum size of a command in bytes. Larger commands are rejected without being sent.
     pub command_bytes_max: usize,
-    /// Seed for jitter and request ids.
+    /// Seed for backoff jitter and request IDs.
     pub seed: u64,
-    /// Secret that proves the ownership of sessions. The driver sends it as incarnation in each
-    /// hello.
+    /// The secret with which the client proves that it owns its sessions. The driver sends it in
+    /// the `incarnation` field of each hello.
     pub secret: u128,
 }
 
-/// Instruction from the client's logic to the code that owns its socket. Outputs must be carried
-/// out in order.
+/// An action for the driver, which is the code that owns the client's socket. Actions must be
+/// executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Connect to this endpoint and send a hello. The number is its position in the settings.
+    /// Connect to the endpoint with this index in [`Settings::endpoints`], and send a hello.
     Dial(usize),
-    /// Close the connection, or cancel the dial.
+    /// Close the connection, or cancel the connection attempt.
     Close,
     /// Send a request on the connection.
     Send {
-        /// Number of the request, repeated in the reply.
+        /// Request number, which the reply repeats.
         request: u64,
         /// The request.
         body: Request,
-        /// The operation that needs it; `None` for a request that opens a session, or ends one that was left.
+        /// The operation that the request belongs to. `None` for a request that opens a session or
+        /// closes an abandoned session.
         op: Option<OpId>,
     },
-    /// Send a ping with this nonce. Report the answer with [`ClientCore::heard`].
+    /// Send a ping with this nonce. Report the pong by calling [`ClientCore::heard`].
     Ping(u64),
-    /// An operation has ended with this result.
+    /// An operation has finished with this result.
     Done(OpId, Result<Box<Success>, ClientError>),
     /// Information for the user.
     Notice(ClientNotice),
 }
 
-/// Logic of the Raft client without sockets: sends operations to a server, and repeats them at
-/// other servers after failures.
+/// A client without I/O. It sends operations to one server at a time, and fails over to the other
+/// servers.
 #[derive(Debug)]
 pub struct ClientCore {
     settings: Settings,
     random: Random,
     link: ServerLink,
-    /// Cluster of the last server, to which the session belongs.
+    /// ID of the cluster that the client last connected to. The session belongs to this cluster.
     cluster: Option<u128>,
     session: Session,
-    /// Sessions that the client has left after an unknown outcome, the oldest first.
+    /// Sessions that were abandoned after a write with an unknown outcome, oldest first.
     left_sessions: VecDeque<u64>,
     /// The next sequence number of the open session.
     next_sequence: u64,
+    /// All unfinished operations.
     ops: BTreeMap<OpId, PendingOperation>,
-    /// Writes without a sequence number yet, in order.
+    /// Writes that have no sequence number yet, in the order in which they will be sent.
     fresh: VecDeque<OpId>,
-    /// All other operations that can be sent at once.
+    /// All other operations that are ready to be sent.
     ready: VecDeque<OpId>,
-    /// Operations to be sent again, by time.
+    /// Rejected operations, ordered by the time of their next attempt.
     retries: BTreeSet<(Time, OpId)>,
+    /// The time at which each operation times out.
     deadlines: BTreeSet<(Time, OpId)>,
-    /// Times at which reads in flight are moved to the next endpoint.
-    shares: BTreeSet<(Time, OpId)>,
-    /// Time at which the last part of a long answer arrived.
+    /// The times at which reads in flight move to the next endpoint.
+    read_deadlines: BTreeSet<(Time, OpId)>,
+    /// The time at which part of a large reply last arrived.
     arrived: Option<Time>,
+    /// Operations that are waiting for a reply, by request number.
     in_flight: BTreeMap<u64, OpId>,
-    /// Unfinished writes by session and sequence number.
+    /// Unfinished writes, by session and sequence number.
     slots: BTreeMap<(u64, u64), OpId>,
+    /// Total size of the commands in `slots`, in bytes.
     slot_bytes: usize,
     next_request: u64,
     contacts: EndpointResults,
     fails_fast: bool,
 }
 
-/// Session for new writes.
+/// The state of the session in which new writes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Session {
+    /// There is no session. The next write registers one.
     None,
+    /// The registration was rejected or lost, and may be retried at `from`.
     Wanted { from: Time, attempts: u32 },
+    /// A registration is in flight.
     Registering { request: u64, attempts: u32 },
+    /// The session with this ID is open.
     Open(u64),
 }
 
 impl ClientCore {
-    /// Creates a Raft client that has not connected yet.
+    /// Creates a client that is not connected yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self {
@@ -162,7 +211,7 @@ impl ClientCore {
             ready: VecDeque::new(),
             retries: BTreeSet::new(),
             deadlines: BTreeSet::new(),
-            shares: BTreeSet::new(),
+            read_deadlines: BTreeSet::new(),
             arrived: None,
             in_flight: BTreeMap::new(),
             slots: BTreeMap::new(),
@@ -172,12 +221,13 @@ impl ClientCore {
         }
     }
 
-    /// Makes a failed attempt to connect end all operations, with its error as their text.
+    /// Enables fail-fast mode, in which a failed connection attempt fails all pending operations
+    /// with the connection error.
     pub const fn fail_fast(&mut self) {
         self.fails_fast = true;
     }
 
-    /// Returns the number of the client's operations that are not done.
+    /// Returns the number of unfinished operations.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.ops.len()
@@ -196,17 +246,18 @@ impl ClientCore {
         };
         let retry = self.retries.first().filter(|_| takes_requests).map(|(at, _)| *at);
         let deadline = self.deadlines.first().map(|(at, _)| *at);
-        let share = self.shares.first().map(|(at, _)| *at);
+        let read_deadline = self.read_deadlines.first().map(|(at, _)| *at);
         let link = self.link.next_deadline(self.is_awaiting_reply());
-        [registration, retry, deadline, share, link].into_iter().flatten().min()
+        [registration, retry, deadline, read_deadline, link].into_iter().flatten().min()
     }
 
-    /// Adds an operation, which the client sends as soon as possible.
+    /// Submits an operation, which is sent as soon as possible. Its result is reported as
+    /// [`Output::Done`].
     pub fn submit(&mut self, now: Time, id: OpId, op: Op, out: &mut Vec<Output>) {
         self.submit_within(now, self.settings.timeout, id, op, out);
     }
 
-    /// Like [`Self::submit`], with a time limit of its own in milliseconds.
+    /// Submits an operation like [`Self::submit`], but with its own timeout in milliseconds.
     pub fn submit_within(
         &mut self,
         now: Time,
@@ -228,11 +279,14 @@ impl ClientCore {
         };
         if size > limit {
             let reason = Reason::TooLarge { limit: limit as u64, size: size as u64 };
-            return out.push(Output::Done(id, Err(ClientError::refused(reason))));
+            out.push(Output::Done(id, Err(ClientError::refused(reason))));
+            return;
         }
         if matches!(op, Op::EndSession) && !matches!(self.session, Session::Open(_)) {
-            return out.push(Output::Done(id, Ok(Box::new(session_ended(String::new())))));
+            out.push(Output::Done(id, Ok(Box::new(session_ended(String::new())))));
+            return;
         }
+
         let request = RequestId(self.random.next_u128());
         let queue = if op.is_write() { &mut self.fresh } else { &mut self.ready };
         queue.push_back(id);
@@ -242,24 +296,31 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Says that nobody will ask for the result of a write: its error has no token, and its session stays in use.
+    /// Declares that the caller will not query the result of this write later. If the outcome is
+    /// unknown, the error then contains no token, and the client keeps using the session.
     pub fn waive_token(&mut self, id: OpId) {
-        self.ops.entry(id).and_modify(|op| op.wants_token = false);
+        if let Some(op) = self.ops.get_mut(&id) {
+            op.wants_token = false;
+        }
     }
 
-    /// Ends an operation whose caller has gone, as its timeout would.
+    /// Cancels an operation that the caller no longer waits for. The operation finishes as if it
+    /// had timed out.
     pub fn cancel(&mut self, now: Time, id: OpId, out: &mut Vec<Output>) {
         self.waive_token(id);
         self.time_out_operation(id, out);
         self.send_pending_operations(now, out);
     }
 
-    /// Records the cluster of a server that accepted the client's hello, before [`Self::connected`].
+    /// Records the cluster ID of the server that accepted the client's hello. Call this before
+    /// [`Self::connected`].
     ///
-    /// A cluster that was restored from a backup has another id. It may lack the client's session, and gives its
-    /// number to the next client. So the client opens a new session, and gives up the writes in the old one.
+    /// The ID changes if the cluster was restored from a backup. The restored cluster may not
+    /// contain the client's session, and may assign the same session ID to another client. In that
+    /// case the client fails the unfinished writes of the old session, and opens a new session.
     pub fn set_cluster(&mut self, cluster: u128, out: &mut Vec<Output>) {
-        if self.cluster.replace(cluster).is_none_or(|before| before == cluster) {
+        let previous = self.cluster.replace(cluster);
+        if previous.is_none() || previous == Some(cluster) {
             return;
         }
         self.session = Session::None;
@@ -268,18 +329,19 @@ impl ClientCore {
             self.waive_token(id);
             let is_unknown = self.ops.get(&id).is_some_and(|op| op.unknown);
             let outcome = if is_unknown { Outcome::Unknown } else { Outcome::NotApplied };
-            let what = "another cluster answers now, such as one that was restored from a backup";
+            let what = "the server now belongs to a different cluster, which may have been \
+                restored from a backup";
             self.finish_operation(id, Err(ClientError::new(outcome, None, what)), out);
         }
     }
 
-    /// Handles a successful connection to a server, which accepted the client's hello.
+    /// Handles a new connection, after the server has accepted the client's hello.
     pub fn connected(&mut self, now: Time, out: &mut Vec<Output>) {
         self.link.up(now);
         self.send_pending_operations(now, out);
     }
 
-    /// Handles a failed connection attempt: the server cannot be reached, or refused the client's
+    /// Handles a failed connection attempt: the server is unreachable, or it rejected the client's
     /// hello.
     pub fn refused(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
         self.record(EndpointResult::Unreachable(error.into()));
@@ -288,17 +350,22 @@ impl ClientCore {
                 let error = ClientError { what: error.into(), ..op.timeout_error(&self.contacts) };
                 self.finish_operation(id, Err(error), out);
             }
-            // The next operation dials without a pause.
+            // Select the next endpoint, but skip the backoff so that the next operation connects
+            // immediately.
             self.link.failed(now, &mut self.random);
-            return self.link.dial_at_once();
+            self.link.dial_at_once();
+            return;
         }
         let notice = ClientNotice::Unreachable { endpoint: self.endpoint(), error: error.into() };
         self.try_next_server(now, notice, out);
     }
 
-    /// Handles a server that does not let this client in: [`Reason::Denied`],
-    /// [`Reason::OtherStateMachine`], or [`Reason::Invalid`] if it speaks another protocol. If all
-    /// servers do this, the operations end, because further attempts do not help.
+    /// Handles a server that denies this client access. `reason` is [`Reason::Denied`],
+    /// [`Reason::OtherStateMachine`], or [`Reason::Invalid`] if the server uses an incompatible
+    /// protocol.
+    ///
+    /// If every server denies access, all operations fail immediately, because retrying would not
+    /// help.
     pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
         self.record(EndpointResult::Refused(reason.clone()));
         if self.contacts.are_all_denied() {
@@ -310,7 +377,7 @@ impl ClientCore {
         self.try_next_server(now, notice, out);
     }
 
-    /// Goes on with the next server after a failed attempt to connect.
+    /// Moves on to the next server after a failed connection attempt.
     fn try_next_server(&mut self, now: Time, notice: ClientNotice, out: &mut Vec<Output>) {
         if !self.link.has_tried_all() {
             out.push(Output::Notice(notice));
@@ -319,7 +386,8 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Handles the loss of the client's connection to a server.
+    /// Handles the loss of the connection. Requests in flight are resent to the next server if that
+    /// is safe.
     pub fn disconnected(&mut self, now: Time, out: &mut Vec<Output>) {
         let endpoint = self.endpoint();
         let in_flight = self.in_flight.len();
@@ -346,7 +414,7 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Handles any message to the client other than a reply; it shows that the server is alive.
+    /// Handles any received message other than a reply, which shows that the server is alive.
     pub fn heard(&mut self, now: Time, out: &mut Vec<Output>) {
         self.link.heard(now);
         let held: Vec<OpId> = self.in_flight.values().copied().collect();
@@ -356,25 +424,26 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Handles a part of a server's long answer that is not complete yet; it shows that the server
-    /// is alive.
+    /// Handles the arrival of part of a large reply, which shows that the server is alive.
     pub fn arriving(&mut self, now: Time, out: &mut Vec<Output>) {
         self.arrived = Some(now);
         self.heard(now, out);
     }
 
-    /// Repeats all refused requests at once, and begins again with the shortest pause. For a caller that
-    /// knows that the cause is gone, because there is a new leader.
+    /// Retries all rejected requests immediately, and resets their backoff. Call this when the
+    /// cause of the rejections is known to be gone, because a new leader has been elected.
     pub fn retry_now(&mut self, now: Time, out: &mut Vec<Output>) {
         self.ready.extend(std::mem::take(&mut self.retries).into_iter().map(|(_, id)| id));
-        self.ops.values_mut().for_each(|op| op.attempts = 0);
+        for op in self.ops.values_mut() {
+            op.attempts = 0;
+        }
         if matches!(self.session, Session::Wanted { .. }) {
             self.session = Session::Wanted { from: now, attempts: 0 };
         }
         self.send_pending_operations(now, out);
     }
 
-    /// Handles a server's reply to a request of the client.
+    /// Handles the reply to the request with the number `request`.
     pub fn reply(&mut self, now: Time, request: u64, reply: Reply, out: &mut Vec<Output>) {
         self.link.heard(now);
         self.link.answered();
@@ -395,7 +464,7 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Handles the client's timeouts that have passed.
+    /// Handles all timeouts that have expired by `now`.
     pub fn timer(&mut self, now: Time, out: &mut Vec<Output>) {
         while let Some((at, id)) = self.deadlines.first().copied()
             && at <= now
@@ -408,27 +477,28 @@ impl ClientCore {
             if self.link.is_up() {
                 self.disconnected(now, out);
             } else {
-                self.refused(now, "no answer to the dial", out);
+                self.refused(now, "the connection attempt timed out", out);
             }
         }
         self.send_pending_operations(now, out);
     }
 
+    /// Records the result of the last attempt at the current endpoint.
     fn record(&mut self, result: EndpointResult) {
         self.contacts.set(self.link.endpoint(), result);
     }
 
+    /// Returns the address of the current endpoint.
     fn endpoint(&self) -> String {
         self.settings.endpoints.get(self.link.endpoint()).cloned().unwrap_or_default()
     }
 
-    /// Returns `true` if the client waits for a server's reply.
+    /// Returns `true` if any request is waiting for a reply.
     fn is_awaiting_reply(&self) -> bool {
         !self.in_flight.is_empty() || matches!(self.session, Session::Registering { .. })
     }
 
-    /// Connects to a server if necessary, and sends all of the client's operations that can be sent
-    /// now.
+    /// Connects to a server if necessary, and sends every operation that can be sent now.
     fn send_pending_operations(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.link.is_leaving() && !self.is_awaiting_reply() {
             out.push(Output::Close);
@@ -446,6 +516,7 @@ impl ClientCore {
         if !self.link.takes_requests() {
             return;
         }
+
         if !self.is_awaiting_reply() {
             self.link.start_reply_timeout(now);
         }
@@ -462,7 +533,8 @@ impl ClientCore {
         self.send_new_writes(now, out);
     }
 
-    /// Sends the client's new writes, as far as the session and the window allow.
+    /// Assigns sequence numbers to queued writes and sends them, until the window is full.
+    /// Registers a session first if none is open.
     fn send_new_writes(&mut self, now: Time, out: &mut Vec<Output>) {
         while let Some(id) = self.fresh.front().copied() {
             let Some(bytes) = self.ops.get(&id).map(PendingOperation::command_bytes) else {
@@ -501,23 +573,27 @@ impl ClientCore {
         out.push(Output::Send { request, body, op: None });
     }
 
+    /// Allocates the next request number.
     fn take_request(&mut self) -> u64 {
         self.next_request += 1;
         self.next_request - 1
     }
 
+    /// Returns the lowest sequence number in `session` whose reply the client still needs.
     fn lowest_unacknowledged(&self, session: u64) -> u64 {
         let mut of_session = self.slots.range((session, 0)..=(session, u64::MAX));
         of_session.next().map_or(self.next_sequence, |((_, sequence), _)| *sequence)
     }
 
+    /// Sends the request for an operation, unless it is already in flight.
     fn send_operation(&mut self, id: OpId, out: &mut Vec<Output>) {
         let open = self.session;
         let Some(op) = self.ops.get_mut(&id).filter(|op| op.request.is_none()) else {
             return;
         };
-        // The session of this sequence number is gone. The write gets a new number, unless an
-        // earlier attempt may have been carried out under the old one.
+        // The write's sequence number belongs to a session that is no longer in use. Queue the
+        // write for a new number, unless an earlier attempt may have been applied under the old
+        // number.
         if let Some((session, _)) = op.slot
             && open != Session::Open(session)
             && !op.unknown
@@ -530,13 +606,16 @@ impl ClientCore {
             Some((session, _)) if open == Session::Open(session) => {
                 self.lowest_unacknowledged(session)
             }
-            // In a session that was left, it acknowledges only what the window demands.
-            slot => slot.map_or(0, |(_, sequence)| sequence.saturating_sub(WINDOW_MAX - 1)),
+            // In an abandoned session, acknowledge only as much as the window requires, so that the
+            // servers keep the stored results.
+            Some((_, sequence)) => sequence.saturating_sub(WINDOW_MAX - 1),
+            None => 0,
         };
+
         let request = self.take_request();
         let Some(op) = self.ops.get_mut(&id) else { return };
         let Some(body) = op.to_request(lowest, open) else {
-            // Only ending a session that no longer exists needs no request.
+            // The operation closes a session, but no session is open, so there is nothing to send.
             return self.finish_operation(id, Ok(session_ended(self.endpoint())), out);
         };
         op.sent = true;
@@ -546,7 +625,7 @@ impl ClientCore {
     }
 }
 
-/// Returns the result of ending a session that is not open.
+/// Returns the result of an [`Op::EndSession`] when no session is open.
 const fn session_ended(contacted: String) -> Success {
     Success { answer: Answer::SessionEnded, contacted, forwarded_to: None }
 }

@@ -1,4 +1,5 @@
-//! Operation of a client, and interpretation of its answers.
+//! The operations that an application submits to the client, and the state that the client keeps
+//! for each operation across retries.
 
 use bytes::Bytes;
 use raftwright_core::{RequestId, Time};
@@ -9,32 +10,38 @@ use crate::idempotency::IdempotencyKey;
 use crate::request::{Answer, MemberChange, Outcome, Reason, Repeat, Request};
 use crate::users::AdminCommand;
 
-/// Operation that an application requests from the Raft client: a [`Request`], or one that the client
-/// completes with its session or a request id.
+/// An operation that an application submits to the client.
+///
+/// [`Op::Send`] contains a complete [`Request`]. For the other variants, the client builds the
+/// request by adding its session or a request ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Apply a command to the state machine.
     Write(Bytes),
-    /// Apply a command, unless an earlier write with this key has applied it.
+    /// Apply a command, unless an earlier write with the same idempotency key has already applied
+    /// it.
     KeyedWrite(IdempotencyKey, Bytes),
     /// Change the users and roles.
     Administer(AdminCommand),
-    /// Close the session. Submit this only when all writes are done.
+    /// Close the session. Submit this only after all writes have finished.
     EndSession,
     /// Change the membership.
     Change(MemberChange),
-    /// Send a request that needs neither. The time for which a read waits is added to the timeout.
+    /// Send a request that needs no session or request ID. If the request is a read with a wait
+    /// condition, its wait time is added to the timeout.
     Send(Request),
 }
 
 impl Op {
-    /// Returns `true` if the operation has a number in the session, so that it takes effect once.
+    /// Returns `true` if the operation is a write, which gets a sequence number in the session so
+    /// that it is applied only once.
     #[must_use]
     pub const fn is_write(&self) -> bool {
         matches!(self, Self::Write(_) | Self::KeyedWrite(..) | Self::Administer(_))
     }
 
-    /// Returns the milliseconds for which a server may hold back the answer to this operation.
+    /// Returns how long a server may deliberately delay its reply to this operation, in
+    /// milliseconds.
     pub(crate) const fn server_wait_ms(&self) -> u64 {
         match self {
             Self::Send(Request::Read { wait: Some(wait), .. }) => wait.within as u64,
@@ -43,38 +50,39 @@ impl Op {
     }
 }
 
-/// An operation of the client that is not done, with its attempts so far.
+/// An unfinished operation, and what is known about its attempts so far.
 #[derive(Debug)]
 pub(super) struct PendingOperation {
     pub(super) op: Op,
-    /// Time limit in milliseconds.
+    /// Timeout in milliseconds.
     pub(super) timeout: u64,
     pub(super) deadline: Time,
-    /// Request id of a membership change, the same in every attempt.
+    /// Request ID for a membership change. Every attempt uses the same ID.
     change: RequestId,
-    /// Session and sequence number of a write, the same in every attempt.
+    /// Session and sequence number of a write. Retries reuse them.
     pub(super) slot: Option<(u64, u64)>,
-    /// Number of the request in flight.
+    /// Number of the request that is in flight, if any.
     pub(super) request: Option<u64>,
-    /// `true` if the operation was sent at least once.
+    /// Whether the operation has been sent at least once.
     pub(super) sent: bool,
-    /// `true` if an attempt ended with an unknown outcome.
+    /// Whether any attempt had an unknown outcome.
     pub(super) unknown: bool,
-    /// `true` if the caller may ask for the result after an unknown outcome.
+    /// Whether the caller may query the result later if the outcome is unknown.
     pub(super) wants_token: bool,
-    /// Number of refusals.
+    /// Number of rejected attempts.
     pub(super) attempts: u32,
     pub(super) last_reason: Option<Reason>,
-    /// Time at which a read in flight is moved to the next endpoint.
-    pub(super) share_end: Option<Time>,
-    /// Number of servers that did not answer in time.
+    /// For a read in flight, the time at which it moves to the next endpoint.
+    pub(super) read_deadline: Option<Time>,
+    /// Number of times that this read has moved because a server was too slow.
     pub(super) moves: u64,
 }
 
 impl PendingOperation {
     pub(super) fn new(now: Time, timeout: u64, op: Op, change: RequestId) -> Self {
         let deadline = now + timeout + op.server_wait_ms();
-        // The caller learns the result of a write with a key by repeating it.
+        // A write with an idempotency key needs no token, because the caller can learn its result
+        // by retrying it.
         let wants_token = !matches!(op, Op::KeyedWrite(..));
         Self {
             op,
@@ -88,7 +96,7 @@ impl PendingOperation {
             wants_token,
             attempts: 0,
             last_reason: None,
-            share_end: None,
+            read_deadline: None,
             moves: 0,
         }
     }
@@ -100,27 +108,30 @@ impl PendingOperation {
         }
     }
 
-    /// Returns `true` if the client's operation can be repeated without harm, such as a read. Its
-    /// outcome never counts as unknown.
+    /// Returns `true` if the operation is a read, or another request that is always safe to retry.
+    /// The outcome of such an operation is never reported as unknown.
     pub(super) fn is_read(&self) -> bool {
         matches!(&self.op, Op::Send(request) if request.rules().repeat == Repeat::Freely)
     }
 
-    /// Returns `true` if the timeout does not run while a server works on the operation.
-    pub(super) fn is_patient(&self) -> bool {
+    /// Returns `true` if the operation can take arbitrarily long. Its timeout restarts for as long
+    /// as a server is working on it.
+    pub(super) fn is_long_running(&self) -> bool {
         match &self.op {
             Op::Send(request) => request.rules().is_slow,
             other => matches!(other, Op::Change(_)),
         }
     }
 
-    /// Returns `true` if the operation can be sent again after an unknown outcome.
+    /// Returns `true` if the operation may be retried after an attempt with an unknown outcome.
     pub(super) fn may_repeat(&self) -> bool {
         !matches!(&self.op, Op::Send(request) if request.rules().repeat == Repeat::Never)
     }
 
-    /// Returns the request to send for this operation. Apart from `lowest_unacknowledged`, it is
-    /// the same in every attempt. Returns `None` for the end of a session that does not exist.
+    /// Builds the request for this operation. Every attempt sends the same request, except for
+    /// `lowest_unacknowledged`.
+    ///
+    /// Returns `None` if the operation closes a session but no session is open.
     pub(super) fn to_request(
         &self,
         lowest_unacknowledged: u64,
@@ -151,7 +162,8 @@ impl PendingOperation {
         })
     }
 
-    /// Returns the error for an operation that timed out: its possible outcome and the cause.
+    /// Builds the error for an operation that has timed out, with its outcome and the most likely
+    /// cause.
     pub(super) fn timeout_error(&self, contacts: &EndpointResults) -> ClientError {
         let timeout = self.timeout;
         let outcome = if !self.sent {
@@ -166,19 +178,28 @@ impl PendingOperation {
         } else {
             format!("within {timeout} ms")
         };
-        let own = || self.last_reason.clone().map(|reason| (reason.clone(), reason.to_string()));
-        let (reason, what) = match (contacts.refusal().or_else(own), contacts.describe_failures()) {
+
+        let mut refusal = contacts.refusal();
+        if refusal.is_none()
+            && let Some(reason) = &self.last_reason
+        {
+            refusal = Some((reason.clone(), reason.to_string()));
+        }
+        let (reason, what) = match (refusal, contacts.describe_failures()) {
             (Some((reason, why)), _) if reason == Reason::NoLeader || is_denial(&reason) => {
                 (Some(reason), why)
             }
-            (Some((reason, why)), _) => (Some(reason), format!("no success {within}: {why}")),
+            (Some((reason, why)), _) => {
+                (Some(reason), format!("the request did not succeed {within}: {why}"))
+            }
             (None, Some(why)) if self.sent => (None, format!("no answer {within}: {why}")),
-            (None, Some(why)) => (None, format!("no server was reached {within}: {why}")),
+            (None, Some(why)) => (None, format!("no server could be reached {within}: {why}")),
             (None, None) => (None, format!("no answer {within}")),
         };
         ClientError::new(outcome, reason, what)
     }
 
+    /// Returns `true` if `answer` is the kind of reply that this operation expects on success.
     pub(super) fn is_answered_by(&self, answer: &Answer) -> bool {
         match &self.op {
             Op::Write(_) | Op::KeyedWrite(..) | Op::Administer(_) => {

@@ -1,37 +1,38 @@
-//! Results of a client's operations, and notices for the user.
+//! What the client reports to its caller: the result of each operation, and progress notices for
+//! the user.
 
 use crate::request::{Answer, Outcome, Reason};
 use crate::session::RequestToken;
 
-/// Result of a client's operation that was carried out.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Success {
-    /// Answer of the kind that belongs to the operation.
+    /// The server's reply. Its variant matches the operation.
     pub answer: Answer,
-    /// Address of the endpoint that answered.
+    /// Address of the endpoint that replied.
     pub contacted: String,
     /// Address of the leader, if the endpoint forwarded the request to it.
     pub forwarded_to: Option<String>,
 }
 
-/// Reason why a client's operation did not succeed, and whether it may have been applied.
+/// The error of a failed operation: why it failed, and whether it may have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error("{outcome}: {what}")]
 pub struct ClientError {
-    /// Outcome of the operation.
+    /// Whether the operation was applied.
     pub outcome: Outcome,
-    /// Reason of the last refusal, if a server refused.
+    /// The reason for the last rejection, if a server rejected the request.
     pub reason: Option<Reason>,
-    /// Description of the error.
+    /// Human-readable description of the error.
     pub what: String,
-    /// Token of a write with an unknown outcome. It can be used to query the outcome later.
+    /// For a write with an unknown outcome, a token with which to query the outcome later.
     pub request: Option<Box<RequestToken>>,
-    /// The underlying error, such as that of a command that cannot be encoded.
+    /// The underlying error, for example the error from encoding a command.
     pub(crate) source: Option<crate::ErrorSource>,
 }
 
-/// Message to the client's user about a server that is unreachable, slow or busy.
+/// A notice for the user about a server that is unreachable, slow or busy.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum ClientNotice {
@@ -40,49 +41,50 @@ pub enum ClientNotice {
     Unreachable {
         /// Address of the endpoint.
         endpoint: String,
-        /// Error of the dial.
+        /// The connection error.
         error: String,
     },
-    /// A server does not let this user or machine in.
-    #[display("{endpoint} denies access: {why}")]
+    /// A server denies access to this user or machine.
+    #[display("{endpoint} denied access: {why}")]
     Denied {
         /// Address of the endpoint.
         endpoint: String,
-        /// Cause, as text for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// A connection was lost with requests in flight. They are sent to the next endpoint.
-    #[display("lost the connection to {endpoint} with {in_flight} requests under way")]
+    /// A connection was lost while requests were in flight. The requests are resent to the next
+    /// endpoint.
+    #[display("lost the connection to {endpoint} with {in_flight} requests in flight")]
     Lost {
         /// Address of the endpoint.
         endpoint: String,
         /// Number of requests in flight.
         in_flight: usize,
     },
-    /// A server did not answer a read in time. The next endpoint is tried.
-    #[display("{endpoint} is slow to answer: the next server is asked")]
+    /// A server did not respond to a read in time, so the client tries the next endpoint.
+    #[display("{endpoint} is slow to respond; trying the next server")]
     Slow {
         /// Address of the server.
         endpoint: String,
     },
-    /// A server refused a request for now. It will be sent again.
-    #[display("{endpoint} asks to wait: {reason}")]
+    /// A server rejected a request with a retryable error. The client will retry the request.
+    #[display("{endpoint} rejected the request, which will be retried: {reason}")]
     Waiting {
         /// Address of the server.
         endpoint: String,
-        /// Reason of the refusal.
+        /// The reason for the rejection.
         reason: Reason,
     },
 }
 
 impl ClientError {
-    /// Creates an error without the token of a write.
+    /// Creates an error that has no request token.
     #[must_use]
     pub fn new(outcome: Outcome, reason: Option<Reason>, what: impl Into<String>) -> Self {
         Self { outcome, reason, what: what.into(), request: None, source: None }
     }
 
-    /// Creates the error of an operation that was refused, and so not applied.
+    /// Creates the error for an operation that was rejected and not applied.
     #[must_use]
     pub fn refused(reason: Reason) -> Self {
         let what = reason.to_string();
@@ -95,13 +97,13 @@ impl ClientError {
         }
     }
 
-    /// Returns this error with an underlying error, which [`std::error::Error::source`] then returns.
+    /// Attaches an underlying error, which [`std::error::Error::source`] then returns.
     #[must_use]
     pub fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self { source: Some(crate::ErrorSource::new(source)), ..self }
     }
 
     pub(super) fn unexpected_answer(outcome: Outcome) -> Self {
-        Self::new(outcome, None, "the server's answer does not fit the question")
+        Self::new(outcome, None, "the server sent the wrong kind of response for this request")
     }
 }

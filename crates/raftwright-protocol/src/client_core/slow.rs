@@ -1,5 +1,10 @@
-//! Moves slow reads to the next endpoint. One member may lag, or wait for its disk, while the
-//! others answer at once. A read changes nothing, so it can be repeated.
+//! Moves slow reads to the next endpoint.
+//!
+//! One member may lag or be blocked on its disk while the other members respond immediately. A read
+//! changes nothing, so the client can safely give up on a slow server and retry the read elsewhere.
+//!
+//! For example, with three endpoints and a timeout of 4500 ms, each server gets about 500 ms in the
+//! first round, 1000 ms in the second round, and 2000 ms in the third.
 
 use raftwright_core::Time;
 
@@ -7,59 +12,67 @@ use super::contacts::EndpointResult;
 use super::operation::PendingOperation;
 use super::{ClientCore, ClientNotice, OpId, Output};
 
-/// Maximum time for one server in the first round of endpoints, in milliseconds.
-const SHARE_MAX: u64 = 1000;
+/// Maximum time that one server gets for a read in the first round over the endpoints, in
+/// milliseconds.
+const READ_TIME_LIMIT_MAX: u64 = 1000;
 
 impl PendingOperation {
-    /// Returns the milliseconds that one server may take for this read. The first round over all
-    /// endpoints takes a third of the timeout, and each further round twice as long as the one
-    /// before.
+    /// Returns how long the current server may take to respond to this read, in milliseconds.
+    ///
+    /// The first round over all endpoints takes at most about a third of the timeout. Each further
+    /// round takes twice as long as the previous round.
     const fn answer_time_limit(&self, endpoints: u64) -> u64 {
         let first = self.timeout / (3 * endpoints);
-        let first = if first < SHARE_MAX { first + 1 } else { SHARE_MAX };
+        let first = if first < READ_TIME_LIMIT_MAX { first + 1 } else { READ_TIME_LIMIT_MAX };
         let rounds = self.moves / endpoints;
         (first << if rounds < 16 { rounds } else { 16 }) + self.op.server_wait_ms()
     }
 
     fn may_try_next_server(&self) -> bool {
-        self.is_read() && !self.is_patient()
+        self.is_read() && !self.is_long_running()
     }
 }
 
 impl ClientCore {
-    /// Starts the time limit after which a read that was sent moves to the next server, if there is
-    /// another one.
+    /// Starts the per-server timeout for a read that was just sent. Does nothing for other
+    /// operations, or if there is only one endpoint.
     pub(super) fn start_server_time_limit(&mut self, now: Time, id: OpId) {
         let endpoints = self.settings.endpoints.len() as u64;
-        let is_sent = |op: &&mut PendingOperation| op.request.is_some() && op.may_try_next_server();
-        let Some(op) = self.ops.get_mut(&id).filter(is_sent).filter(|_| endpoints > 1) else {
+        let Some(op) = self.ops.get_mut(&id) else { return };
+        if endpoints <= 1 || op.request.is_none() || !op.may_try_next_server() {
             return;
-        };
+        }
         let end = now + op.answer_time_limit(endpoints);
-        op.share_end = Some(end);
-        self.shares.insert((end, id));
+        op.read_deadline = Some(end);
+        self.read_deadlines.insert((end, id));
     }
 
-    /// Ends the time limit of a read that no longer waits for a server's answer.
+    /// Cancels the per-server timeout of a read that is no longer in flight.
     pub(super) fn end_server_time_limit(&mut self, id: OpId) {
-        if let Some(end) = self.ops.get_mut(&id).and_then(|op| op.share_end.take()) {
-            self.shares.remove(&(end, id));
+        if let Some(end) = self.ops.get_mut(&id).and_then(|op| op.read_deadline.take()) {
+            self.read_deadlines.remove(&(end, id));
         }
     }
 
-    /// Moves all reads to the next server if one has waited too long. The connection changes as
-    /// soon as the writes in flight are answered.
+    /// Moves all reads in flight to the next server if any of them has exceeded its per-server
+    /// timeout. The client switches its connection once the writes in flight have received their
+    /// replies.
     pub(super) fn leave_slow_server(&mut self, now: Time, out: &mut Vec<Output>) {
-        let Some((_, id)) = self.shares.first().copied().filter(|(end, _)| *end <= now) else {
+        let Some((_, id)) = self.read_deadlines.first().copied().filter(|(end, _)| *end <= now)
+        else {
             return;
         };
-        let is_patient = |id: &OpId| self.ops.get(id).is_some_and(PendingOperation::is_patient);
-        let is_arriving = self.arrived.is_some_and(|arrived| now - arrived < SHARE_MAX);
-        if is_arriving || self.in_flight.values().any(is_patient) {
-            // A long answer is arriving, or a request in flight must not be interrupted.
+        let is_long_running =
+            |id: &OpId| self.ops.get(id).is_some_and(PendingOperation::is_long_running);
+        let is_arriving = self.arrived.is_some_and(|arrived| now - arrived < READ_TIME_LIMIT_MAX);
+        if is_arriving || self.in_flight.values().any(is_long_running) {
+            // Give the server more time, because a large reply is still arriving, or because a
+            // long-running request must not be interrupted.
             self.end_server_time_limit(id);
-            return self.start_server_time_limit(now, id);
+            self.start_server_time_limit(now, id);
+            return;
         }
+
         let may_move =
             |id: &OpId| self.ops.get(id).is_some_and(PendingOperation::may_try_next_server);
         let reads: Vec<_> = self.in_flight.extract_if(.., |_, id| may_move(id)).collect();

@@ -1,53 +1,62 @@
-//! Messages between the servers that found a cluster.
+//! The messages that the initial members exchange to bootstrap a cluster.
+//!
+//! Each initial member sends a [`Report`] with its list of members to all the others, and the
+//! cluster is formed once all lists agree. A server is identified by its address and its
+//! *incarnation*, which is the ID of its data directory. The protocol itself is implemented in
+//! `raftwright_server::server::bootstrap`.
 
 use std::collections::BTreeMap;
 
 use raftwright_core::Index;
 pub use raftwright_log::InitialMember;
 
-/// A cluster that its initial members have created: its id and its members.
+/// The ID and initial members of a cluster that has completed bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Formed {
-    /// Id of the cluster: a hash over the initial members.
+    /// The cluster ID, which is a hash of the initial members.
     pub cluster: u128,
-    /// Initial members, sorted by address; their node ids are 1 to n in this order.
+    /// The initial members, sorted by address. Their node IDs are 1 to n, in this order.
     pub initial_members: Vec<InitialMember>,
 }
 
-/// Says if a cluster has a member at the address of the server that receives a [`Report`].
+/// Tells the receiver of a [`Report`] whether its address already belongs to another member of the
+/// cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AddressUse {
-    /// `true` if a member with another data directory has the address.
+    /// Whether a member with a different data directory uses the receiver's address.
     pub is_taken: bool,
-    /// Index of the committed configuration that says so; zero for the initial one.
+    /// Index of the committed configuration that `is_taken` is based on. Zero for the initial
+    /// configuration.
     pub at: Index,
 }
 
-/// Message between the initial members of a new cluster, with which they agree on its members.
+/// The message with which the initial members of a new cluster agree on its membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Address of the sender.
     pub address: String,
-    /// Incarnation of the sender.
+    /// ID of the sender's data directory.
     pub incarnation: u128,
-    /// State of the bootstrap at the sender.
+    /// The sender's bootstrap state.
     pub view: View,
 }
 
-/// State of one server during the creation of a cluster.
+/// The state of one server during bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum View {
-    /// The server is an initial member, and its cluster is not formed yet.
+    /// The server is an initial member, and has not formed the cluster yet.
     Gathering {
-        /// Number of the current revision of its list, from 1 on.
+        /// Revision of the sender's list. It starts at 1 and increases with each change.
         revision: u64,
-        /// Last revision of the receiver's list that arrived on this connection; zero for none.
+        /// The last revision of the receiver's list that the sender has received on this
+        /// connection, or zero if it has received none.
         seen: u64,
-        /// Its list of addresses, with the incarnations that it has met.
+        /// The sender's list: the address of each initial member, and its incarnation if the sender
+        /// has contacted that member.
         initial_members: BTreeMap<String, Option<u128>>,
     },
-    /// The server is a member of this formed cluster.
+    /// The server is a member of this cluster, which has already been formed.
     Formed(Formed, AddressUse),
-    /// The server is not in its own list, and waits to be added.
+    /// The server is not in its own list of initial members, and is waiting to be added.
     Joining,
 }

@@ -1,39 +1,42 @@
-//! Proof of identity of the other end of a connection.
+//! Verifies that a remote server owns the data directory that it claims to have.
 //!
-//! A data directory contains a private key, and its incarnation is the hash of the public key. So the
-//! configuration of a cluster, which contains the incarnation of each member, also says which key
-//! each member has. The runtime checks during the TLS handshake that the other end has the private
-//! key, and passes the result to the server as a [`Credential`].
+//! Each data directory has an ID, called its *incarnation*. A directory normally contains a private
+//! key, and its incarnation is derived from the hash of the public key. The cluster configuration
+//! lists the incarnation of each member, so it also determines which key each member must have.
+//! During the TLS handshake, the runtime checks that the remote server holds the private key, and
+//! passes the result to the server as a [`Credential`].
 //!
-//! Directories that were restored from a snapshot, or created without TLS, have no such key.
-//! Their incarnations are plain numbers, which nothing can prove.
+//! Directories that were restored from a snapshot or created without TLS have no key. Their
+//! incarnations are plain numbers, whose ownership cannot be proved.
 
 use crate::users::UserId;
 
-/// First four bytes of each incarnation that is the hash of a key.
+/// The first four bytes of every incarnation that is derived from a key.
 const KEY_TAG: u32 = 0x6b65_7931;
 
-/// First four bytes of each incarnation that a program without TLS has created.
+/// The first four bytes of every incarnation that was created without TLS.
 const NO_TLS_TAG: u32 = 0x6e6f_6b31;
 
-/// Key that the other end of a connection proved to have, and its user.
+/// The authenticated identity of the remote end of a connection: its key and its user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Credential {
-    /// Incarnation that belongs to the key that the other end has; `None` if it was not asked for one.
+    /// The incarnation derived from the key that the remote end proved it holds. `None` if it was
+    /// not asked for a key.
     pub key: Option<u128>,
-    /// User of the connection. Only [`UserId::ROOT`] and [`UserId::PEER`] may be a server.
+    /// The authenticated user. Only [`UserId::ROOT`] and [`UserId::PEER`] may connect as a server.
     pub user: UserId,
 }
 
 impl Credential {
-    /// Returns the credential of a server that proved to have the key of this incarnation.
+    /// Returns the credential of a server that has proved that it holds the key for `incarnation`.
     #[must_use]
     pub const fn of_key(incarnation: u128) -> Self {
         Self { key: Some(incarnation), user: UserId::ROOT }
     }
 
-    /// Returns `true` if the server at the other end may have this incarnation: it has the key for
-    /// it, or there is no key for it.
+    /// Returns `true` if the remote end may connect as the server with this incarnation. Its user
+    /// must be allowed to act as a server, and if the incarnation has a key, the remote end must
+    /// hold that key.
     #[must_use]
     pub fn allows(self, incarnation: u128) -> bool {
         matches!(self.user, UserId::ROOT | UserId::PEER)
@@ -52,19 +55,20 @@ pub fn incarnation_of_key(hash: &[u8; 32]) -> u128 {
     u128::from_be_bytes(bytes)
 }
 
-/// Returns `true` if a key belongs to this incarnation.
+/// Returns `true` if this incarnation is derived from a key.
 #[must_use]
 pub const fn has_key(incarnation: u128) -> bool {
     (incarnation >> 96) as u32 == KEY_TAG
 }
 
-/// Returns the incarnation of a new data directory of a program without TLS.
+/// Returns the incarnation for a new data directory that is created without TLS.
 #[must_use]
 pub const fn incarnation_without_key(random: u128) -> u128 {
     (NO_TLS_TAG as u128) << 96 | random >> 32
 }
 
-/// Returns `true` if a restore has created the directory with this incarnation, and not the start of a server.
+/// Returns `true` if the data directory with this incarnation was created by a restore, rather than
+/// by a server at startup.
 #[must_use]
 pub const fn is_restored(incarnation: u128) -> bool {
     !matches!((incarnation >> 96) as u32, KEY_TAG | NO_TLS_TAG)

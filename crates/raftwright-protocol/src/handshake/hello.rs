@@ -1,14 +1,38 @@
-//! Handshake of a connection: it identifies both ends and decides if the connection is allowed.
+//! The connection handshake, which identifies both ends and decides whether the connection is
+//! allowed.
 //!
-//! The dialler sends [`Hello`]. The acceptor answers with [`Welcome`] or [`HelloRefused`]
-//! ([`check_hello`]), and the dialler checks the welcome in turn ([`check_welcome`]). Both
-//! functions are pure: they depend only on the server's [`HandshakeState`], not on a socket or a
-//! clock. One case is left to the server: a peer connects with another start while connections of
-//! its known start are open.
+//! An address does not identify a member, because the server at that address may have lost its
+//! disk, been started from a copy, or joined another cluster. Each server therefore sends its
+//! cluster ID, its node ID, its *incarnation* (the ID of its data directory) and its *epoch* (the
+//! number of its current startup).
 //!
-//! A member with an unknown id is accepted unless it is *removed*: a voter that lags does not have
-//! every candidate in its configuration yet, and its vote may be needed (thesis 4.2.2). *Removed*
-//! means: absent from a committed final configuration that is not older than the id.
+//! The *dialer* opens the connection and sends a [`Hello`]. The *acceptor* validates it with
+//! [`check_hello`], and replies with a [`Welcome`] or a [`HelloRefused`]. The dialer then validates
+//! the welcome with [`check_welcome`].
+//!
+//! # Example
+//!
+//! The configuration lists `n1` with incarnation 7, and `n2` last saw `n1` at epoch 4. Each row is
+//! a hello that `n2` receives from a server that claims to be `n1`.
+//!
+//! ```text
+//! incarnation  epoch  result
+//! 7            4      accepted: the same process has reconnected (the nonce is the same)
+//! 7            5      accepted: n1 has restarted (if its history includes the known startup)
+//! 7            3      EpochRegressed: the data directory is an older copy
+//! 9            1      IncarnationMismatch: the data directory was replaced
+//! ```
+//!
+//! Both checks are pure functions of the server's [`HandshakeState`], and need no socket or clock.
+//! One case is left to the server: a peer connects with a new startup while connections from its
+//! previous startup are still open.
+//!
+//! # Unknown node IDs
+//!
+//! A member with an unknown ID is accepted unless it is known to have been removed. A lagging voter
+//! may not have a candidate in its configuration yet, but its vote may be needed (thesis 4.2.2). An
+//! ID counts as removed if it is missing from a committed, non-joint configuration that is at least
+//! as new as the ID.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,45 +46,45 @@ use crate::status::MembershipState;
 
 pub use crate::refused::{HelloReason, HelloRefused};
 
-/// State of a server on which its decisions about new connections depend: see [`check_hello`] and
-/// [`check_welcome`].
+/// The server state that [`check_hello`] and [`check_welcome`] need to validate a new connection.
 #[derive(Clone, Copy, Debug)]
 pub struct HandshakeState<'a> {
     /// Identity of this server.
     pub own: &'a PeerIdentity,
-    /// Membership of this server, as stored in its data directory.
+    /// Whether this server belongs to a cluster, as stored in its data directory.
     pub membership_state: MembershipState,
-    /// Configuration in force; `None` before the server is a member.
+    /// The current configuration, or `None` if the server is not a member yet.
     pub membership: Option<&'a Membership>,
-    /// Last committed configuration that is not joint, with its index.
+    /// The last committed configuration that is not joint, and its index.
     pub committed: Option<(Index, &'a Membership)>,
-    /// Last known start of each peer.
+    /// The last known startup of each peer.
     pub peers: &'a BTreeMap<NodeId, Boot>,
-    /// Earlier starts of this server's data directory.
+    /// The earlier startups of this server's data directory.
     pub starts: &'a [raftwright_log::Boot],
     /// Size in bytes of the largest frame that this server accepts.
     pub frame_bytes_max: u32,
-    /// Format versions that a peer may use, from the cluster's current version to the newest known.
+    /// The format versions that a peer may use, from the cluster's current version to the newest
+    /// version that this server supports.
     pub formats: Protocols,
 }
 
-/// Identity of one start of a server: its data directory, the number of the start, and a nonce.
+/// Identifies one startup of a server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
-    /// Random number, created with the data directory.
+    /// ID of the data directory, chosen when the directory is created.
     pub incarnation: u128,
-    /// Number of the start.
+    /// Number of this startup.
     pub epoch: u64,
-    /// Random number, created at this start.
+    /// A random number chosen at this startup.
     pub nonce: u64,
 }
 
 impl Boot {
-    /// Compares a start of a server with this one, the last that was seen of it. Returns `Ok(true)`
-    /// if `other` is newer, `Ok(false)` if it is the same.
+    /// Compares `other` with `self`, which is the last known startup of the same server. Returns
+    /// `Ok(true)` if `other` is newer, and `Ok(false)` if it is the same startup.
     ///
     /// # Errors
-    /// The other start is older, or belongs to another data directory or to a copy.
+    /// Fails if `other` is older, or comes from a different or copied data directory.
     pub fn compare_start(&self, other: &Self) -> Result<bool, HelloReason> {
         if other.incarnation != self.incarnation {
             return Err(HelloReason::IncarnationMismatch { known: self.incarnation });
@@ -74,68 +98,69 @@ impl Boot {
         Ok(other.epoch > self.epoch)
     }
 
-    /// Returns the number and nonce of this start, without the id of the data directory.
+    /// Returns the epoch and nonce of this startup, without the incarnation.
     #[must_use]
     pub const fn start(&self) -> raftwright_log::Boot {
         raftwright_log::Boot { epoch: self.epoch, nonce: self.nonce }
     }
 
-    /// Returns the reason for refusing a second process that runs with the same identity and start
-    /// number.
+    /// Returns the reason for rejecting a second process that has the same identity and epoch as
+    /// this one.
     #[must_use]
     pub const fn duplicate(&self) -> HelloReason {
         HelloReason::DuplicateIdentity { epoch: self.epoch, nonce: self.nonce }
     }
 }
 
-/// Purpose of a connection to a server, such as client requests or Raft messages.
+/// The purpose of a connection, such as client requests or Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Raft messages from one member to another.
     Peer,
-    /// Requests of a client.
+    /// Requests from a client.
     Client,
-    /// Reports between initial members that have no cluster yet.
+    /// Bootstrap reports between initial members that have not formed a cluster yet.
     InitialMember,
-    /// Invitation by a leader to a server that is to be added.
+    /// A leader's invitation to a server that is being added.
     Admission,
-    /// Snapshot from a leader to another member.
+    /// A snapshot transfer from the leader to another member.
     Snapshot,
 }
 
-/// First message on a connection, from the side that dialled: its identity and the one that it
-/// expects.
+/// The first message on a connection. The dialer sends its own identity, and the identity that it
+/// expects the acceptor to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Oldest and newest protocol version that the dialler supports.
+    /// The range of protocol versions that the dialer supports.
     pub protocol: Protocols,
     /// Purpose of the connection.
     pub role: Role,
-    /// Identity of the dialler.
+    /// Identity of the dialer.
     pub from: PeerIdentity,
     /// Expected identity of the acceptor.
     pub to: ExpectedIdentity,
-    /// Latest of the dialler's earlier starts.
+    /// The dialer's most recent earlier startups.
     pub starts: Vec<raftwright_log::Boot>,
 }
 
-/// Answer to a [`Hello`] that accepts the connection, with the identity of the accepting server.
+/// The reply to a [`Hello`] if the connection is accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// Protocol version of the connection: the newest that both ends support.
+    /// The protocol version for this connection, which is the newest version that both ends
+    /// support.
     pub protocol: u32,
     /// Identity of the acceptor.
     pub from: PeerIdentity,
-    /// Membership of the acceptor, as stored in its data directory.
+    /// Whether the acceptor belongs to a cluster, as stored in its data directory.
     pub membership_state: MembershipState,
     /// Size in bytes of the largest frame that the acceptor accepts.
     pub frame_bytes_max: u32,
-    /// `true` if the acceptor's earlier starts include [`ExpectedIdentity::start`]; `None` if that
-    /// is unknown.
+    /// Whether the acceptor's earlier startups include [`ExpectedIdentity::start`], or `None` if
+    /// this is unknown.
     pub has_start: Option<bool>,
 }
 
-/// A range of protocol versions, both ends included.
+/// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protocols {
     /// Oldest version.
@@ -144,47 +169,52 @@ pub struct Protocols {
     pub max: u32,
 }
 
-/// Identity of one end of a connection, as sent by itself. A client leaves most of it empty.
+/// The identity that one end of a connection reports for itself. A client leaves most fields empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// Id of the cluster; `None` before the server belongs to one.
+    /// The cluster ID, or `None` if the server does not belong to a cluster yet.
     pub cluster: Option<u128>,
-    /// Id of the node in that cluster.
+    /// The node ID in that cluster.
     pub id: Option<NodeId>,
-    /// Last id of a server that is damaged or was removed. It takes only a later one.
+    /// The previous node ID of a server that was removed or whose data is corrupt. The server can
+    /// only rejoin under a higher ID.
     pub former_id: Option<NodeId>,
-    /// Random number, created with the data directory.
+    /// ID of the data directory, chosen when the directory is created.
     pub incarnation: u128,
-    /// Number of the current start as a member, counted from 1; zero before.
+    /// Number of the current startup as a member, starting at 1. Zero if the server is not a member
+    /// yet.
     pub epoch: u64,
-    /// Random number, created at each start.
+    /// A random number chosen at each startup.
     pub nonce: u64,
     /// Listening address, as given by the user.
     pub address: String,
-    /// `true` if the server listens at an address that its configuration does not have yet.
+    /// Whether the server listens on a new address that is not in its configuration yet.
     pub moved: bool,
-    /// Name of the state machine that a server runs, or whose commands a client sends. Empty for a
-    /// client that can use any.
+    /// Name of the state machine that the server runs, or that the client sends commands for. Empty
+    /// if the client works with any state machine.
     pub state_machine: String,
-    /// Data that a member publishes.
+    /// The metadata that the member publishes, such as its client URLs.
     pub data: crate::MemberData,
 }
 
-/// Identity of the server that a dialler expects at an address. Unknown fields are not checked.
+/// The identity that the dialer expects the acceptor to have. Fields that are `None` are not
+/// checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpectedIdentity {
-    /// Id of the node.
+    /// The node ID.
     pub id: Option<NodeId>,
-    /// Incarnation of the data directory.
+    /// ID of the data directory.
     pub incarnation: Option<u128>,
-    /// Address that was dialled.
+    /// The address that the dialer connected to.
     pub address: String,
-    /// Last start of the server that the dialler has seen.
+    /// The last startup of the acceptor that the dialer has seen.
     pub start: Option<raftwright_log::Boot>,
 }
 
-/// Checks the [`Hello`] of a new connection, at the server that was dialled, and returns its
-/// answer. A peer that gets a welcome still has to be bound: see `raftwright_server::server::binding`.
+/// Validates a [`Hello`] on the accepting server, and returns the reply to send.
+///
+/// An accepted peer must still pass the check for duplicate processes in
+/// `raftwright_server::server::binding`.
 pub fn check_hello(
     known: &HandshakeState<'_>,
     credential: Credential,
@@ -202,7 +232,7 @@ pub fn check_hello(
     }
 }
 
-/// Checks the [`Welcome`] with which a dialled server accepted the connection, at the dialler.
+/// Validates the acceptor's [`Welcome`] on the server that opened the connection.
 pub fn check_welcome(
     known: &HandshakeState<'_>,
     hello: &Hello,
@@ -223,8 +253,8 @@ pub fn check_welcome(
     verdict.map_err(|reason| create_refusal(known, reason, &welcome.from))
 }
 
-/// Returns the message that tells a server of its removal, if `welcome` comes from a removed server
-/// that still claims to be a member.
+/// Returns a message that notifies a server of its removal, if `welcome` comes from a removed
+/// server that still considers itself a member.
 pub fn create_removal_notice(
     known: &HandshakeState<'_>,
     welcome: &Welcome,
@@ -237,7 +267,7 @@ pub fn create_removal_notice(
     is_removed.then(|| create_refusal(known, HelloReason::Removed { at }, from))
 }
 
-/// Creates the refusal of a connection, which names both sides.
+/// Creates the message with which this server rejects the remote end `of`.
 fn create_refusal(
     known: &HandshakeState<'_>,
     reason: HelloReason,
@@ -255,28 +285,32 @@ fn check_dialler(
     let own = known.own;
     let from = &hello.from;
     let role = hello.role;
-    // The commands of one state machine may be valid for another by chance, and would change its data.
-    // Their versions cannot be compared, so this comes first.
+
+    // A command for one state machine could happen to be valid for another, and would then modify
+    // its data. Check this before the format versions, because the versions of different state
+    // machines are not comparable.
     if !from.state_machine.is_empty() && from.state_machine != own.state_machine {
         return Err(HelloReason::OtherStateMachine);
     }
-    // Members must support the cluster's format version. Clients, and servers that look for their
-    // cluster, may be older.
+    // Members must support the cluster's current format version. Clients and bootstrapping servers
+    // may be older.
     let ours = known.formats.versions_for_role(role);
     let theirs = hello.protocol;
     let protocol = ours.newest_common(theirs).ok_or(HelloReason::Unsupported { ours, theirs })?;
+
     if role != Role::Client && !credential.allows(from.incarnation) {
         return Err(HelloReason::NoKey);
     }
     if role != Role::Client && from.incarnation == own.incarnation {
-        // Both ends use one directory. If the start is the same too, they are one process;
-        // otherwise the directory was copied.
+        // Both ends have the same data directory. If the startup is also the same, the server has
+        // connected to itself. Otherwise the directory was copied.
         let same_start = from.boot() == own.boot();
         return Err(if same_start { HelloReason::Itself } else { own.boot().duplicate() });
     }
     if !hello.to.matches(own) {
         return Err(HelloReason::WrongNode { believed: hello.to.clone() });
     }
+
     match (role, known.membership_state) {
         (Role::Peer | Role::Snapshot | Role::InitialMember, MembershipState::Removed { at }) => {
             Err(HelloReason::AcceptorRemoved { at })
@@ -294,8 +328,8 @@ fn check_dialler(
     }
 }
 
-/// Checks that the server at the other end of a connection is a valid peer of this member: not
-/// removed, and no copy.
+/// Checks that the remote server is a valid peer of this member: it belongs to the same cluster,
+/// has not been removed, and does not run on a copied or replaced data directory.
 fn check_member(
     known: &HandshakeState<'_>,
     role: Role,
@@ -306,29 +340,34 @@ fn check_member(
         return Err(HelloReason::WrongCluster);
     }
     let Some(id) = other.id else {
-        return Err(HelloReason::Invalid("a member without an id".into()));
+        return Err(HelloReason::Invalid("the member did not send its node ID".into()));
     };
     if other.epoch == 0 {
-        return Err(HelloReason::Invalid("a member that was never started as one".into()));
+        return Err(HelloReason::Invalid("the member sent the invalid epoch 0".into()));
     }
     if let Some((at, membership)) = known.committed
         && membership.has_removed(id, at)
     {
         return Err(HelloReason::Removed { at });
     }
+
     let member = known.membership.and_then(|membership| membership.members.get(&id));
     let expected = if Some(id) == known.own.id {
         Some(known.own.incarnation)
     } else {
-        // This member may lag, and know only the invitation of the other one.
+        // An invited member has no incarnation to compare with. It may have joined already, if this
+        // member's configuration lags behind.
         member.filter(|member| !member.is_invited()).map(|member| member.incarnation)
     };
     if let Some(known) = expected.filter(|expected| *expected != other.incarnation) {
         return Err(HelloReason::IncarnationMismatch { known });
     }
+
+    // Compare with the last known startup, to detect a copied data directory.
     let Some(seen) = known.peers.get(&id) else { return Ok(()) };
     match seen.compare_start(&other.boot()) {
-        // `raftwright_server::server::binding` finds out if the other process of the two still runs.
+        // Accept the peer for now. `raftwright_server::server::binding` checks whether the other
+        // process with this identity is still running.
         Err(HelloReason::DuplicateIdentity { .. }) if role == Role::Peer => Ok(()),
         Err(reason) => Err(reason),
         Ok(true) => earlier.check_last_start(seen.start()),
@@ -337,11 +376,11 @@ fn check_member(
 }
 
 impl Protocols {
-    /// Format versions that this program supports.
+    /// The format versions that this library supports.
     pub const OURS: Self = Self { min: FORMAT_OLDEST, max: FORMAT_NEWEST };
 
-    /// Returns the protocol versions allowed on a connection for this purpose; `self` is the range
-    /// for peers.
+    /// Returns the protocol versions that are allowed for a connection with this role. `self` is
+    /// the range that is allowed for peers.
     #[must_use]
     pub const fn versions_for_role(self, role: Role) -> Self {
         match role {
@@ -359,7 +398,7 @@ impl Protocols {
 }
 
 impl PeerIdentity {
-    /// Returns the start of the server's process that this identity describes.
+    /// Returns the startup that this identity describes.
     #[must_use]
     pub const fn boot(&self) -> Boot {
         Boot { incarnation: self.incarnation, epoch: self.epoch, nonce: self.nonce }
@@ -367,8 +406,10 @@ impl PeerIdentity {
 }
 
 impl ExpectedIdentity {
-    /// Returns `true` if `party` may be the expected server. Addresses are not compared, because
-    /// one place can have many names. A server that has no id yet matches any id.
+    /// Returns `true` if `party` could be the expected server. A server that has no node ID yet
+    /// matches any expected ID.
+    ///
+    /// Addresses are not compared, because one server can be reachable under many names.
     #[must_use]
     pub fn matches(&self, party: &PeerIdentity) -> bool {
         self.id.is_none_or(|id| party.id.is_none_or(|own| own == id))

@@ -1,4 +1,5 @@
-//! The start of a connection: who the other side is, and whether it is accepted.
+//! The handshake at the start of a connection, which identifies the remote end and decides whether
+//! to accept it.
 
 pub mod bootstrap;
 pub mod credential;

@@ -1,107 +1,115 @@
-//! Reasons why one server refuses a connection of another, and their texts for people. The texts
-//! say what is wrong, and not what to do: the data of a refusal is enough to find a remedy.
+//! The reasons for rejecting a connection during the handshake, and their error messages.
+//!
+//! The messages say what is wrong, but generally not how to fix it. A [`HelloRefused`] contains
+//! enough data for the caller to suggest a fix.
+//!
+//! An *incarnation* is the ID of a data directory, and an *epoch* is the number of one startup of
+//! that directory.
 
 use raftwright_core::Index;
 
 use crate::hello::{ExpectedIdentity, PeerIdentity, Protocols};
 
-/// Refusal of a connection between two servers or from a client, with the identities of both sides.
+/// The rejection of a connection from a server or a client, with the identities of both ends.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{refuser} refuses {refused}: {}", self.why())]
+#[display("{refuser} rejected {refused}: {}", self.why())]
 pub struct HelloRefused {
-    /// Reason for the refusal.
+    /// The reason for the rejection.
     pub reason: HelloReason,
-    /// Side that refused: the acceptor, or the dialler if it rejects the welcome.
+    /// The end that rejected the connection. This is the accepting server, or the connecting server
+    /// if it rejects the welcome.
     pub refuser: PeerIdentity,
-    /// Side that was refused.
+    /// The end that was rejected.
     pub refused: PeerIdentity,
 }
 
-/// Reason why a connection was refused.
+/// The reason why a connection was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelloReason {
-    /// The two sides have no protocol version in common.
+    /// The two ends have no protocol version in common.
     Unsupported {
-        /// Versions of the refuser.
+        /// The versions that the rejecting end supports.
         ours: Protocols,
-        /// Versions of the refused server.
+        /// The versions that the rejected end supports.
         theirs: Protocols,
     },
-    /// The two belong to different clusters.
+    /// The two ends belong to different clusters.
     WrongCluster,
-    /// The two name different state machines.
+    /// The two ends use different state machines.
     OtherStateMachine,
-    /// The server at the dialled address is not the expected one.
+    /// The server at the address is not the server that the connecting end expected.
     WrongNode {
-        /// Identity that the dialler expected.
+        /// The identity that the connecting end expected.
         believed: ExpectedIdentity,
     },
-    /// A server dialled itself.
+    /// A server connected to itself.
     Itself,
-    /// The refused server was removed from the cluster: its id is absent from the committed final
-    /// configuration at this index.
+    /// The rejected server was removed from the cluster. Its ID is missing from a committed
+    /// configuration that is not joint.
     Removed {
         /// Index of that configuration.
         at: Index,
     },
-    /// The refused server has the id of a member, but another data directory.
+    /// The rejected server has the ID of a member, but a different data directory.
     IncarnationMismatch {
-        /// Incarnation of the member.
+        /// The incarnation that the member is known to have.
         known: u128,
     },
-    /// The refused server has a lower epoch than its peers have seen: its data directory is an
-    /// older copy.
+    /// The rejected server has a lower epoch than its peer has already seen, so its data directory
+    /// is an older copy.
     EpochRegressed {
-        /// Epoch of the last start seen.
+        /// Epoch of the last known startup.
         known: u64,
     },
-    /// Two running processes have the identity of the refused server.
+    /// Two running processes have the identity of the rejected server.
     DuplicateIdentity {
         /// Epoch of the other process.
         epoch: u64,
         /// Nonce of the other process.
         nonce: u64,
     },
-    /// The data directory of the refused server does not contain the start that was seen last: it
-    /// is a copy from before that start.
+    /// The rejected server's history does not contain the last startup that its peer has seen, so
+    /// its data directory was copied before that startup.
     Copied {
-        /// Epoch of the start that was seen last.
+        /// Epoch of the last known startup.
         start: u64,
     },
-    /// The start that was seen last is older than all starts in the hello. The refuser dials the
-    /// refused server and asks for that start.
+    /// The last known startup is older than all startups listed in the hello. The rejecting server
+    /// will open its own connection to the rejected server and ask about that startup.
     StartNotNamed {
-        /// Epoch of the start that was seen last.
+        /// Epoch of the last known startup.
         start: u64,
     },
-    /// The refused server did not prove that it has the key of its data directory.
+    /// The rejected server did not prove that it holds the private key of its data directory.
     NoKey,
-    /// The user at the other end may not use the server; the text says why.
+    /// The remote user is not allowed to use this server. The string explains why.
     Denied(String),
-    /// The refuser belongs to no cluster yet: it waits for its initial members, or to be added.
+    /// The rejecting server does not belong to a cluster yet. It is waiting for the other initial
+    /// members, or to be added.
     New,
-    /// The refuser itself was removed from the cluster.
+    /// The rejecting server has itself been removed from the cluster.
     AcceptorRemoved {
         /// Index of the configuration that removed it.
         at: Index,
     },
-    /// The hello is inconsistent; the text says why.
+    /// The hello is inconsistent. The string explains why.
     Invalid(String),
 }
 
 impl HelloRefused {
-    /// Describes why a connection was refused. Unlike the text of `Display`, this one does not
-    /// begin with the names of both sides.
+    /// Describes why the connection was rejected. Unlike the `Display` output, this text does not
+    /// start with the names of the two ends.
     #[must_use]
     pub fn why(&self) -> String {
         let Self { reason, refuser, refused } = self;
         match reason {
             HelloReason::Unsupported { theirs, .. } if theirs.max == 0 => {
-                "one of them runs version 0.4.0 or earlier, whose protocol is not supported; use the same version on both"
+                "one of the two ends runs version 0.4.0 or earlier, whose protocol is not \
+                 supported; use the same version on both"
                     .into()
             }
             HelloReason::Unsupported { ours, theirs } => {
-                format!("it speaks protocol {theirs}, and {refuser} speaks {ours}")
+                format!("it supports protocol version {theirs}, but {refuser} supports {ours}")
             }
             HelloReason::WrongCluster => format!(
                 "they belong to different clusters ({} and {})",
@@ -109,13 +117,13 @@ impl HelloRefused {
                 cluster_text(refused)
             ),
             HelloReason::OtherStateMachine => format!(
-                "it is made for the state machine {:?}, and {refuser} runs {:?}",
+                "it uses the state machine {:?}, but {refuser} runs {:?}",
                 refused.state_machine, refuser.state_machine
             ),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>
             {
-                format!("its data directory is a new one, and not that of {id}")
+                format!("the server has a new data directory instead of the data directory of {id}")
             }
             HelloReason::WrongNode { believed } if self.is_between_clusters() => format!(
                 "two clusters ({} and {}) have a member at {}",
@@ -124,36 +132,40 @@ impl HelloRefused {
                 believed.address
             ),
             HelloReason::WrongNode { believed } => {
-                format!("{believed} was dialled, and another server answers there")
+                format!("expected {believed}, but found a different server at that address")
             }
-            HelloReason::Itself => "it dialled itself".into(),
+            HelloReason::Itself => "the server connected to itself".into(),
             HelloReason::Removed { at } => {
                 format!("it was removed from the cluster at index {at}")
             }
             HelloReason::IncarnationMismatch { known } => format!(
-                "it has another data directory ({:032x}) than the member of that id ({known:032x})",
+                "its data directory ({:032x}) is not the one recorded for that member ID \
+                 ({known:032x})",
                 refused.incarnation
             ),
             HelloReason::EpochRegressed { known: start } | HelloReason::Copied { start } => {
                 format!(
-                    "its data directory is a copy from before start {start}, or a second process \
-                     runs on it"
+                    "its data directory is a copy made before startup {start}, or a second process \
+                     is using it"
                 )
             }
             HelloReason::StartNotNamed { start } => {
-                format!("{refuser} dials it first, and asks it for its start {start}")
+                format!(
+                    "{refuser} must first connect back to verify startup {start} of that data \
+                    directory"
+                )
             }
             HelloReason::DuplicateIdentity { epoch, nonce } => format!(
-                "another running process has the same identity (start {epoch}, nonce {nonce:016x}, \
-                 against start {}, nonce {:016x})",
+                "another running process has the same identity (that process: startup {epoch}, \
+                 nonce {nonce:016x}; rejected process: startup {}, nonce {:016x})",
                 refused.epoch, refused.nonce
             ),
             HelloReason::NoKey => {
-                "it did not prove that it has the key of the data directory that it names".into()
+                "it did not prove that it holds the private key for its data directory".into()
             }
             HelloReason::New => format!(
-                "{refuser} belongs to no cluster yet: it waits for its initial members, or to be \
-                 added"
+                "{refuser} does not belong to a cluster yet; it is waiting for the other initial \
+                 members, or to be added"
             ),
             HelloReason::AcceptorRemoved { at } => {
                 format!("{refuser} was removed from its cluster at index {at}")
@@ -162,28 +174,30 @@ impl HelloRefused {
         }
     }
 
-    /// Returns `true` if both sides are members, and of different clusters.
+    /// Returns `true` if the two ends are members of different clusters.
     #[must_use]
     pub fn is_between_clusters(&self) -> bool {
         let Self { refuser, refused, .. } = self;
         refuser.id.is_some() && refused.id.is_some() && refuser.cluster != refused.cluster
     }
 
-    /// Returns `true` if the server that refused the connection belongs to no cluster at present.
+    /// Returns `true` if the rejecting server does not currently belong to a cluster.
     #[must_use]
     pub const fn waits_for_a_cluster(&self) -> bool {
         matches!(self.reason, HelloReason::New | HelloReason::AcceptorRemoved { .. })
     }
 
-    /// Returns `true` if the refusal is a normal step of the handshake, not an error.
+    /// Returns `true` if the rejection is a normal step of the handshake rather than an error.
     #[must_use]
     pub const fn is_normal_handshake_step(&self) -> bool {
         matches!(self.reason, HelloReason::StartNotNamed { .. })
     }
 
-    /// Returns the index of the configuration that removed the server `own` from its cluster, if
-    /// this refused connection reports such a removal. A refusal for an earlier id of the member
-    /// does not count: a member that was added again has a new id.
+    /// If this rejection reports that the server `own` was removed from its cluster, returns the
+    /// index of the configuration that removed it.
+    ///
+    /// A rejection that refers to a previous ID of the server is ignored, because the server may
+    /// have been added again under a new ID.
     #[must_use]
     pub fn removal_index_of(&self, own: &PeerIdentity) -> Option<Index> {
         let is_meant = self.refuser.cluster == own.cluster

@@ -1,57 +1,71 @@
-//! The state of the continuous backup, as a server reports it.
+//! The status of the continuous backup, which is part of a server's status report.
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds by which a backup may be behind before that is a problem.
+/// Backup lag above which a problem is reported, in milliseconds.
 const LAG_HIGH_MS: u64 = 30_000;
 
-/// State of the continuous backup at one server. Only the leader writes it; at the others, it has only the settings and
-/// the counters.
+/// The status of the continuous backup on one server. Only the leader writes the backup, so other
+/// servers report just the settings and the counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct BackupStatus {
-    /// The directory, or `s3://BUCKET/PREFIX`.
+    /// The backup target: a directory, or `s3://BUCKET/PREFIX`.
     pub target: String,
-    /// The objects are encrypted.
+    /// Whether the backup's objects are encrypted.
     pub is_encrypted: bool,
-    /// Id of the backup, which is its folder in the target.
+    /// ID of the backup, which is also the name of its directory in the target.
     pub id: String,
-    /// A restore would have all changes that are older than this many milliseconds. While no checkpoint of the target is
-    /// known, it counts from the election of this leader. `None` unless this server writes the backup.
+    /// How far the backup lags behind, in milliseconds. A restore would contain all changes that
+    /// are older than this.
+    ///
+    /// While no checkpoint is known to exist in the target, the lag is measured from this leader's
+    /// election. `None` if this server is not writing the backup.
     pub lag_ms: Option<u64>,
-    /// Last entry that a restore would have; 0 if that is unknown, or if there is none.
+    /// Index of the last entry that a restore would contain. Zero if there is none, or if it is
+    /// unknown.
     pub index: u64,
-    /// Date of the newest checkpoint in milliseconds since 1970; 0 if that is unknown, or if there is none.
+    /// Time of the newest checkpoint, in milliseconds since the Unix epoch. Zero if there is none,
+    /// or if it is unknown.
     pub checkpoint_date_ms: u64,
-    /// Reason why the newest changes cannot be restored before the next checkpoint is complete; empty if they can.
+    /// If the newest changes cannot be restored until the next checkpoint is complete, the reason
+    /// why. Otherwise empty.
     pub awaits_checkpoint: String,
-    /// Bytes of the checkpoint that is being uploaded: those that are done, and all.
+    /// Progress of the current checkpoint upload, as uploaded bytes and total bytes.
     pub uploading: Option<(u64, u64)>,
-    /// The error of the last attempt; empty if that has succeeded.
+    /// The error from the last attempt. Empty if the last attempt succeeded.
     pub error: String,
-    /// Times that entries left the log before they were uploaded.
+    /// Number of times that entries were removed from the log before they had been uploaded.
     pub gaps: u64,
-    /// Bytes that were uploaded, after compression.
+    /// Number of bytes uploaded, after compression.
     pub uploaded_bytes: u64,
-    /// Uploads, downloads, listings and removals. One of the last two may take several requests of S3.
+    /// Number of uploads, downloads, listings and deletions. A listing or a deletion may need
+    /// several S3 requests.
     pub calls: u64,
 }
 
 impl BackupStatus {
-    /// Returns the summary and the details of its problem, if it has one.
+    /// Returns the summary and details of a problem if the backup is failing or lags too far
+    /// behind.
     #[must_use]
     pub fn problem(&self) -> Option<(String, String)> {
         let lag_ms = self.lag_ms?;
         let behind = format!("{} s behind", lag_ms / 1000);
         if !self.error.is_empty() {
-            return Some((format!("backup fails, {behind}"), self.error.clone()));
+            return Some((format!("backup failing, {behind}"), self.error.clone()));
         }
         let details = match (&*self.awaits_checkpoint, self.uploading) {
-            ("", _) => format!("{} takes the changes more slowly than they come", self.target),
-            (why, None) => format!("{why}; the server prepares a checkpoint"),
+            ("", _) => {
+                format!("uploads to {} cannot keep up with the rate of changes", self.target)
+            }
+            (why, None) => format!("{why}; the server is preparing a checkpoint"),
             (why, Some((done, total))) => {
-                format!("{why}; {} of {} MiB of a checkpoint are uploaded", done >> 20, total >> 20)
+                format!(
+                    "{why}; uploading a checkpoint ({} of {} MiB done)",
+                    done >> 20,
+                    total >> 20
+                )
             }
         };
         (lag_ms > LAG_HIGH_MS).then(|| (format!("backup {behind}"), details))

@@ -1,8 +1,11 @@
-//! Diagnosis of a cluster that makes no progress, as one server sees it: its
-//! connections, the work that it waits for, and its recent refusals. This is plain data. The client
-//! that asks several servers draws the conclusions.
+//! The data that a server reports to help diagnose a cluster that is making no progress: its
+//! connections, the work that it is waiting for, and the requests that it recently rejected.
 //!
-//! Times are ages in milliseconds, because the servers' clocks need not agree.
+//! These types contain no analysis. A client such as `raft why` collects them from several servers
+//! and draws the conclusions.
+//!
+//! Times are given as ages in milliseconds rather than as timestamps, because the servers' clocks
+//! may differ.
 
 use raftwright_core::{Index, LogId, NodeId, SameKind, Term};
 use serde::{Deserialize, Serialize};
@@ -11,109 +14,111 @@ use crate::request::Refusal;
 
 pub use raftwright_core::{AppendResult, ReadRefused, RefusedRequest, RequestVote, VoteRefusal};
 
-/// A request that a server refused recently, with the number of similar ones.
+/// A group of similar requests that a server recently rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PastRefusal {
-    /// The latest of them.
+    /// The most recent rejection in the group.
     pub what: RefusedItem,
-    /// Number of similar refusals.
+    /// Number of rejections in the group.
     pub count: u64,
-    /// Milliseconds since the first one.
+    /// Milliseconds since the first rejection.
     pub first_ms: u64,
-    /// Milliseconds since the last one.
+    /// Milliseconds since the most recent rejection.
     pub last_ms: u64,
-    /// State of the server at the last one.
+    /// The server's state at the time of the most recent rejection.
     pub knew: StateAtRefusal,
 }
 
 impl PastRefusal {
-    /// Returns a refusal that happened once, just now.
+    /// Creates a record of a single rejection that has just happened.
     #[must_use]
     pub const fn of(what: RefusedItem, knew: StateAtRefusal) -> Self {
         Self { what, count: 1, first_ms: 0, last_ms: 0, knew }
     }
 }
 
-/// Term, log and known leader of a server at the time when it refused a request.
+/// A server's term, last log entry and leader at the time when it rejected a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StateAtRefusal {
-    /// Term of the server.
+    /// The server's term.
     pub term: Term,
-    /// Last entry of its log.
+    /// The last entry in the server's log.
     pub last_log_id: LogId,
-    /// Leader that it knew.
+    /// The leader, if the server knew one.
     pub leader: Option<NodeId>,
 }
 
-/// The request, connection or batch of entries that a server refused.
+/// A request, connection or batch of entries that a server rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum RefusedItem {
-    /// Request of a peer.
+    /// A Raft request from a peer.
     Peer {
-        /// Id of the peer.
+        /// ID of the peer.
         from: NodeId,
-        /// The request, and the cause of the refusal.
+        /// The request, and the reason why it was rejected.
         request: RefusedRequest,
     },
-    /// Entries from a leader, refused for lack of room.
+    /// Entries from a leader, rejected because the log had too little free space.
     Entries {
-        /// Id of the leader.
+        /// ID of the leader.
         from: NodeId,
         /// Size of the entries in bytes.
         bytes: u64,
-        /// Bytes that were free in the log.
+        /// Free space in the log, in bytes.
         free: u64,
     },
-    /// Connection of a server that claims to be a member.
+    /// A connection from a server that claims to be a member.
     Hello {
-        /// Id of that member.
+        /// The node ID that the server claimed.
         from: NodeId,
-        /// Cause of the refusal, as text for people.
+        /// Human-readable reason for the rejection.
         why: String,
     },
-    /// Request of a client.
+    /// A request from a client.
     Client {
-        /// Kind of the request.
+        /// The category of the request.
         asked: Asked,
-        /// Refusal that the client received.
+        /// The rejection that the client received.
         refusal: Refusal,
     },
 }
 
-/// Kind of a client's refused request: write, read, membership change or other.
+/// The category of a rejected client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Asked {
-    /// A write, its outcome, or the start or end of a session.
+    /// A write, a query for a write's outcome, or a request to open or close a session.
     Write,
     /// A query to the state machine.
     Read,
     /// A membership change, a leadership transfer or a format upgrade.
     Change,
-    /// Any other request, or one of any kind that was refused only after a wait.
+    /// Any other request. Also used for a request of any category that was rejected only after it
+    /// had been waiting.
     Request,
 }
 
-/// State of replication to a peer, in the leader's report for `raft why`.
+/// The leader's replication progress for one peer, as reported to `raft why`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PeerView {
-    /// Id of the peer.
+    /// ID of the peer.
     pub id: NodeId,
-    /// Last entry that the peer has confirmed, on this connection, as durable and equal.
+    /// The last index up to which the peer's log is durable and matches the leader's, as
+    /// acknowledged on the current connection.
     pub match_index: Index,
     /// Index of the next entry to send.
     pub next_index: Index,
-    /// `true` while the peer receives a snapshot.
+    /// Whether the peer is receiving a snapshot.
     pub installing: bool,
-    /// `true` if the leader has a connection to the peer.
+    /// Whether the leader has a connection to the peer.
     pub connected: bool,
-    /// Milliseconds since the peer's last response; `None` if there was none in this term.
+    /// Milliseconds since the peer's last response, or `None` if it has not responded in this term.
     pub answered_ms: Option<u64>,
 }
 
@@ -121,15 +126,16 @@ pub struct PeerView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ChangeView {
-    /// Description for people, such as `adding n4`.
+    /// Human-readable description, such as `adding n4`.
     pub what: String,
-    /// Id of the affected member; of the new one in a replacement.
+    /// ID of the affected member. In a replacement, this is the new member.
     pub about: NodeId,
-    /// Index of the configuration in force.
+    /// Index of the current configuration.
     pub index: Index,
-    /// `true` if the configuration is joint.
+    /// Whether the configuration is joint.
     pub joint: bool,
-    /// At the leader, while that member catches up: milliseconds since its last progress.
+    /// Milliseconds since the affected member last made progress. Set only on the leader, while
+    /// that member is catching up.
     pub stuck_ms: Option<u64>,
 }
 

@@ -1,10 +1,10 @@
-//! JSON of those fields of reports whose derived form does not fit.
+//! Serde helpers for report fields whose JSON differs from the derived form.
 
 use raftwright_core::{Index, LogId, NodeId, Term};
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The last entry of a log, as two keys.
+/// Serializes the last log entry as the keys `last_index` and `last_term`.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "LogId")]
 pub(super) struct LastEntry {
@@ -14,7 +14,7 @@ pub(super) struct LastEntry {
     term: Term,
 }
 
-/// The last entry of a snapshot, as two keys.
+/// Serializes a snapshot's last entry as the keys `snapshot_index` and `snapshot_term`.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "LogId")]
 pub(super) struct SnapshotEntry {
@@ -24,7 +24,7 @@ pub(super) struct SnapshotEntry {
     term: Term,
 }
 
-/// Id and address of a leader, as two keys.
+/// Serializes the leader as the keys `leader` and `leader_address`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Leader {
     leader: Option<NodeId>,
@@ -47,7 +47,8 @@ impl Leader {
     }
 }
 
-/// Writes the id of a cluster in hexadecimal digits, because JavaScript has no numbers of 128 bits.
+/// Serializes a cluster ID as a hexadecimal string, because JavaScript numbers cannot represent 128
+/// bits.
 pub(super) fn write_cluster<S: Serializer>(
     id: &(impl Copy + Into<Option<u128>>),
     to: S,
@@ -62,11 +63,13 @@ pub(super) fn read_cluster<'de, D: Deserializer<'de>>(from: D) -> Result<u128, D
 pub(super) fn read_optional_cluster<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<u128>, D::Error> {
-    let digits = Option::<String>::deserialize(from)?;
-    digits.map(|digits| u128::from_str_radix(&digits, 16).map_err(Error::custom)).transpose()
+    let Some(digits) = Option::<String>::deserialize(from)? else {
+        return Ok(None);
+    };
+    u128::from_str_radix(&digits, 16).map(Some).map_err(Error::custom)
 }
 
-/// Reads a list, and leaves out the items that this version does not understand.
+/// Deserializes a list, skipping any items that this version does not understand.
 pub(super) fn known_items<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
@@ -76,6 +79,12 @@ pub(super) fn known_items<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
         Known(Box<T>),
         Unknown(IgnoredAny),
     }
-    let known = |item| if let Item::Known(item) = item { Some(*item) } else { None };
-    Ok(Vec::deserialize(from)?.into_iter().filter_map(known).collect())
+
+    let mut known = Vec::new();
+    for item in Vec::<Item<T>>::deserialize(from)? {
+        if let Item::Known(value) = item {
+            known.push(*value);
+        }
+    }
+    Ok(known)
 }

@@ -1,7 +1,8 @@
-//! Reports of a server about itself and its cluster.
+//! The reports in which a server describes itself and its cluster: status, metrics, problems and
+//! diagnostics.
 //!
-//! Each type derives its JSON once. The wire, `raft -o json`, the HTTP routes and the console all use
-//! that form, so the names of the fields are public.
+//! Each type has a single JSON form, derived with serde. The wire protocol, `raft -o json`, the
+//! HTTP routes and the web console all use this form, so the field names are a public interface.
 
 pub mod backup;
 pub mod diagnosis;
@@ -21,19 +22,22 @@ use self::status::NodeStatus;
 /// Maximum length of [`TailEntry::text`], in bytes.
 pub const TAIL_TEXT_BYTES: usize = 64;
 
-/// Parts of a [`ServerReport`] that a client asks for, beside the status. The default is none.
+/// Selects the optional sections of a [`ServerReport`]. The status is always included, and by
+/// default nothing else is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Sections {
-    /// The events after the one with this number.
+    /// Include the events whose number is greater than this.
     pub events_after: Option<u64>,
-    /// At most this many of the last log entries.
+    /// Include up to this many of the most recent log entries.
     pub tail: u32,
-    /// This server's data for a diagnosis of the cluster.
+    /// Include this server's data for diagnosing the cluster.
     pub diagnosis: bool,
-    /// The report of the server's monitor about this many of the last seconds; 0 for none.
+    /// Include the activity report that `raft top` shows, covering this many seconds. Zero omits
+    /// the report.
     pub top_seconds: u32,
-    /// In the place of that report, the result of the checks that the program makes on request. They may take seconds.
+    /// Instead of the activity report, include the result of an inspection, which is a set of
+    /// checks that the application runs on request. An inspection can take several seconds.
     pub inspection: bool,
 }
 
@@ -45,46 +49,50 @@ impl Sections {
     pub const DIAGNOSIS: Self = Self { diagnosis: true, ..Self::STATUS };
 }
 
-/// Report of one server. Sections that were not asked for are empty.
+/// The report of one server. Sections that were not requested are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServerReport {
     /// Status of the server.
     pub status: NodeStatus,
-    /// As in the request.
+    /// Copied from [`Sections::events_after`].
     pub events_after: Option<u64>,
-    /// Events, oldest first. A gap in the numbers means that older events were dropped.
+    /// Recent events, oldest first. A gap in their numbers means that older events were dropped.
     pub events: Vec<RecentEvent>,
-    /// Last entries of the log, as far as they are in memory, oldest first.
+    /// The most recent log entries that are still in memory, oldest first.
     pub tail: Vec<TailEntry>,
-    /// Diagnosis: recent refusals, the latest last. Similar ones are counted, not repeated.
+    /// Diagnosis: recent rejections, oldest first. Similar rejections are grouped.
     #[serde(deserialize_with = "json::known_items")]
     pub refused: Vec<PastRefusal>,
-    /// Diagnosis: state of the other members at a leader; empty at other servers.
+    /// Diagnosis: the replication progress of the other members. Empty unless this server is the
+    /// leader.
     pub peers: Vec<PeerView>,
-    /// Diagnosis: members to which the server has an outbound connection.
+    /// Diagnosis: the members to which this server has an outbound connection.
     pub reaches: Vec<NodeId>,
-    /// Diagnosis: membership change in progress.
+    /// Diagnosis: the membership change in progress.
     pub change: Option<ChangeView>,
-    /// Diagnosis: milliseconds since the start of the oldest unfinished write to the server's disk.
+    /// Diagnosis: the age of the server's oldest unfinished disk write, in milliseconds.
     pub write_out_ms: Option<u64>,
-    /// As in the request.
+    /// Copied from [`Sections::top_seconds`].
     #[serde(skip)]
     pub top_seconds: u32,
-    /// Report of the monitor, in a form that the program chooses; `None` if it has no monitor.
+    /// The activity report, in a format that the application defines. `None` if the application has
+    /// no activity monitor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub top: Option<Value>,
-    /// The request asks for an inspection.
+    /// Copied from [`Sections::inspection`].
     #[serde(skip)]
     pub wants_inspection: bool,
-    /// Result of the inspection, in a form that the program chooses; `None` if it makes none.
+    /// The result of the inspection, in a format that the application defines. `None` if the
+    /// application does not support inspections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inspection: Option<Value>,
 }
 
 impl ServerReport {
-    /// Creates the report of a server that has only its status so far.
+    /// Creates a report that contains only the status. The caller fills in the other requested
+    /// sections.
     #[must_use]
     pub fn of(status: NodeStatus, sections: Sections) -> Self {
         let Sections { events_after, top_seconds, inspection, .. } = sections;
@@ -92,25 +100,26 @@ impl ServerReport {
     }
 }
 
-/// Something that happened at a server, such as a change of role or a vote.
+/// An event on a server, such as a role change or a vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecentEvent {
-    /// Number of the event, counted from the start of the node.
+    /// Sequence number of the event, counted since the node started.
     pub number: u64,
-    /// Milliseconds since the node started.
+    /// Time of the event, in milliseconds since the node started.
     pub at_ms: u64,
-    /// Label of the event, such as `role`, `vote`, `membership`, `snapshot`, `link` or `notice`.
+    /// The category of the event, such as `role`, `vote`, `membership`, `snapshot`, `link` or
+    /// `notice`.
     pub kind: String,
-    /// Description for people.
+    /// Human-readable description.
     pub text: String,
-    /// Id of the candidate that this node voted for; `None` if the event is no vote.
+    /// For a vote, the ID of the candidate that this node voted for.
     pub voted_for: Option<u64>,
-    /// Term of the vote; `None` if the event is no vote.
+    /// For a vote, its term.
     pub vote_term: Option<u64>,
 }
 
-/// One of the last entries in a server's log, shortened for display.
+/// One of the most recent entries in a server's log, shortened for display.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TailEntry {
@@ -120,7 +129,8 @@ pub struct TailEntry {
     pub term: Term,
     /// Kind of the entry.
     pub kind: TailKind,
-    /// First bytes of a command, or of the description of another entry.
+    /// The first bytes of the command. For other kinds of entries, the first bytes of a
+    /// description.
     pub text: Vec<u8>,
     /// Size of the payload in bytes.
     pub size: u64,
@@ -131,28 +141,28 @@ pub struct TailEntry {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum TailKind {
-    /// First entry of a leader.
+    /// The first entry that a new leader appends.
     #[default]
     Noop,
     /// A configuration.
     Membership,
     /// A command for the state machine.
     Command,
-    /// Start or end of a session, or a withdrawn request.
+    /// The start or end of a session, or the withdrawal of a request.
     Session,
-    /// A change of users and roles, or an audit record.
+    /// A change to users and roles, or an audit record.
     Admin,
-    /// Only advances the cluster time.
+    /// An entry that only advances the cluster time.
     Time,
     /// A new format version.
     Format,
-    /// Result of a comparison of the members' states.
+    /// The result of comparing the members' state hashes.
     Verification,
-    /// Data that members have published.
+    /// Metadata that members have published.
     MemberData,
-    /// Gives the backup another id.
+    /// A change of the continuous backup's ID.
     BackupNonce,
-    /// A kind that only a newer version knows.
+    /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
 }

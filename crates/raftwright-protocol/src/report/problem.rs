@@ -1,5 +1,7 @@
-//! Problems of a member. `raft status`, `raft why`, `/readyz` and `/metrics` show these, and do not
-//! look for others.
+//! Derives a member's problems, such as a slow disk or a missing leader, from its status.
+//!
+//! `raft status`, `raft why`, `/readyz` and `/metrics` all use this list of problems instead of
+//! making their own checks.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,20 +12,22 @@ use crate::status::{AddressClaim, NodeStatus};
 /// Number of committed but unapplied entries above which a problem is reported.
 const LAG_HIGH: u64 = 10_000;
 
-/// Seconds before the end of a certificate from which on a problem is reported: 30 days.
+/// A problem is reported if a certificate expires in less than this many seconds (30 days).
 const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 
-/// A problem of a member. Programs decide by its kind. The server writes the texts, so that a client
-/// also shows problems that it does not know.
+/// A problem that a member has detected.
+///
+/// Code should match on `kind` rather than on the text. The server generates the text, so that a
+/// client can also display kinds of problems that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[non_exhaustive]
 #[display("{summary}{}{details}", if details.is_empty() { "" } else { ": " })]
 pub struct MemberProblem {
     /// Kind of the problem.
     pub kind: ProblemKind,
-    /// A few words for people, such as `slow disk`.
+    /// A short human-readable label, such as `slow disk`.
     pub summary: String,
-    /// The numbers behind it, for people; may be empty.
+    /// A human-readable explanation with the relevant values. May be empty.
     pub details: String,
 }
 
@@ -32,37 +36,40 @@ pub struct MemberProblem {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// Another cluster has a member at the address of a member of this one.
+    /// This cluster and another cluster both have a member at the same address.
     TwoClusters,
-    /// The member knows no leader.
+    /// The member does not know of a leader.
     NoLeader,
-    /// It does not serve, because its log differs from the leader's, or its state from that of a majority.
+    /// The member has stopped serving, because its log differs from the leader's or its state hash
+    /// differs from the majority's.
     Diverged,
-    /// Its state differs from that of another member, and no state has a majority.
+    /// The member's state hash differs from another member's, and no hash has a majority.
     StateDiffers,
-    /// It does not serve, because its log or its snapshots are damaged.
+    /// The member is not serving, because its log or its snapshots are corrupt.
     Damaged,
-    /// Its last write is damaged, and it may have acknowledged entries in it.
+    /// The member's last log write is corrupt, and may have contained entries that the member
+    /// acknowledged.
     LostEntries,
-    /// The disk does not finish a write to the log.
+    /// A write to the log has been in progress for longer than the election timeout.
     DiskHangs,
-    /// Syncs take a tenth of the election timeout.
+    /// The 99th percentile of fsync latency exceeds a tenth of the election timeout.
     SlowDisk,
     /// The disk is nearly full.
     DiskNearlyFull,
-    /// A part of the state machine is near its limit.
+    /// A part of the state machine is close to its size limit.
     StateNearlyFull,
-    /// The history is compacted early, for lack of room.
+    /// The history is being compacted early because it is running out of space.
     HistoryShortened,
-    /// A certificate of the server has expired, or will soon.
+    /// One of the server's certificates has expired or will expire soon.
     Certificate,
-    /// Many committed entries are not applied.
+    /// Many committed entries have not been applied yet.
     NotApplied,
-    /// The leader cannot write the backup, or that lacks older changes than it should.
+    /// The leader cannot write the continuous backup, or the backup lags too far behind.
     Backup,
-    /// The state machine cannot take a snapshot that it can restore. The log of a state in memory then keeps growing.
+    /// The state machine cannot produce a snapshot that it can also restore. For an in-memory state
+    /// machine, this means that the log keeps growing.
     SnapshotFailed,
-    /// A kind that only a newer version knows.
+    /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
 }
@@ -75,17 +82,19 @@ impl MemberProblem {
     }
 }
 
-/// Finds the problems of a member from its status. The election timeout is in milliseconds.
+/// Returns the problems that a member's status reveals. `election_timeout` is in milliseconds.
 pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<MemberProblem> {
     let mut problems = Vec::new();
     let mut add = |kind, summary: &str, details: &str| {
         problems.push(MemberProblem::new(kind, summary, details));
     };
+
+    // Problems with the cluster and with the member's data.
     if let Some(AddressClaim { address, cluster, by, .. }) = status.claims.first() {
         let own = status.cluster.unwrap_or_default();
         let details = format!(
-            "its cluster ({own:032x}) and the cluster of {by} ({cluster:032x}) both have a member at \
-             {address}"
+            "this member's cluster ({own:032x}) and the cluster of {by} ({cluster:032x}) both have \
+             a member at {address}"
         );
         add(ProblemKind::TwoClusters, "two clusters", &details);
     }
@@ -98,16 +107,19 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some((kind, summary, details)) = describe_divergence(status) {
         add(kind, summary, &details);
     }
+
+    // Problems with the disk.
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {
         let seconds = stats.log_write_ms / 1000;
         let tenths = stats.log_write_ms % 1000 / 100;
-        let details = format!("a write to the log has been under way for {seconds}.{tenths} s");
+        let details = format!("a write to the log has been in progress for {seconds}.{tenths} s");
         add(ProblemKind::DiskHangs, "disk hangs", &details);
     }
-    // A tenth of the election timeout, in microseconds.
+    // Multiplying milliseconds by 100 gives a tenth of the election timeout in microseconds.
     if stats.sync_p99_us > election_timeout * 100 {
-        let details = format!("1 of 100 syncs takes {} ms", stats.sync_p99_us / 1000);
+        let details =
+            format!("the 99th percentile of fsync latency is {} ms", stats.sync_p99_us / 1000);
         add(ProblemKind::SlowDisk, "slow disk", &details);
     }
     if let Some(free) = stats.disk_free
@@ -116,21 +128,24 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         let details = format!("{} MiB left", free >> 20);
         add(ProblemKind::DiskNearlyFull, "disk nearly full", &details);
     }
+
+    // Parts of the state machine that are close to their limits.
     for Usage { what, bytes, bytes_max, evicts } in
         stats.usage.iter().filter(|usage| usage.is_high())
     {
-        let details = format!("it has {bytes} bytes of at most {bytes_max}");
+        let details = format!("using {bytes} of {bytes_max} bytes");
         if !evicts {
             add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
         } else if *bytes > 0 {
-            let cause = "its limit leaves it no more room, so its oldest part is removed";
-            let details = format!("{details}: {cause}; to keep that, raise the quota");
+            let cause = "the oldest part is being removed to stay within this limit";
+            let details = format!("{details}; {cause}; to keep more, raise the quota");
             add(ProblemKind::HistoryShortened, &format!("{what} shortened"), &details);
         }
     }
+
     match stats.certificate_seconds {
         Some(left) if left < 0 => {
-            let details = "clients or members that check it cannot connect";
+            let details = "clients and members that verify the certificate cannot connect";
             add(ProblemKind::Certificate, "certificate expired", details);
         }
         Some(left) if left < CERTIFICATE_SECONDS_LOW => {
@@ -139,9 +154,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         }
         _ => {}
     }
+
     let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
     if lag > LAG_HIGH && status.diverged_at.is_none() {
-        add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
+        add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied yet"), "");
     }
     if let Some(error) = &stats.snapshot_error {
         add(ProblemKind::SnapshotFailed, "snapshot failed", error);
@@ -152,37 +168,46 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems
 }
 
-/// Returns the kind, summary and details of the problem of a member with damaged files.
+/// Returns the kind, summary and details of the problem if the member's files are corrupt.
 fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
     if let Some(damage) = &status.damage {
-        let details =
-            format!("{damage}; it neither serves nor votes until a leader has repaired it");
-        return Some((ProblemKind::Damaged, "damaged", details));
+        let details = format!(
+            "{damage}; the member will not serve requests or vote until a leader repairs it"
+        );
+        return Some((ProblemKind::Damaged, "corrupt", details));
     }
     let lost = status.lost_entries?;
-    let details =
-        format!("it may have acknowledged {lost}, and votes only for a log that reaches so far");
-    Some((ProblemKind::LostEntries, "last write damaged", details))
+    let details = format!(
+        "the member may have acknowledged {lost}, and only votes for candidates whose log reaches \
+         at least that far"
+    );
+    Some((ProblemKind::LostEntries, "last write corrupt", details))
 }
 
-/// Returns the kind, summary and details of the problem of a member that differs from others.
+/// Returns the kind, summary and details of the problem if the member's log or state differs from
+/// that of other members.
 fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
     Some(match (status.diverged_at, status.state_differs_at) {
         (None, None) => return None,
         (Some(at), None) => {
             let details = format!(
-                "its log differs from the leader's at index {at}, so it neither serves nor votes; keep its \
-                 directory, which may have the only copy of acknowledged writes"
+                "the member has stopped serving and voting because its log differs from the \
+                 leader's at index {at}; keep its data directory, which may hold the only copy of \
+                 acknowledged writes"
             );
-            (ProblemKind::Diverged, "another history", details)
+            (ProblemKind::Diverged, "diverged log", details)
         }
         (Some(at), Some(_)) => {
-            let details =
-                format!("a majority has another one at index {at}, so it neither serves nor votes");
-            (ProblemKind::Diverged, "wrong state", format!("{details}; a resync mends it"))
+            let details = format!(
+                "the member has stopped serving and voting because its state differs from the \
+                 majority's at index {at}"
+            );
+            (ProblemKind::Diverged, "state hash mismatch", format!("{details}; resync the member"))
         }
         (None, Some(at)) => {
-            let details = format!("no state at index {at} has a majority");
+            let details = format!(
+                "the members have different state hashes at index {at}, and no hash has a majority"
+            );
             (ProblemKind::StateDiffers, "states differ", details)
         }
     })

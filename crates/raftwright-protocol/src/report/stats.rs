@@ -1,4 +1,4 @@
-//! Metrics of a server: counters, latencies and disk usage. Plain data.
+//! The metrics in a server's status report: counters, latencies and disk usage.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,24 +10,26 @@ use super::backup::BackupStatus;
 use super::problem::{MemberProblem, ProblemKind, find_problems};
 use crate::status::{MemberData, MembershipState, NodeStatus};
 
-/// Upper bounds of the buckets of [`Durations`], in microseconds. The last bucket has no bound.
+/// Upper bounds of the buckets of [`Durations`], in microseconds. One more bucket holds all longer
+/// durations.
 pub const BUCKETS_US: [u64; 16] = [
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600,
     819_200, 1_638_400,
 ];
 
-/// A histogram of durations since the start of a server. Those who count keep it as atomics.
+/// A histogram of durations since the server started. `T` is `AtomicU64` while durations are being
+/// recorded, and `u64` in reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Durations<T: Default = u64> {
-    /// Number of durations in each bucket: see [`BUCKETS_US`].
+    /// Number of durations in each bucket. See [`BUCKETS_US`].
     pub buckets: [T; BUCKETS_US.len() + 1],
     /// Sum of all durations, in microseconds.
     pub total_us: T,
 }
 
 impl Durations<AtomicU64> {
-    /// Adds a duration.
+    /// Records a duration.
     pub fn record(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKETS_US.partition_point(|bound| *bound < micros);
@@ -35,34 +37,34 @@ impl Durations<AtomicU64> {
         self.total_us.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Returns the sum of some histograms.
+    /// Merges several histograms into one.
     pub fn sum<'a>(all: impl IntoIterator<Item = &'a Self>) -> Durations {
         let mut sum: Durations = Durations::default();
-        for one in all {
-            sum.total_us = sum.total_us.wrapping_add(one.total_us.load(Ordering::Relaxed));
-            for (sum, count) in sum.buckets.iter_mut().zip(&one.buckets) {
-                *sum += count.load(Ordering::Relaxed);
+        for histogram in all {
+            sum.total_us = sum.total_us.wrapping_add(histogram.total_us.load(Ordering::Relaxed));
+            for (total, count) in sum.buckets.iter_mut().zip(&histogram.buckets) {
+                *total += count.load(Ordering::Relaxed);
             }
         }
         sum
     }
 }
 
-/// Results of the probes that a member has sent to another one.
+/// The results of the latency probes that a member has sent to one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Probes<T: Default = u64> {
-    /// Number of probes that could not be sent, for lack of a connection.
+    /// Number of probes that could not be sent because there was no connection.
     pub failures: u64,
-    /// Times until the others were answered.
+    /// Round-trip times of the probes that received a response.
     pub round_trips: Durations<T>,
 }
 
-/// Defines [`Counters`] from a list of fields, each with the name and the description of its metric.
+/// Defines [`Counters`] from a list of `field, metric name, help text;` lines.
 macro_rules! counters {
     ($($field:ident, $metric:literal, $help:literal;)+) => {
-        /// Numbers of events at a server. The runtime keeps them as atomics.
+        /// A server's event counters. `T` is an atomic in the runtime, and `u64` in reports.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         #[non_exhaustive]
@@ -71,12 +73,12 @@ macro_rules! counters {
         }
 
         impl<T: Default> Counters<T> {
-            /// Returns each counter after the name and the description of its metric.
+            /// Returns the metric name, help text and value of each counter.
             pub fn iter(&self) -> impl Iterator<Item = (&'static str, &'static str, &T)> {
                 [$(($metric, $help, &self.$field)),+].into_iter()
             }
 
-            /// Converts each counter.
+            /// Applies `convert` to each counter.
             pub fn map<U: Default>(&self, convert: impl Fn(&T) -> U) -> Counters<U> {
                 Counters { $($field: convert(&self.$field)),+ }
             }
@@ -84,88 +86,95 @@ macro_rules! counters {
     };
 }
 
-// A line here puts a counter into the status, its JSON and `/metrics`.
+// Each line adds a counter to the status, to its JSON and to `/metrics`.
 counters! {
     log_writes, "wal_writes_total", "Writes to the log.";
-    log_bytes, "wal_written_bytes_total", "Bytes written to the log, padding included.";
-    appends_sent, "peer_appends_sent_total", "AppendEntries with entries that were sent.";
-    appends_received, "peer_appends_received_total", "AppendEntries with entries that were received.";
-    entries_sent, "peer_entries_sent_total", "Entries in the AppendEntries that were sent.";
-    socket_reads, "network_reads_total", "Reads from sockets that brought something.";
-    socket_writes, "network_writes_total", "Writes to sockets that took something.";
+    log_bytes, "wal_written_bytes_total", "Bytes written to the log, including padding.";
+    appends_sent, "peer_appends_sent_total", "Non-empty AppendEntries messages sent.";
+    appends_received, "peer_appends_received_total", "Non-empty AppendEntries messages received.";
+    entries_sent, "peer_entries_sent_total", "Log entries sent in AppendEntries messages.";
+    socket_reads, "network_reads_total", "Socket reads that returned data.";
+    socket_writes, "network_writes_total", "Socket writes that sent data.";
     peer_bytes_sent, "peer_sent_bytes_total", "Bytes sent to other servers.";
     peer_bytes_received, "peer_received_bytes_total", "Bytes received from other servers.";
-    requests, "client_requests_total", "Requests of clients, forwarded ones included.";
-    refused, "client_requests_refused_total", "Requests of clients that were refused.";
-    delayed, "client_requests_delayed_total", "Requests of busy clients that had to wait for their turn.";
-    wakeups, "wakeups_total", "Times that the server woke up.";
-    leader_changes, "leader_changes_total", "Times that a new leader was seen.";
+    requests, "client_requests_total", "Client requests, including forwarded requests.";
+    refused, "client_requests_refused_total", "Client requests that were rejected.";
+    delayed, "client_requests_delayed_total", "Client requests delayed by fair queuing.";
+    wakeups, "wakeups_total", "Wakeups of the server's event loop.";
+    leader_changes, "leader_changes_total", "Leader changes seen by this server.";
 }
 
-/// Metrics of a server: counters since its start, latencies of the last minute, disk usage and
-/// problems. The field names are public: the JSON of `raft status` has them.
+/// A server's metrics: counters since startup, latencies over the last minute, disk usage and
+/// problems.
+///
+/// The field names are a public interface, because they appear in the JSON output of `raft status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Stats {
     /// Milliseconds since the node started.
     pub uptime_ms: u64,
-    /// Counters since the start.
+    /// Counters since startup.
     #[serde(flatten)]
     pub counters: Counters,
-    /// Number of syncs of the log.
+    /// Number of fsyncs of the log.
     pub syncs: u64,
-    /// Processor time of the process, of all its threads together, in microseconds.
+    /// CPU time used by all threads of the process, in microseconds.
     pub processor_us: u64,
-    /// Median duration of a sync in the last minute, in microseconds.
+    /// Median fsync latency over the last minute, in microseconds.
     pub sync_p50_us: u64,
-    /// 99th percentile of the same; zero if there were fewer than 100 syncs.
+    /// 99th percentile of fsync latency over the last minute, in microseconds. Zero if there were
+    /// fewer than 100 fsyncs.
     pub sync_p99_us: u64,
-    /// Maximum of the same.
+    /// Maximum fsync latency over the last minute, in microseconds.
     pub sync_max_us: u64,
-    /// Median time from the arrival of a client's write to its reply, in microseconds, over the
-    /// last minute; zero if there was none.
+    /// Median time from receiving a client's write to replying, over the last minute, in
+    /// microseconds. Zero if there were no writes.
     pub request_p50_us: u64,
-    /// 99th percentile of the same.
+    /// 99th percentile of write latency over the last minute, in microseconds.
     pub request_p99_us: u64,
-    /// Durations of all syncs.
+    /// Histogram of fsync latency since startup.
     pub sync_durations: Durations,
-    /// Times that the state machine took for a batch of entries.
+    /// Histogram of the time that the state machine took to apply a batch of entries.
     pub apply_durations: Durations,
-    /// Results of the probes of each other member, by its id.
+    /// The results of probing each peer, by node ID.
     pub probes: BTreeMap<u64, Probes>,
-    /// Milliseconds since the start of the write to the log in progress; zero if there is none.
+    /// How long the current log write has been in progress, in milliseconds. Zero if no write is in
+    /// progress.
     pub log_write_ms: u64,
     /// Name of the state machine.
     pub state_machine: String,
-    /// The data directory, as an absolute path.
+    /// Absolute path of the data directory.
     pub data_dir: String,
     /// Size of the data directory in bytes.
     pub disk_used: u64,
-    /// Free bytes of its file system; `None` before the first check, and if the file system reports no size.
+    /// Free space on the data directory's file system, in bytes. `None` before the first check, or
+    /// if the file system does not report a size.
     pub disk_free: Option<u64>,
-    /// Repairs whose damaged files were in the data directory at the last start or repair.
+    /// Number of repairs whose corrupt files are still kept in the data directory, as counted at
+    /// the last startup or repair.
     pub repairs: u64,
-    /// Bytes that can be written to the log before a new segment must be created.
+    /// Number of bytes that can be written to the log before a new segment must be created.
     pub free_log_bytes: u64,
-    /// Usage of the parts of the state machine that have a limit.
+    /// Usage of each part of the state machine that has a size limit.
     pub usage: Vec<Usage>,
     /// All problems of this member, as found by [`complete_status`].
     pub problems: Vec<MemberProblem>,
-    /// Cluster time in milliseconds, as this member knows it.
+    /// This member's view of the cluster time (the replicated clock), in milliseconds.
     pub cluster_time_ms: u64,
-    /// Data that this server publishes.
+    /// The metadata that this server publishes.
     pub member_data: MemberData,
-    /// `true` if everybody who reaches the server may use it, without encryption.
+    /// Whether anyone who can reach the server may use it, without encryption.
     pub insecure: bool,
-    /// Seconds until the first certificate of the server expires, negative afterwards; `None` without one.
+    /// Seconds until the first of the server's certificates expires. Negative if it has already
+    /// expired, and `None` if the server has no certificate.
     pub certificate_seconds: Option<i64>,
-    /// State of the continuous backup; `None` if this server has no target for one.
+    /// Status of the continuous backup, or `None` if this server has no backup target.
     pub backup: Option<BackupStatus>,
-    /// Why the last snapshot failed, if the state machine was the cause.
+    /// Why the last snapshot failed, if the state machine caused the failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_error: Option<String>,
-    /// Numbers that the program reports by name, such as the number of keys.
+    /// Named values that the application reports, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
 }
 
@@ -177,13 +186,14 @@ impl Stats {
     }
 }
 
-/// Free bytes below which a disk is reported as nearly full, and checked again later. This is the
-/// size of a few segments of the largest size.
+/// Free disk space, in bytes, below which the disk is reported as nearly full and is checked again
+/// later. This is enough for a few log segments of the maximum size.
 pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 
-/// Adds metrics and, for a member, a list of its problems to the status of a server. The election
-/// timeout is in milliseconds.
+/// Adds the runtime's metrics to a server's status. If the server is a member, also fills in its
+/// list of problems. `election_timeout` is in milliseconds.
 pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
+    // The replica has already set these three fields, so keep them.
     let usage = std::mem::take(&mut status.stats.usage);
     let snapshot_error = status.stats.snapshot_error.take();
     let cluster_time_ms = status.stats.cluster_time_ms;
@@ -193,7 +203,7 @@ pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: 
     }
 }
 
-/// Used and maximum size of a part of the state machine that has a limit.
+/// The current size and the size limit of one part of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// Name of the part, such as "text log".
@@ -202,13 +212,14 @@ pub struct Usage {
     pub bytes: u64,
     /// Maximum size in bytes, as configured on this member.
     pub bytes_max: u64,
-    /// The part is never full: its oldest contents make way. Only the member itself judges that, so it is not sent.
+    /// Whether this part drops its oldest contents instead of becoming full. The field is not
+    /// serialized, because only the member itself uses it.
     #[serde(skip)]
     pub evicts: bool,
 }
 
 impl Usage {
-    /// Returns `true` if a part of the state machine uses at least nine tenths of its limit.
+    /// Returns `true` if this part uses at least 90% of its limit.
     #[must_use]
     pub const fn is_high(&self) -> bool {
         self.bytes as u128 * 10 >= self.bytes_max as u128 * 9

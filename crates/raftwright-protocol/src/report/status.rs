@@ -1,4 +1,5 @@
-//! Status reports of a server.
+//! The status that a server reports about itself ([`NodeStatus`]), and the member list of its
+//! cluster ([`MembersView`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,64 +10,71 @@ use serde::{Deserialize, Serialize};
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
 use crate::stats::Stats;
 
-/// Milliseconds of one write to the log from which a member sends its clients away.
+/// If a log write takes longer than this many milliseconds, the member reports that it cannot serve
+/// clients.
 const HUNG_DISK_MS: u64 = 5000;
 
-/// List of the cluster's members, as one of them sees it, with the leader and any membership
-/// change.
+/// The cluster's members, its leader and any membership change in progress, as seen by one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct MembersView {
-    /// Leader that the answering member knows.
+    /// The leader, if the responding member knows one.
     pub leader: Option<NodeId>,
-    /// `true` if the configuration is joint.
+    /// Whether the configuration is joint.
     pub joint: bool,
-    /// Membership change in progress, as text for people.
+    /// Human-readable description of the membership change in progress.
     pub job: Option<String>,
-    /// All voters and learners, by id.
+    /// All voters and learners, sorted by ID.
     pub members: Vec<MemberRow>,
-    /// Commit index of the answering member.
+    /// Commit index of the responding member.
     pub index: Index,
-    /// Address of the answering member.
+    /// Address of the responding member.
     pub answered_by: String,
-    /// `true` if the answering member leads. Only then are the match indexes known.
+    /// Whether the responding member is the leader. Only the leader reports match indexes.
     pub is_leader: bool,
-    /// Members because of which the leader refuses writes for lack of space: those with a full disk, or
-    /// the leader if its state machine is full. Empty while writes have room, even if a minority has none.
+    /// If the leader is rejecting writes for lack of space, the members that are the cause. These
+    /// are the members whose disks are full, or the leader itself if its state machine is full.
+    ///
+    /// The list is empty as long as writes are accepted, even if a minority of the members is out
+    /// of space.
     pub out_of_space: Vec<NodeId>,
 }
 
-/// One member of a [`MembersView`].
+/// One member in a [`MembersView`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberRow {
-    /// Its id.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its address.
+    /// The member's address.
     pub address: String,
-    /// `true` if the member votes; in a joint configuration, in the new half.
+    /// Whether the member is a voter. In a joint configuration, this refers to the new set of
+    /// voters.
     pub voter: bool,
-    /// `true` if the member votes only in the old half of a joint configuration.
+    /// Whether the member belongs only to the old set of voters of a joint configuration.
     pub outgoing: bool,
-    /// `true` for the leader.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Last entry that is durable there and equal to the leader's; known only to the leader.
+    /// The last index up to which the member's log is durable and matches the leader's. Only the
+    /// leader knows this.
     pub match_index: Option<Index>,
-    /// `true` if the answering member leads and has a connection to this one, or is this one.
+    /// `true` if this is the responding member itself, or if the responding member is the leader
+    /// and has a connection to this member.
     pub connected: bool,
 }
 
-/// Status of one server, as reported by itself. The default describes a server in no cluster.
+/// The status that a server reports about itself. The default value describes a server that does
+/// not belong to a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// Id of the server; `None` before it belongs to a cluster.
+    /// The node ID, or `None` if the server does not belong to a cluster yet.
     pub id: Option<NodeId>,
     /// Address of the server.
     pub address: String,
-    /// Id of the cluster; `None` before the server belongs to one.
+    /// The cluster ID, or `None` if the server does not belong to a cluster yet.
     #[serde(
         serialize_with = "json::write_cluster",
         deserialize_with = "json::read_optional_cluster"
@@ -91,52 +99,57 @@ pub struct NodeStatus {
     pub commit_index: Index,
     /// Last index that the state machine has applied.
     pub applied_index: Index,
-    /// Version of the server's program.
+    /// Version of the server binary.
     pub version: String,
-    /// Counters, latencies and disk usage. The replica sets `usage` and the cluster time, the runtime the rest.
+    /// Counters, latencies and disk usage. The replica sets `usage`, `cluster_time_ms` and
+    /// `snapshot_error`, and the runtime sets the other fields.
     pub stats: Box<Stats>,
-    /// Members of the server's current configuration, by id; during bootstrap, the initial members
-    /// that the server was started with.
+    /// The members in the server's current configuration, sorted by ID. During bootstrap, these are
+    /// the initial members that the server was started with.
     pub members: Vec<KnownMember>,
-    /// Snapshots of the server.
+    /// The server's newest snapshot, and snapshot transfers in progress.
     #[serde(flatten)]
     pub snapshots: Box<SnapshotsView>,
-    /// Format version of the cluster; zero before the server belongs to one.
+    /// The cluster's format version, or zero if the server does not belong to a cluster yet.
     pub format: u32,
-    /// Newest format version that the server's program understands.
+    /// The newest format version that the server binary supports.
     pub newest_format: u32,
-    /// Set if the server does not serve: the index at which its state differs from that of a majority, or else its log
-    /// from the leader's.
+    /// Set if the server has stopped serving because it has diverged. This is the index at which
+    /// its state hash differs from the majority's, or at which its log differs from the leader's.
     pub diverged_at: Option<Index>,
-    /// Index at which a comparison has found that its state differs from that of another member.
+    /// The index at which a verification found that this member's state hash differs from another
+    /// member's.
     pub state_differs_at: Option<Index>,
-    /// Set if the server does not serve, and waits for a leader to repair it: the damage in its log or snapshots.
+    /// Describes corruption in the server's log or snapshots. If this is set, the server is not
+    /// serving and is waiting for a leader to repair it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
-    /// Entries that this member may have acknowledged, and lacks because its last write is damaged. Until a leader
-    /// has sent them again, it does not campaign, and votes only for a log that has them.
+    /// Entries that this member may have acknowledged, but has lost because its last log write is
+    /// corrupt. Until a leader has resent them, the member does not campaign, and only votes for
+    /// candidates whose log contains them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_entries: Option<LostEntries>,
-    /// `true` if the server has no cluster, and creates one only on [`Request::Init`](crate::Request::Init).
+    /// Whether the server has no cluster, and is waiting for
+    /// [`Request::Init`](crate::Request::Init) to create one.
     pub awaits_init: bool,
-    /// Claims of other clusters that the server has met in the last seconds.
+    /// Address conflicts with other clusters that the server has observed in the last few seconds.
     pub claims: Vec<AddressClaim>,
 }
 
-/// The entries of [`NodeStatus::lost_entries`].
+/// A range of entries that a member has lost. See [`NodeStatus::lost_entries`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LostEntries {
-    /// Index of the first one.
+    /// Index of the first lost entry.
     pub first: Index,
-    /// Index of the last one, if it is known.
+    /// Index of the last lost entry, if known.
     pub last: Option<Index>,
-    /// The latest term that they can have.
+    /// The highest term that the lost entries can have.
     pub term: Term,
 }
 
 impl LostEntries {
-    /// Returns `true` if the member still votes for a log that ends with this entry.
+    /// Returns `true` if the member may vote for a candidate whose log ends with the entry `last`.
     #[must_use]
     pub fn allows(&self, last: LogId) -> bool {
         last >= LogId { term: self.term, index: self.last.unwrap_or(Index::MAX) }
@@ -147,88 +160,95 @@ impl fmt::Display for LostEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.last {
             Some(last) if last == self.first => write!(f, "entry {last}"),
-            Some(last) => write!(f, "the entries {} to {last}", self.first),
-            None => write!(f, "the entries from {} on", self.first),
+            Some(last) => write!(f, "entries {} to {last}", self.first),
+            None => write!(f, "entries from {} onward", self.first),
         }
     }
 }
 
-/// Evidence that another cluster has a member at the address of a server, or of one of its peers.
+/// Evidence that another cluster has a member at the address of this server or of one of its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AddressClaim {
-    /// The address.
+    /// The address that both clusters use.
     pub address: String,
-    /// Id of the other cluster.
+    /// ID of the other cluster.
     #[serde(serialize_with = "json::write_cluster", deserialize_with = "json::read_cluster")]
     pub cluster: u128,
-    /// The server of that cluster that dialled the address, or answers there. A server that
-    /// dialled with another secret is known only by its IP address.
+    /// The server of the other cluster that connected to the address, or that listens at it. If
+    /// that server connected with a different cluster secret, only its IP address is known.
     pub by: String,
-    /// Id of the member that the server dialled; `None` if it has another secret, or was dialled
-    /// itself.
+    /// ID of the member that the other cluster's server tried to reach. `None` if that server uses
+    /// a different cluster secret, or if this server opened the connection.
     pub member: Option<NodeId>,
 }
 
 impl NodeStatus {
-    /// Returns `true` for a member that neither serves nor votes, because it has diverged or is damaged.
+    /// Returns `true` if the member neither serves requests nor votes, because it has diverged or
+    /// its data is corrupt.
     #[must_use]
     pub const fn is_out_of_service(&self) -> bool {
         self.diverged_at.is_some() || self.damage.is_some()
     }
 
-    /// Returns the reason why this server cannot serve, whoever leads.
+    /// Returns the reason why this server cannot serve clients, if there is a reason that does not
+    /// depend on the leader.
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         match self.membership_state {
-            MembershipState::New => Some("this server belongs to no cluster yet".into()),
+            MembershipState::New => Some("this server does not belong to a cluster yet".into()),
             MembershipState::Removed { at } => {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
             MembershipState::Member => {
                 use crate::ProblemKind::{Damaged, DiskHangs, Diverged};
-                // A slow disk is a problem, but the clients may find no better one.
-                let hangs = (self.stats.log_write_ms > HUNG_DISK_MS).then_some(DiskHangs);
-                let mut kinds = [Damaged, Diverged].into_iter().chain(hangs);
-                kinds.find_map(|kind| self.stats.problem(kind)).map(ToString::to_string)
+                // A slow disk makes the member unavailable only after a long stall, because the
+                // other members' disks may be no faster.
+                let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
+                    &[Damaged, Diverged, DiskHangs]
+                } else {
+                    &[Damaged, Diverged]
+                };
+                kinds.iter().find_map(|kind| self.stats.problem(*kind)).map(ToString::to_string)
             }
         }
     }
 
-    /// Returns the number of other clusters that claim an address of this member's cluster; zero
-    /// for a server that is no member.
+    /// Returns the number of other clusters that claim one of this cluster's addresses. Returns
+    /// zero if the server is not a member.
     #[must_use]
     pub fn conflicting_clusters(&self) -> usize {
-        let claims =
-            self.claims.iter().filter(|_| self.membership_state == MembershipState::Member);
-        claims.map(|claim| claim.cluster).collect::<BTreeSet<_>>().len()
+        if self.membership_state != MembershipState::Member {
+            return 0;
+        }
+        self.claims.iter().map(|claim| claim.cluster).collect::<BTreeSet<_>>().len()
     }
 }
 
-/// Role of a server, as reports show it.
+/// The role of a server, as shown in reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServerRole {
-    /// In no cluster yet.
+    /// The server does not belong to a cluster yet.
     #[default]
     Waiting,
-    /// Removed from its cluster.
+    /// The server was removed from its cluster.
     Removed,
-    /// A follower without a vote: see [`ServerRole::with_vote`].
+    /// A follower that is not a voter. See [`ServerRole::with_vote`].
     Learner,
-    /// Follows a leader, or waits for one.
+    /// The server follows a leader, or is waiting for one to be elected.
     Follower,
-    /// Asks for pre-votes.
+    /// The server is requesting pre-votes.
     PreCandidate,
-    /// Asks for votes.
+    /// The server is requesting votes.
     Candidate,
-    /// Leads the term.
+    /// The server is the leader of its current term.
     Leader,
 }
 
 impl ServerRole {
-    /// Tells a learner from a follower. A server does not do this itself, because it may not know the
-    /// latest configuration.
+    /// Turns [`Self::Follower`] into [`Self::Learner`] if `has_vote` is `false`. A server does not
+    /// make this distinction itself, because it may not know the latest configuration.
     #[must_use]
     pub const fn with_vote(self, has_vote: bool) -> Self {
         if matches!(self, Self::Follower) && !has_vote { Self::Learner } else { self }
@@ -246,90 +266,95 @@ impl From<RoleKind> for ServerRole {
     }
 }
 
-/// Writes the same word as in JSON.
+/// Formats the role as the same word that is used in JSON.
 impl fmt::Display for ServerRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
 }
 
-/// Newest snapshot of a server, the start of its log, and the snapshot transfers in progress.
+/// A server's newest snapshot, the start of its log, and its snapshot transfers in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SnapshotsView {
-    /// Last entry before the start of the log; zero if nothing was compacted.
+    /// Index of the last entry that was removed by log compaction, or zero if the log has never
+    /// been compacted.
     pub log_start: Index,
-    /// Newest snapshot; `0@0` if there is none.
+    /// The last entry that the newest snapshot covers, or index 0 and term 0 if there is no
+    /// snapshot.
     #[serde(flatten, with = "SnapshotEntry")]
     pub newest: LogId,
     /// Transfers in progress.
     pub transfers: Vec<SnapshotTransfer>,
 }
 
-/// Transfer of a snapshot to or from another member.
+/// The transfer of a snapshot to or from another member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SnapshotTransfer {
-    /// The other member, as text for people.
+    /// Human-readable name of the other member.
     pub peer: String,
-    /// `true` if this server sends the snapshot, `false` if it receives it.
+    /// `true` if this server is sending the snapshot, and `false` if it is receiving it.
     pub outgoing: bool,
-    /// Bytes that have arrived at the receiver.
+    /// Number of bytes that the receiver has received so far.
     pub done: u64,
     /// Size of the snapshot in bytes.
     pub bytes: u64,
 }
 
-/// A member of a cluster as another member knows it. A client finds the other members by this list,
-/// even if there is no leader.
+/// A cluster member, as known to the reporting server. Clients use these to discover the other
+/// members even when there is no leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KnownMember {
-    /// Its id; `None` before the cluster is created.
+    /// The member's ID, or `None` before the cluster has been created.
     pub id: Option<NodeId>,
-    /// Its address.
+    /// The member's address.
     pub address: String,
-    /// `true` if the member votes; in a joint configuration, in the new half.
+    /// Whether the member is a voter. In a joint configuration, this refers to the new set of
+    /// voters.
     pub voter: bool,
-    /// `true` if the member votes in the old half of a joint configuration.
+    /// Whether the member belongs to the old set of voters of a joint configuration.
     pub old_voter: bool,
-    /// `true` if the member has no vote, and gets none without a further request.
+    /// Whether the member is a learner that will not be promoted without another request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
-    /// `true` if the server is invited, and has not started yet.
+    /// Whether the server has been invited but has not started yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invited: bool,
-    /// Data that it has published; empty if the reporting server knows it neither from a connection nor from the log.
+    /// The metadata that the member has published. Empty if the reporting server has not received
+    /// it, either on a connection or through the log.
     #[serde(default, skip_serializing_if = "MemberData::is_empty")]
     pub data: MemberData,
 }
 
-/// Texts by name that a member publishes, such as its HTTP address.
+/// Metadata that a member publishes as key-value strings, such as its HTTP address.
 pub type MemberData = BTreeMap<String, String>;
 
-/// Maximum size of all names and values of a [`MemberData`], in bytes.
+/// Maximum total size of the keys and values in a [`MemberData`], in bytes.
 pub const MEMBER_DATA_BYTES_MAX: usize = 2048;
 
-/// Returns the size of all names and values, in bytes.
+/// Returns the total size of the keys and values, in bytes.
 #[must_use]
 pub fn member_data_bytes(data: &MemberData) -> usize {
     data.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-/// Membership of a server, as stored in its data directory.
+/// Whether a server belongs to a cluster, as stored in its data directory.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display,
 )]
 #[serde(tag = "membership_state", rename_all = "snake_case")]
 pub enum MembershipState {
-    /// In no cluster yet: being created, or waiting to be added.
+    /// The server does not belong to a cluster yet. It is bootstrapping one, or waiting to be
+    /// added.
     #[default]
     #[display("new")]
     New,
-    /// Member of a cluster.
+    /// The server is a member of a cluster.
     #[display("member")]
     Member,
-    /// Removed from its cluster.
+    /// The server was removed from its cluster.
     #[display("removed at index {at}")]
     Removed {
         /// Index of the configuration that removed it.

@@ -1,70 +1,87 @@
-//! Comparison of the members' states at one index.
+//! Compares the members' state hashes at one log index, to detect a member whose state has
+//! diverged.
+//!
+//! All members apply the same entries, so their states must be identical at the same index. Each
+//! member hashes its state, and [`Verification::of`] gives each member a [`Verdict`]. For example,
+//! with three voters:
+//!
+//! ```text
+//! n1   n2   n3     verdicts
+//! A    A    A      all agree
+//! A    A    B      n1 and n2 agree; n3 is outvoted and stops serving
+//! A    B    none   n1 and n2 differ but keep serving, because no hash has a majority
+//! ```
 
 use std::fmt;
 
 use raftwright_core::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Result of a comparison of the members' states. It is also the payload of a log entry.
+/// The result of comparing the members' state hashes. It is also stored as the payload of a log
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Verification {
-    /// Index of the last entry that the compared states contain.
+    /// Index of the last entry that had been applied to the compared states.
     pub index: Index,
-    /// All voters and learners, by id.
+    /// All voters and learners, sorted by ID.
     pub members: Vec<VerifiedMember>,
 }
 
-/// One member of a [`Verification`].
+/// One member in a [`Verification`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct VerifiedMember {
-    /// Its id.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its address.
+    /// The member's address.
     pub address: String,
-    /// Result for this member.
+    /// The result for this member.
     pub verdict: Verdict,
-    /// Hash of its state; `None` if it gave none.
+    /// The member's state hash, or `None` if it did not provide one.
     pub state: Option<StateHash>,
-    /// Reason why it gave no hash, as text for people.
+    /// If the member did not provide a hash, a human-readable reason.
     pub error: Option<String>,
 }
 
-/// Hash of all that a snapshot of a member would contain.
+/// A hash of everything that a snapshot of a member would contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StateHash {
-    /// Version of the library and newest format version. Other programs may encode the same state in other bytes,
-    /// so their hashes are not compared.
+    /// The library version and the newest format version of the binary that computed the hash.
+    /// Hashes are compared only if this field is equal, because different versions may encode the
+    /// same state differently.
     pub program: String,
-    /// The hash, in hexadecimal digits.
+    /// The hash, in hexadecimal.
     pub hash: String,
 }
 
-/// Result of a [`Verification`] for one member.
+/// The result of a [`Verification`] for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Verdict {
-    /// It has the state of a majority of the voters, or of all that it was compared with.
+    /// The member's hash matches that of a majority of the voters, or matches all hashes that it
+    /// was compared with.
     Agrees,
-    /// Another member has another state, and no state has a majority. The member goes on serving.
+    /// Another member has a different hash, and no hash has a majority. The member keeps serving.
     Differs,
-    /// A majority of the voters agrees on another state. The member stops serving.
+    /// A majority of the voters agrees on a different hash. The member stops serving.
     Outvoted,
-    /// No other member with the same program gave a hash.
+    /// No other member that runs the same version provided a hash.
     NotCompared,
-    /// It gave no hash.
+    /// The member did not provide a hash.
     NoAnswer,
 }
 
-/// The hash of a member, or the reason why it gave none.
+/// A member's state hash, or the reason why it did not provide one.
 pub type HashAnswer = Result<StateHash, String>;
 
 impl Verification {
-    /// Compares the answers of the members, each with its id and address. `is_quorum` tells if some members are a
-    /// majority of the voters.
+    /// Compares the members' hashes and assigns a verdict to each member.
+    ///
+    /// `answers` contains the ID, address and response of each member. `is_quorum` returns whether
+    /// the given members form a majority of the voters.
     #[must_use]
     pub fn of(
         index: Index,
@@ -76,6 +93,7 @@ impl Verification {
             states().filter(|(_, other)| *other == state).map(|(id, _)| id).collect()
         };
         let majority = states().map(|(_, state)| state).find(|state| is_quorum(&holders(state)));
+
         let verdict = |own: &StateHash| {
             let differs = |other: &StateHash| other.program == own.program && other != own;
             match majority {
@@ -96,21 +114,24 @@ impl Verification {
         Self { index, members: answers.iter().map(member).collect() }
     }
 
-    /// Encodes the payload of an entry of kind `Kind::VERIFICATION`.
+    /// Encodes the payload of a `Kind::VERIFICATION` entry.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("all keys of a report are strings")
+        serde_json::to_vec(self).expect("a report always serializes to JSON")
     }
 }
 
 impl fmt::Display for Verification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "states at index {}", self.index)?;
-        self.members.iter().try_for_each(|member| write!(f, ", {} {}", member.id, member.verdict))
+        for member in &self.members {
+            write!(f, ", {} {}", member.id, member.verdict)?;
+        }
+        Ok(())
     }
 }
 
-/// Writes the same word as in JSON.
+/// Formats the verdict as the same word that is used in JSON.
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)

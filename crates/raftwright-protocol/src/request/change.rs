@@ -5,47 +5,49 @@ use raftwright_core::NodeId;
 /// A membership change, as requested by a client.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum MemberChange {
-    /// Makes the server at this address a voter. It may be a learner already.
+    /// Adds the server at this address as a voter, or promotes it if it is already a learner.
     #[display("add member {_0}")]
     Add(String),
-    /// Adds the running server at this address without a vote. The result is [`Changed::Demoted`].
+    /// Adds the running server at this address as a learner. The result is [`Changed::Demoted`].
     #[display("add learner {_0}")]
     AddLearner(String),
-    /// Gives an id to a server that need not run yet. It joins when it connects to the leader.
+    /// Reserves a node ID for a server that does not have to be running yet. The server joins when
+    /// it connects to the leader.
     #[display("invite {address}{}", if *is_learner { " as a learner" } else { "" })]
     Invite {
         /// Address of the server.
         address: String,
-        /// It gets no vote when it has joined.
+        /// Whether the server remains a learner after it has joined.
         is_learner: bool,
     },
     /// Removes a member.
     #[display("remove member {_0}")]
     Remove(MemberName),
-    /// Makes a voter a learner: it still receives entries, but does not vote.
+    /// Demotes a voter to a learner, which still receives entries but does not vote.
     #[display("demote member {_0}")]
     Demote(MemberName),
-    /// Replaces a voter by another server, in one step.
+    /// Replaces a voter with another server in a single step.
     #[display("replace member {old} by {new}")]
     Replace {
-        /// Voter to be removed.
+        /// The voter to remove.
         old: MemberName,
-        /// Address of the new server. May be that of the old one, if it was restarted with an empty
-        /// data directory.
+        /// Address of the new server. This can be the old member's address, if that server was
+        /// restarted with an empty data directory.
         new: String,
     },
     /// Changes the address of a member.
     #[display("update member {member} to {address}")]
     Update {
-        /// Member whose address changes.
+        /// The member whose address changes.
         member: MemberName,
-        /// Its new address.
+        /// The new address.
         address: String,
     },
 }
 
 impl MemberChange {
-    /// Returns the server that is added, or else the member that changes.
+    /// Returns the server that is being added. For other changes, returns the existing member that
+    /// the change applies to.
     #[must_use]
     pub fn subject(&self) -> MemberName {
         match self {
@@ -60,85 +62,87 @@ impl MemberChange {
     }
 }
 
-/// Id or address by which a client's request names a member.
+/// Identifies a member in a client's request, by ID or by address.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum MemberName {
-    /// Id of the member, which never belongs to another one.
+    /// A node ID. IDs are never reused, so this always refers to the same member.
     #[display("{_0}")]
     Id(NodeId),
-    /// Address; means the member that has it when the leader receives the request.
+    /// An address. It refers to whichever member has this address when the leader receives the
+    /// request.
     #[display("{_0}")]
     Address(String),
 }
 
-/// Result of a membership change.
+/// The result of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Changed {
     /// The server was added as a voter.
     #[display("added {address} as {id}")]
     Added {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its address.
+        /// The member's address.
         address: String,
     },
-    /// No change was needed: the server was a voter already, or had that address already.
-    #[display("{address} is a member already: {id}")]
+    /// No change was needed, because the server was already a voter or already had the requested
+    /// address.
+    #[display("{address} is already a member ({id})")]
     AlreadyMember {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its address.
+        /// The member's address.
         address: String,
     },
     /// The member was removed.
     #[display("removed {address}, which was {id}")]
     Removed {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its address.
+        /// The member's address.
         address: String,
     },
     /// The member is now a learner.
-    #[display("{address} is a learner now: {id}")]
+    #[display("{address} is now a learner ({id})")]
     Demoted {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its address.
+        /// The member's address.
         address: String,
     },
-    /// No change was needed: the member was a learner already.
-    #[display("{address} is a learner already: {id}")]
+    /// No change was needed, because the member was already a learner.
+    #[display("{address} is already a learner ({id})")]
     AlreadyLearner {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its address.
+        /// The member's address.
         address: String,
     },
     /// The server replaced a voter, which was removed.
-    #[display("replaced {old_address}, which was {old}, by {address} as {id}")]
+    #[display("replaced {old_address} ({old}) with {address} ({id})")]
     Replaced {
-        /// Id of the new voter.
+        /// ID of the new voter.
         id: NodeId,
         /// Address of the new voter.
         address: String,
-        /// Id of the removed member.
+        /// ID of the removed member.
         old: NodeId,
         /// Address of the removed member.
         old_address: String,
     },
-    /// The address of the member was changed.
+    /// The member's address was changed.
     #[display("{id} is at {address} now")]
     Updated {
-        /// Its id.
+        /// The member's ID.
         id: NodeId,
-        /// Its new address.
+        /// The new address.
         address: String,
     },
-    /// The change was reverted, because the new server made no progress in time.
-    #[display("{address} made no progress as {id}, so the members are as they were before")]
+    /// The change was rolled back, because the new server made no progress in time.
+    #[display("{address} ({id}) made no progress, so the membership change was rolled back")]
     Undone {
-        /// Id that the new server had.
+        /// The ID that had been assigned to the new server.
         id: NodeId,
         /// Address of the new server.
         address: String,
@@ -146,7 +150,8 @@ pub enum Changed {
 }
 
 impl Changed {
-    /// Returns the id and the address of the server concerned; after a replacement, of the new one.
+    /// Returns the ID and address of the affected server. For a replacement, this is the new
+    /// server.
     #[must_use]
     pub fn member(&self) -> (NodeId, &str) {
         let (Self::Added { id, address }

@@ -1,6 +1,8 @@
-//! Requests of clients to a server, and the answers.
+//! The requests that clients send to a server, and the server's responses.
 //!
-//! A refusal has two parts: the outcome of the request ([`Outcome`]) and the cause ([`Reason`]).
+//! A server responds to each [`Request`] with an [`Answer`]. If the request fails, the answer is a
+//! [`Refusal`], which has two parts. The [`Reason`] says why the request failed, and the
+//! [`Outcome`] says whether it may have been applied anyway.
 
 mod change;
 
@@ -22,143 +24,159 @@ pub use change::{Changed, MemberChange, MemberName};
 /// A client's request to a server, such as a write or a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Opens a session, which gives a client exactly-once semantics.
+    /// Opens a session, which ensures that each of the client's writes is applied only once.
     Register {
-        /// `true` if the session is for a single write. Such sessions have a quota of their own.
+        /// Whether the session is for a single write. One-shot sessions have a separate quota.
         one_shot: bool,
     },
     /// Proposes a command for the state machine.
     Write {
         /// The client's session.
         session: u64,
-        /// The request within the session, from 1 on; the same in every attempt.
+        /// Sequence number of the request within the session, starting at 1. Retries use the same
+        /// number.
         sequence: u64,
-        /// Lowest sequence whose answer the client still needs.
+        /// The lowest sequence number whose response the client still needs.
         lowest_unacknowledged: u64,
-        /// Key by which a repeat in another session is recognised, if the caller gave one.
+        /// An optional idempotency key, which lets the servers recognize a retry from another
+        /// session.
         key: Option<IdempotencyKey>,
-        /// Command, opaque to all but the state machine.
+        /// The command. Only the state machine interprets it.
         command: Bytes,
     },
     /// Closes a session.
     EndSession {
-        /// Session to close.
+        /// The session to close.
         session: u64,
     },
-    /// Queries the state machine. Changes nothing, so it may always be repeated.
+    /// Queries the state machine. A read changes nothing, so it is always safe to retry.
     Read {
-        /// Query, opaque to all but the state machine.
+        /// The query. Only the state machine interprets it.
         query: Bytes,
-        /// Required freshness of the answer.
+        /// The required consistency of the result.
         consistency: Consistency,
-        /// Condition to wait for before the answer; `None` for an answer at once.
+        /// A condition to wait for before responding, or `None` to respond immediately.
         wait: Option<WaitCondition>,
     },
     /// Lists the members of the cluster.
     Members,
-    /// Adds, removes, demotes, replaces or moves a member.
+    /// Adds, removes, demotes or replaces a member, or changes its address.
     Change {
-        /// Id of the request, the same in every attempt.
+        /// The request ID. Retries use the same ID.
         request: RequestId,
         /// The change.
         change: MemberChange,
     },
     /// Transfers leadership.
     Transfer {
-        /// Address of the new leader; `None` leaves the choice to the current leader.
+        /// Address of the new leader. If `None`, the current leader chooses its successor.
         to: Option<String>,
     },
-    /// Takes a snapshot at the contacted server.
+    /// Takes a snapshot on the contacted server.
     Snapshot,
-    /// Returns the status of the contacted server, and these other sections of its report.
+    /// Returns the status of the contacted server, plus the selected sections of its report.
     Report(Sections),
-    /// Returns the outcome of a write. If the write is not applied yet, it never will be.
+    /// Returns the outcome of an earlier write. If the write has not been applied yet, this request
+    /// withdraws it, so that it never will be.
     Result(RequestToken),
-    /// Switches the cluster to the newest format version, which every member must understand.
+    /// Switches the cluster to the newest format version. Every member must support that version.
     FinishUpgrade,
-    /// Changes the users and roles. Numbered like a write, so it takes effect once.
+    /// Changes users and roles. The request has a sequence number like a write, so it is applied
+    /// only once.
     Administer {
         /// The client's session.
         session: u64,
-        /// The request within the session, from 1 on; the same in every attempt.
+        /// Sequence number of the request within the session, starting at 1. Retries use the same
+        /// number.
         sequence: u64,
-        /// Lowest sequence whose answer the client still needs.
+        /// The lowest sequence number whose response the client still needs.
         lowest_unacknowledged: u64,
         /// The change.
         command: AdminCommand,
     },
-    /// Lists the users and roles, and the last audit records.
+    /// Lists the users, the roles and the most recent audit records.
     Users {
         /// Maximum number of audit records to return.
         audit_records: u32,
     },
-    /// Creates a new cluster, whose only member is the contacted server.
+    /// Creates a new cluster whose only member is the contacted server.
     Init,
-    /// Lets the contacted member vote without the entries that it has [lost](crate::NodeStatus::lost_entries).
+    /// Tells the contacted member to give up its [lost entries](crate::NodeStatus::lost_entries),
+    /// so that it can vote for candidates that lack them.
     AcceptLoss,
-    /// Compares the states of all members at one index.
+    /// Compares the state hashes of all members at one index.
     Verify,
-    /// Returns the hash of the contacted server's state. The leader asks this for [`Self::Verify`].
+    /// Returns the contacted server's state hash. The leader sends this request to handle
+    /// [`Self::Verify`].
     Hash {
-        /// Last entry of that state. The server must not have applied a later one.
+        /// The index at which to hash the state. The server must not have applied a later entry.
         at: Index,
     },
-    /// Replaces the state of a member that was outvoted by that of the leader.
+    /// Resyncs a member whose state hash differs from the majority's, by replacing its state with
+    /// the leader's.
     Resync {
         /// Address of the member.
         member: String,
     },
 }
 
-/// Users who may make a request. Root may make all.
+/// The users who may make a request. Root may make any request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowed<'a> {
-    /// Only users with the role root.
+    /// Only users with the `root` role.
     Administrators,
-    /// Every user of the cluster.
+    /// Any user of the cluster.
     Users,
-    /// Users with at least one permission to write.
+    /// Users with at least one write permission.
     Writers,
-    /// Users who have the permissions that this command needs.
+    /// Users with the permissions that this command requires.
     Command(&'a Bytes),
-    /// Users who have the permissions that the query needs, in the state from which it is answered.
+    /// Users with the permissions that the query requires. The permissions are checked against the
+    /// same state that the query reads.
     Query,
 }
 
-/// Permission, routing and retry rules of a kind of request.
+/// The permission, routing and retry rules for a kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules<'a> {
-    /// Users who may make it.
+    /// Who may make the request.
     pub allowed: Allowed<'a>,
-    /// Its kind in the record of refusals.
+    /// The category under which a rejection of the request is recorded for diagnosis.
     pub asked: Asked,
-    /// The contacted server answers it, and does not forward it to the leader.
+    /// Whether the contacted server handles the request itself instead of forwarding it to the
+    /// leader.
     pub is_local: bool,
-    /// The leader decides it by the client sessions, so it waits while the state machine has them.
+    /// Whether the leader needs the session table to handle the request. If so, the request must
+    /// wait while the state machine, which holds that table, is busy.
     pub needs_sessions: bool,
-    /// Retry rule for clients.
+    /// Whether a client may retry the request.
     pub repeat: Repeat,
-    /// It may take any time: the client's timeout does not run while a server works on it.
+    /// Whether the request can take arbitrarily long. If so, the client does not time out while a
+    /// server is working on it.
     pub is_slow: bool,
 }
 
-/// Retry rule for a request that may have been carried out already.
+/// Whether a client may retry a request that may already have been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
-    /// At any server and any time. Its outcome never counts as unknown.
+    /// The request can be retried on any server at any time. Its outcome is never reported as
+    /// unknown.
     Freely,
-    /// Yes, because it takes effect only once. Until it is answered, its outcome is unknown.
+    /// The request can be retried, because it takes effect only once. Its outcome is unknown until
+    /// a reply arrives.
     Safely,
-    /// No: it would take effect twice.
+    /// The request must not be retried, because it would take effect twice.
     Never,
 }
 
 impl Request {
-    /// Asks only for the status of the contacted server.
+    /// A request for only the status of the contacted server.
     pub const STATUS: Self = Self::Report(Sections::STATUS);
 
-    /// Returns the rules for this request. There is no default, so that a new request does not compile
-    /// before it is decided who may make it.
+    /// Returns the rules for this request.
+    ///
+    /// The match deliberately has no default arm, so that a new kind of request does not compile
+    /// until someone has decided who may make it.
     #[must_use]
     pub fn rules(&self) -> Rules<'_> {
         use Allowed::{Administrators, Command, Query, Users, Writers};
@@ -175,7 +193,7 @@ impl Request {
         let in_session = |rules| Rules { needs_sessions: true, ..rules };
         let slow = |rules| Rules { is_slow: true, ..rules };
         match self {
-            // A session is of use only for writes.
+            // Only writes need a session.
             Self::Register { .. } => rules(Writers, Asked::Write, Safely),
             Self::Write { command, .. } => {
                 in_session(rules(Command(command), Asked::Write, Safely))
@@ -190,7 +208,7 @@ impl Request {
             Self::Change { .. } | Self::Transfer { to: Some(_) } => {
                 slow(rules(Administrators, Asked::Change, Safely))
             }
-            // The next leader would hand over again.
+            // A retry would make the new leader transfer leadership again.
             Self::Transfer { to: None } => slow(rules(Administrators, Asked::Change, Never)),
             Self::FinishUpgrade => rules(Administrators, Asked::Change, Freely),
             Self::Administer { .. } => in_session(rules(Administrators, Asked::Change, Safely)),
@@ -199,12 +217,12 @@ impl Request {
             Self::Verify => slow(rules(Administrators, Asked::Request, Freely)),
             Self::Hash { .. } => slow(local(rules(Administrators, Asked::Request, Freely))),
             Self::Resync { .. } => slow(rules(Administrators, Asked::Request, Safely)),
-            // Another server would create a second cluster.
+            // A retry on another server would create a second cluster.
             Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
         }
     }
 
-    /// Returns `true` if this is the kind of answer that a success of the request has.
+    /// Returns `true` if `answer` is the kind of response that this request receives on success.
     #[must_use]
     pub const fn is_answered_by(&self, answer: &Answer) -> bool {
         match self {
@@ -231,222 +249,229 @@ impl Request {
     }
 }
 
-/// Required consistency of a read: linearizable, or local and possibly stale.
+/// The required consistency of a read: linearizable, or local and possibly stale.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The answer includes every write that was acknowledged before the query: the leader has a
-    /// majority confirm that it still leads.
+    /// The result reflects every write that was acknowledged before the read began. To guarantee
+    /// this, the leader confirms its leadership with a quorum.
     #[default]
     Linearizable,
-    /// The answer reflects what the contacted member has applied, which may lag by any time.
+    /// The result reflects the entries that the contacted member has applied, and can be
+    /// arbitrarily stale.
     Local,
 }
 
-/// Condition until which a server holds back the answer to a read: a newer version of the state
-/// machine, or the end of a time limit.
+/// Turns a read into a long poll. The server delays its response until the state machine has a
+/// newer version, or until a timeout expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WaitCondition {
-    /// Version of the state machine that the client has seen; a later one may end the wait.
+    /// The state machine version that the client has already seen. A later version may end the
+    /// wait.
     pub after: u64,
-    /// Milliseconds after which the answer is sent even if there is no later version.
+    /// Maximum time to wait, in milliseconds. After this time, the server responds even if there is
+    /// no later version.
     pub within: u32,
 }
 
-/// A server's answer to a client's [`Request`].
+/// A server's response to a client's [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::From)]
 pub enum Answer {
-    /// Answer to `Register`.
+    /// Response to [`Request::Register`].
     Registered {
-        /// Id of the session: the index of the registration.
+        /// The session ID, which is the log index of the registration.
         session: u64,
     },
-    /// Answer to `Write` and `Administer`: the command is committed and applied.
+    /// Response to [`Request::Write`] and [`Request::Administer`]. The command has been committed
+    /// and applied.
     Written {
         /// Position of the command in the log.
         at: LogId,
-        /// Response of the state machine. For `Administer`, the reason why nothing was changed; empty
-        /// after a success.
+        /// The state machine's response. For `Administer`, this is empty on success, and otherwise
+        /// explains why nothing was changed.
         response: Bytes,
     },
-    /// Answer to `EndSession`.
+    /// Response to [`Request::EndSession`].
     SessionEnded,
-    /// Answer to `Read`.
+    /// Response to [`Request::Read`].
     Read(ReadAnswer),
-    /// Answer to `Members`.
+    /// Response to [`Request::Members`].
     Members(Box<MembersView>),
-    /// Answer to `Change`: the change has ended.
+    /// Response to [`Request::Change`]. The change has finished.
     Changed(Changed),
-    /// Answer to `Transfer`: the new leader is in office.
+    /// Response to [`Request::Transfer`]. The new leader has taken over.
     Transferred {
         /// Address of the new leader.
         to: String,
     },
-    /// Answer to `Snapshot`: the snapshot is durable.
+    /// Response to [`Request::Snapshot`]. The snapshot is durable.
     Snapshot {
         /// Last entry that the snapshot covers.
         at: LogId,
-        /// Size on disk in bytes; zero if there was nothing new to write.
+        /// Size on disk in bytes, or zero if there was nothing new to write.
         bytes: u64,
     },
-    /// Answer to `Report`.
+    /// Response to [`Request::Report`].
     Report(Box<ServerReport>),
-    /// Answer to [`Request::Result`].
+    /// Response to [`Request::Result`].
     WriteResult(WriteResult),
-    /// Answer to [`Request::FinishUpgrade`].
+    /// Response to [`Request::FinishUpgrade`].
     UpgradeFinished {
         /// New format version of the cluster.
         format: u32,
     },
-    /// Answer to [`Request::Users`].
+    /// Response to [`Request::Users`].
     Users(Box<UsersView>),
-    /// Answer to [`Request::Init`]: the new cluster is durable.
+    /// Response to [`Request::Init`]. The new cluster is durable.
     Initialized {
-        /// Id of the cluster.
+        /// The cluster ID.
         cluster: u128,
     },
-    /// Answer to [`Request::Verify`]: the result is committed.
+    /// Response to [`Request::Verify`]. The result has been committed.
     Verified(Box<Verification>),
-    /// Answer to [`Request::AcceptLoss`].
+    /// Response to [`Request::AcceptLoss`].
     LossAccepted,
-    /// Answer to [`Request::Hash`].
+    /// Response to [`Request::Hash`].
     Hash(StateHash),
-    /// Answer to [`Request::Resync`]: the member has the new state on disk.
+    /// Response to [`Request::Resync`]. The member has stored the new state on disk.
     Resynced {
-        /// Last entry of that state.
+        /// The last entry that the new state includes.
         at: LogId,
     },
-    /// Answer to any request that was not carried out.
+    /// Response to any request that failed.
     #[from]
     Refused(Refusal),
 }
 
-/// Answer of the state machine to a query.
+/// The state machine's response to a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReadAnswer {
     /// Response of the state machine.
     pub response: Bytes,
-    /// Last applied index at the time of the answer.
+    /// The server's applied index when it executed the query.
     pub applied: Index,
-    /// Version of the state machine, for [`WaitCondition::after`] of the next read.
+    /// The state machine's version, to be passed as [`WaitCondition::after`] in the next read.
     pub version: u64,
-    /// `true` if the read was [`Consistency::Local`]: other members may have newer data.
+    /// Whether the read used [`Consistency::Local`], in which case other members may have newer
+    /// data.
     pub stale: bool,
 }
 
-/// A server's answer to a client, with the leader's address if the request was forwarded to it.
+/// A server's response to a client, with the leader's address if the request was forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// The answer.
+    /// The response.
     pub answer: Answer,
     /// Address of the leader, if the contacted server forwarded the request to it.
     pub forwarded_to: Option<String>,
 }
 
-/// Outcome of a request that was not answered with success. It covers all attempts of the request:
-/// after one attempt with an unknown outcome, the outcome of the request stays unknown, unless it
-/// turns out to be applied.
+/// Whether a failed request was applied.
+///
+/// The outcome covers all attempts of the request. Once one attempt has an unknown outcome, the
+/// outcome remains unknown, unless a later attempt shows that the request was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The request is not applied, and never will be.
+    /// The request was not applied, and never will be.
     #[display("not applied")]
     NotApplied,
-    /// The request is not applied, because it was never sent. Only a client concludes this.
+    /// The request was not applied, because it was never sent. Only clients produce this outcome.
     #[display("nothing was sent")]
     NotSent,
-    /// The request may have been applied, or may still be.
+    /// The request may have been applied, or may still be applied later.
     #[display("outcome unknown")]
     Unknown,
-    /// The command is applied, but its response cannot be encoded or decoded. Do not send it again. Only a client
-    /// concludes this.
+    /// The command was applied, but its response could not be encoded or decoded. Do not send it
+    /// again. Only clients produce this outcome.
     #[display("applied")]
     Applied,
 }
 
-/// A server's refusal of a client's request: the reason, and whether the request may have been
+/// A server's rejection of a client's request: the reason, and whether the request may have been
 /// applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{outcome}: {reason}")]
 pub struct Refusal {
-    /// Outcome of the request.
+    /// Whether the request may have been applied.
     pub outcome: Outcome,
-    /// Cause of the refusal.
+    /// Why the request was rejected.
     pub reason: Reason,
 }
 
-/// Reason why a server refused a client's request.
+/// The reason why a server rejected a client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// No leader is known at the moment.
-    #[error("this server knows no leader at the moment")]
+    /// The contacted server does not currently know of a leader.
+    #[error("no leader is currently known to this server")]
     NoLeader,
-    /// The contacted server does not lead and could not pass the request on.
-    #[error("this server does not lead and {}", describe_leader(.leader.as_deref()))]
+    /// The contacted server is not the leader, and could not forward the request.
+    #[error("this server is not the leader and {}", describe_leader(.leader.as_deref()))]
     NotLeader {
         /// The leader's address, if known.
         leader: Option<String>,
     },
     /// The leader was lost while the request was in progress.
-    #[error("the leader was lost while the request was under way")]
+    #[error("the leader was lost while the request was in progress")]
     LeaderLost,
     /// The server has too much work in progress.
-    #[error("too much is under way: {what}")]
+    #[error("the server is busy: {what}")]
     Busy {
-        /// The limit that was reached, as text for people.
+        /// Human-readable description of the limit that was reached.
         what: String,
     },
-    /// The disk is full at this server, or at so many members that no majority has room.
-    #[error("no room for the log on the disk of the leader or of a majority")]
+    /// The disk is full on this server, or on so many members that no quorum has free space.
+    #[error("not enough disk space for the log on the leader or on a majority of the members")]
     DiskFull,
-    /// The state machine does not admit the command, in most cases because it would grow too large.
-    #[error("the state machine does not take this: {what}")]
+    /// The state machine rejected the command, usually because its state would grow too large.
+    #[error("the state machine rejected the command: {what}")]
     Full {
-        /// Explanation of the state machine, as text for people.
+        /// The state machine's human-readable explanation.
         what: String,
     },
     /// The command is too large.
-    #[error("the message has {size} bytes and the limit is {limit}")]
+    #[error("the message size of {size} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
         /// Maximum size in bytes.
         limit: u64,
         /// Size of the command in bytes.
         size: u64,
     },
-    /// The session does not exist: it expired after long disuse, was ended, or was never opened.
+    /// The session does not exist. It expired after being idle for a long time, was closed, or was
+    /// never opened.
     #[error(
-        "session {session} is not known any more: it was ended, or unused while many \
-         others were opened"
+        "session {session} no longer exists; it was closed, or it expired because it was idle \
+         while many other sessions were opened"
     )]
     SessionExpired {
-        /// Id of the session.
+        /// The session ID.
         session: u64,
     },
-    /// The answer to this request is not stored any more, because the client had declared that it
-    /// needs no answer below a later request.
+    /// The response to this request is no longer stored, because the client has already declared
+    /// that it needs only the responses to later requests.
     #[error(
-        "the answer to request {sequence} of session {session} is not kept any more, \
-         because the client declared that it does not need it"
+        "the response to request {sequence} of session {session} is no longer stored, because the \
+         client declared that it does not need it"
     )]
     AnswerForgotten {
-        /// Id of the session.
+        /// The session ID.
         session: u64,
-        /// Sequence of the request in the session.
+        /// Sequence number of the request within the session.
         sequence: u64,
     },
-    /// The request was withdrawn: a client asked for its outcome before it was applied. It never
-    /// will be applied.
+    /// The request was withdrawn, because a client queried its outcome before it was applied. It
+    /// will never be applied.
     #[error(
-        "a client asked for the outcome of this request before it was applied, which \
-         withdrew it at index {at}"
+        "the request was withdrawn at index {at}, because a client queried its outcome before it \
+         was applied"
     )]
     Withdrawn {
-        /// Index of the entry that withdrew it.
+        /// Index of the entry that withdrew the request.
         at: Index,
     },
-    /// An earlier write has used the idempotency key with a different command.
+    /// An earlier write used the same idempotency key with a different command.
     #[error(
         "the idempotency key was already used for a different command, at index {at}; use a new \
          key for each write"
@@ -455,99 +480,108 @@ pub enum Reason {
         /// Index of the earlier write.
         at: Index,
     },
-    /// The cluster has no room for another idempotency key. Writes without a key, and repeats, still succeed.
+    /// The table of idempotency keys is full. Writes without a key, and retries of earlier writes,
+    /// still succeed.
     #[error(
         "the idempotency keys and their responses have reached the limit of {limit} bytes; retry \
          when older keys have expired, and use a shorter retention or smaller responses"
     )]
     IdempotencyKeysFull {
-        /// Limit of the table in bytes.
+        /// Size limit of the table, in bytes.
         limit: u64,
     },
     /// The session belongs to another client.
     #[error("session {session} belongs to another client")]
     OtherClient {
-        /// Id of the session.
+        /// The session ID.
         session: u64,
     },
-    /// The log of the contacted server differs from the leader's, or its state from that of a majority.
-    #[error("this server has diverged from the other members at index {at}, and does not serve")]
+    /// The contacted server's log differs from the leader's, or its state hash differs from the
+    /// majority's.
+    #[error(
+        "this server has diverged from the other members at index {at} and has stopped serving"
+    )]
     Diverged {
-        /// Committed index at which the difference was detected.
+        /// The committed index at which the difference was detected.
         at: Index,
     },
-    /// The contacted server runs another state machine than the one that the client is made for.
-    #[error("the server runs the state machine {name:?}, and this client is made for another")]
+    /// The contacted server runs a different state machine than the client expects.
+    #[error("the server runs the state machine {name:?}, but this client expects a different one")]
     OtherStateMachine {
         /// Name of the server's state machine.
         name: String,
     },
     /// Another membership change is in progress.
-    #[error("another membership change is under way, and only one is possible at a time")]
+    #[error("another membership change is in progress; only one can run at a time")]
     ChangeInProgress,
-    /// No entry of the leader's own term is committed yet (thesis 4.1, as amended in 2015).
-    #[error("the leader is new, and has not committed its first entry yet")]
+    /// The leader has not yet committed an entry from its own term (thesis 4.1, as amended in
+    /// 2015).
+    #[error("the new leader has not committed its first entry yet")]
     LeaderNotReady,
     /// Leadership is being transferred.
-    #[error("leadership is being handed over to {to}")]
+    #[error("leadership is being transferred to {to}")]
     HandingOver {
         /// Address of the new leader.
         to: String,
     },
-    /// The new configuration would have no majority of members that respond.
-    #[error("the changed cluster would have no majority, because {} did not answer", .silent.join(", "))]
+    /// Too few members of the new configuration are responding to form a quorum.
+    #[error(
+        "the cluster would have no quorum after this change, because {} did not respond",
+        .silent.join(", ")
+    )]
     NoNewQuorum {
-        /// Addresses of the members that do not respond.
+        /// Addresses of the members that are not responding.
         silent: Vec<String>,
     },
     /// The cluster has no such member.
     #[error("the cluster has no member {address}")]
     NotMember {
-        /// Address or id that the request named.
+        /// The address or ID in the request.
         address: String,
     },
-    /// The member is a learner: it has no vote that another server could take over.
-    #[error("{address} is a learner and has no vote that another server could take over")]
+    /// The request requires a voter, but the member is a learner.
+    #[error("{address} is a learner, but this change requires a voter")]
     NotVoter {
-        /// Address or id that the request named.
+        /// The address or ID in the request.
         address: String,
     },
-    /// The last voter can be neither removed nor demoted.
-    #[error("the last voter can be neither removed nor demoted")]
+    /// The last voter cannot be removed or demoted.
+    #[error("the last voter cannot be removed or demoted")]
     LastMember,
-    /// The address belongs to a member other than the server that the request means.
-    #[error("{address} is the address of a member, and the request means another server")]
+    /// The address already belongs to a member, which is not the server that the request refers to.
+    #[error("the address {address} already belongs to another member")]
     AddressTaken {
         /// The address.
         address: String,
     },
-    /// The user may not do this, or the server does not accept the user at all.
+    /// The user lacks permission for this request, or the server does not accept the user at all.
     #[error("{what}")]
     Denied {
-        /// Cause, as text for people.
+        /// Human-readable reason.
         what: String,
     },
-    /// The server to be added has the data of a member, of this cluster or of another one.
+    /// The server to be added already has a member's data, from this cluster or from another
+    /// cluster.
     #[error(
-        "the server at {address} has the data of a member, and only a server without data \
-         can be added"
+        "the server at {address} already has a member's data; only a server with an empty data \
+         directory can be added"
     )]
     HasData {
         /// Address of that server.
         address: String,
     },
-    /// The server to be added, or the designated leader, cannot be reached.
+    /// The server to be added, or the target of a leadership transfer, cannot be reached.
     #[error("{address} cannot be reached ({error})")]
     Unreachable {
         /// Address of that server.
         address: String,
-        /// Error of the connection attempt.
+        /// The connection error.
         error: String,
     },
-    /// The members' addresses have no hosts, so no server on another machine can join.
+    /// The members' addresses do not include a host, so a server on another machine cannot join.
     #[error(
-        "the members of this cluster have addresses without hosts, so {address}, which is \
-         on another machine, could not reach them"
+        "{address} is on another machine and could not reach the members of this cluster, because \
+         their addresses do not include a host"
     )]
     HostlessCluster {
         /// Address of the server on another machine.
@@ -559,35 +593,37 @@ pub enum Reason {
         /// Index of the configuration that removed it.
         at: Index,
     },
-    /// The contacted server belongs to no cluster yet.
-    #[error("this server belongs to no cluster yet: it waits until one is created, or adds it")]
+    /// The contacted server does not belong to a cluster yet.
+    #[error(
+        "this server does not belong to a cluster yet; it is waiting for a cluster to be created, \
+         or to be added to one"
+    )]
     NotReady,
-    /// The contacted server does not create a cluster.
+    /// The contacted server cannot create a cluster.
     #[error(transparent)]
     CannotInit(InitObstacle),
-    /// The request is invalid; the text says why.
+    /// The request is invalid. The string explains why.
     #[error("{0}")]
     Invalid(String),
-    /// The contacted server is stopping.
+    /// The contacted server is shutting down.
     #[error("this server is stopping")]
     ShuttingDown,
 }
 
-/// Reason why a server refuses [`Request::Init`].
+/// The reason why a server rejected [`Request::Init`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InitObstacle {
-    /// Its data directory belongs to a cluster already.
+    /// The server's data directory already belongs to a cluster.
     #[error("the data directory of this server already belongs to a cluster")]
     HasCluster,
-    /// It was started to join a cluster, or to create one together with other servers.
+    /// The server was started to join a cluster, or to bootstrap one together with other servers.
     #[error("this server was started to join a cluster, or to create one with other servers")]
     Joining,
-    /// An existing cluster has a member at its address.
+    /// An existing cluster has a member at the server's address.
     #[error(
-        "a cluster exists already: {by} looks for one of its members at the address of \
-         this server"
+        "a cluster already exists: {by} expects a member of its cluster at this server's address"
     )]
     Claimed {
         /// A server of that cluster, as in [`AddressClaim::by`](crate::AddressClaim::by).
@@ -595,18 +631,22 @@ pub enum InitObstacle {
     },
 }
 
+/// Completes the message for [`Reason::NotLeader`].
 fn describe_leader(leader: Option<&str>) -> String {
-    leader.map_or("does not know who does".into(), |at| format!("cannot reach {at}, which does"))
+    match leader {
+        Some(address) => format!("cannot reach the leader at {address}"),
+        None => "does not know which server is".into(),
+    }
 }
 
 impl Refusal {
-    /// Creates a refusal of a request that is not applied and never will be.
+    /// Creates the rejection of a request that was not applied and never will be.
     #[must_use]
     pub const fn not_applied(reason: Reason) -> Self {
         Self { outcome: Outcome::NotApplied, reason }
     }
 
-    /// Creates a refusal of a request that may have been applied or may still be.
+    /// Creates the rejection of a request whose outcome is unknown.
     #[must_use]
     pub const fn unknown(reason: Reason) -> Self {
         Self { outcome: Outcome::Unknown, reason }
@@ -620,7 +660,7 @@ impl SameKind for Reason {
 }
 
 impl Reason {
-    /// Returns a fixed name for the reason of a refused request, which programs can rely on.
+    /// Returns a stable, machine-readable name for this reason, such as `no_leader`.
     #[must_use]
     pub fn code(&self) -> String {
         match serde_json::json!(self) {
@@ -629,7 +669,7 @@ impl Reason {
         }
     }
 
-    /// Returns `true` if a client's refused request may succeed when it is sent again later.
+    /// Returns `true` if the rejected request may succeed when it is retried later.
     #[must_use]
     pub const fn retryable(&self) -> bool {
         matches!(

@@ -1,4 +1,5 @@
-//! Conversion between frames and their bodies, and validation of the fields that several kinds share.
+//! Converts between a [`Frame`] and its encoded form by dispatching on the frame's kind. Also
+//! contains the validation helpers for fields that several kinds share.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NUMBER_MAX, NodeId, Term};
@@ -12,10 +13,11 @@ use crate::address::Address;
 /// Maximum length of an address in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 1024;
 
-/// A value that was received and has passed its validation, or the reason why it has not.
+/// A received value that has passed validation, or the validation error.
 pub(super) type Decoded<T> = Result<T, WireError>;
 
-/// Decodes and validates the fields of a frame. The kind is named in errors.
+/// Decodes and validates the fields of one frame. It holds the frame's kind so that errors can
+/// mention it.
 #[derive(Clone, Copy)]
 pub(super) struct Fields(pub(super) Kind);
 
@@ -25,13 +27,16 @@ impl From<LogId> for pb::LogId {
     }
 }
 
-/// Encodes a 128-bit number in 16 bytes, the most significant first, as people write it.
+/// Encodes a 128-bit number as 16 big-endian bytes.
 pub(super) fn encode_u128(value: u128) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
 
-/// Returns the error for a value that only a newer version knows. A required field that is absent must have had
-/// such a value: it counts as zero.
+/// Returns the error for a value that this version does not know, presumably because the sender is
+/// newer.
+///
+/// Protobuf decodes an unknown `oneof` variant as an absent field. Callers report that case with
+/// the value zero.
 pub(super) const fn unknown(what: &'static str, value: u32) -> WireError {
     WireError::Unsupported { what, value: value as u64 }
 }
@@ -45,25 +50,25 @@ impl Fields {
         WireError::Invalid { kind: self.0, what }
     }
 
-    /// Checks the length of an address in a client's request. A refusal repeats the address and
-    /// must fit into a frame's body.
+    /// Checks the length of an address in a client's request. The length is limited because a
+    /// rejection may repeat the address, and must still fit in a frame's body.
     pub(super) fn client_given_address(self, address: String) -> Decoded<String> {
         if address.len() > ADDRESS_BYTES_MAX {
-            return Err(self.invalid("an address that is too long"));
+            return Err(self.invalid("an address is too long"));
         }
         Ok(address)
     }
 
     pub(super) fn decode_u128(self, bytes: &[u8]) -> Decoded<u128> {
-        let bytes = bytes
-            .try_into()
-            .map_err(|_| self.invalid("an identity whose length is not 16 bytes"))?;
+        let bytes =
+            bytes.try_into().map_err(|_| self.invalid("a 128-bit ID is not 16 bytes long"))?;
         Ok(u128::from_be_bytes(bytes))
     }
 
+    /// Checks that an index, term or ID is small enough that incrementing it cannot overflow.
     pub(super) fn checked_number(self, value: u64) -> Decoded<u64> {
         if value >= NUMBER_MAX {
-            return Err(self.invalid("a number that is too large"));
+            return Err(self.invalid("a number is too large"));
         }
         Ok(value)
     }
@@ -78,16 +83,16 @@ impl Fields {
 
     pub(super) fn node_id(self, value: u64) -> Decoded<NodeId> {
         match self.checked_number(value)? {
-            0 => Err(self.invalid("node id 0")),
+            0 => Err(self.invalid("a node ID is zero")),
             id => Ok(NodeId(id)),
         }
     }
 
-    /// Checks that a received text is an address without whitespace, because it is written into the
-    /// file NODE.
+    /// Checks that a received string is a valid address without whitespace, because it will be
+    /// written to the `NODE` file in the data directory.
     pub(super) fn address(self, text: String) -> Decoded<String> {
         if text.parse::<Address>().is_err() || text.contains(char::is_whitespace) {
-            return Err(self.invalid("an initial member without a valid address"));
+            return Err(self.invalid("an initial member has an invalid address"));
         }
         Ok(text)
     }
@@ -97,12 +102,13 @@ impl Fields {
         let id = LogId { index: self.index(body.index)?, term: self.term(body.term)? };
         // Only the position before the first entry has term 0.
         if (id.index.0 == 0) != (id.term.0 == 0) {
-            return Err(self.invalid("an index without a term, or a term without an index"));
+            return Err(self.invalid("only one of a log ID's index and term is zero"));
         }
         Ok(id)
     }
 
-    /// Returns the trailer if it has this checksum.
+    /// Returns the trailer if its CRC32C equals `crc`. Otherwise returns an error with the
+    /// description `damaged`.
     pub(super) fn checked_trailer(
         self,
         trailer: Bytes,
@@ -112,21 +118,28 @@ impl Fields {
         if crc == crc32c::crc32c(&trailer) { Ok(trailer) } else { Err(self.invalid(damaged)) }
     }
 
-    /// Decodes a report from the trailer. Ids, terms and indexes check their own ranges.
+    /// Decodes a JSON report from the trailer. IDs, terms and indexes validate their own ranges
+    /// when they are deserialized.
     pub(super) fn report<T: DeserializeOwned>(self, json: Bytes, crc: u32) -> Decoded<T> {
         if json.len() > REPORT_BYTES_MAX {
-            return Err(self.invalid("a report that is too large"));
+            return Err(self.invalid("the report is too large"));
         }
-        let json = self.checked_trailer(json, crc, "a report that was damaged on the way")?;
-        // The message of the error would repeat the sender's text, at any length.
+        let json = self.checked_trailer(json, crc, "the report does not match its checksum")?;
+        // Do not include serde's error message, which could quote an arbitrary amount of the
+        // sender's text.
         serde_json::from_slice(&json).map_err(|error| WireError::Body {
             kind: self.0,
-            why: format!("its report is not valid at byte {}", error.column()),
+            why: format!("the report is invalid at byte {}", error.column()),
         })
     }
 
+    /// Checks that a message which has no trailer was received without one.
     pub(super) fn no_trailer(self, trailer: &Bytes) -> Decoded<()> {
-        if trailer.is_empty() { Ok(()) } else { Err(self.invalid("bytes after its body")) }
+        if trailer.is_empty() {
+            Ok(())
+        } else {
+            Err(self.invalid("unexpected bytes after the body"))
+        }
     }
 }
 
@@ -135,7 +148,7 @@ impl RawFrame {
     pub fn decode(self) -> Result<Frame, WireError> {
         let Self { kind, body, trailer } = self;
         let fields = Fields(kind);
-        let trailed = matches!(
+        let may_have_trailer = matches!(
             kind,
             Kind::Message
                 | Kind::Request
@@ -144,7 +157,7 @@ impl RawFrame {
                 | Kind::ForwardReply
                 | Kind::SnapshotChunk
         );
-        if !trailed {
+        if !may_have_trailer {
             fields.no_trailer(&trailer)?;
         }
         Ok(match kind {
@@ -173,13 +186,14 @@ impl RawFrame {
 }
 
 impl Frame {
-    /// Encodes the frame in one piece, for a protocol that carries it as a message.
+    /// Encodes the frame into a single buffer, for transport inside another protocol.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         Vec::from_iter(self.encode().into_slices()).concat().into()
     }
 
-    /// Decodes the result of [`Self::to_bytes`]; `None` unless the bytes are exactly one valid frame.
+    /// Decodes the output of [`Self::to_bytes`]. Returns `None` unless `bytes` is exactly one valid
+    /// frame.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut decoder = super::FrameDecoder::new();
@@ -189,7 +203,7 @@ impl Frame {
         decoder.buffer().is_empty().then_some(frame)
     }
 
-    /// Returns the kind of a message, which its frame's header names.
+    /// Returns the kind that is written in this frame's header.
     #[must_use]
     pub const fn kind(&self) -> Kind {
         match self {
@@ -214,8 +228,8 @@ impl Frame {
         }
     }
 
-    /// Encodes a message as a frame. To send a message of the Raft core, use
-    /// [`super::encode_message`], which takes the entries from the log without a copy.
+    /// Encodes the frame. To send a Raft message, use [`super::encode_message`] instead, which
+    /// takes the entries directly from the log without copying them.
     #[must_use]
     pub fn encode(&self) -> EncodedFrame {
         let kind = self.kind();
@@ -249,6 +263,7 @@ impl Frame {
     }
 }
 
+/// Encodes a frame that has no trailer.
 fn seal(kind: Kind, body: &impl prost::Message) -> EncodedFrame {
     EncodedFrame::seal(kind, body, Vec::new())
 }

@@ -1,4 +1,5 @@
-//! Membership changes in a `Request` and a `Reply`.
+//! Converts membership changes and their results to and from protobuf, as part of a `Request` or a
+//! `Reply`.
 
 use raftwright_core::RequestId;
 
@@ -19,8 +20,8 @@ impl pb::Change {
         Self { request: encode_u128(request.0), address, id, to: to.into() }
     }
 
-    /// Converts the decoded body into a request to add a server, which is named by its address
-    /// because it has no id yet.
+    /// Converts the body into a request to add a server. The server is identified by its address,
+    /// because it has no ID yet.
     pub(super) fn into_add_request(
         self,
         fields: Fields,
@@ -31,6 +32,8 @@ impl pb::Change {
         Ok(Request::Change { request, change: change(address) })
     }
 
+    /// Converts the body into a request that changes an existing member. `change` receives the
+    /// member and the address in the `to` field.
     pub(super) fn into_member_request(
         self,
         fields: Fields,
@@ -82,7 +85,7 @@ impl pb::Changed {
                 Changed::Replaced { id, address, old, old_address }
             }
             8 => Changed::Updated { id, address },
-            kind => return Err(unknown("the end of a membership change of kind", kind)),
+            kind => return Err(unknown("membership change result", kind)),
         })
     }
 }

@@ -1,8 +1,10 @@
-//! Messages between clients and servers: `Request` and `Reply`, and their counterparts between a
-//! follower and the leader, `Forward` and `ForwardReply`.
+//! Encodes and decodes client requests and replies.
 //!
-//! Commands, queries and responses of the state machine are the frame's trailer. Their CRC32C is in
-//! the body.
+//! Clients and servers exchange `Request` and `Reply` frames. When a follower forwards a request to
+//! the leader, it uses `Forward` and `ForwardReply` frames, which have the same bodies.
+//!
+//! State machine commands, queries and responses are sent in the frame's trailer, and their CRC32C
+//! is sent in the body.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -22,11 +24,11 @@ use crate::request::{
 use crate::session::{ClientId, WriteResult};
 use crate::users::UserId;
 
-const DAMAGED_COMMAND: &str = "a command that was damaged on the way";
-pub(super) const DAMAGED_RESPONSE: &str = "a response that was damaged on the way";
+const DAMAGED_COMMAND: &str = "the command does not match its checksum";
+pub(super) const DAMAGED_RESPONSE: &str = "the response does not match its checksum";
 
-/// Encodes a client's request as a frame of this kind. `body` has its id, and the sender of a
-/// forwarded one. A large command is not copied.
+/// Encodes a request as a `Request` or `Forward` frame. `body` must already contain the request ID
+/// and, for a forwarded request, the original sender. A large command is not copied.
 pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -> EncodedFrame {
     let mut trailer = Bytes::new();
     let ask = match request {
@@ -81,14 +83,20 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
     EncodedFrame::seal_small(kind, &pb::Request { ask: Some(ask), ..body }, trailer)
 }
 
+/// Decodes and validates a `Request` or `Forward` frame.
 pub(super) fn decode_request(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Frame> {
     let body: pb::Request = fields.decode(body)?;
-    let owner = body.owner.map(|owner| fields.decode_u128(&owner)).transpose()?;
-    let user = body.user.map(|user| fields.decode_u128(&user)).transpose()?;
-    let ask = body.ask.ok_or_else(|| unknown("a request", 0))?;
+    let owner = match &body.owner {
+        Some(bytes) => ClientId(fields.decode_u128(bytes)?),
+        None => ClientId::default(),
+    };
+    let user = match &body.user {
+        Some(bytes) => UserId(fields.decode_u128(bytes)?),
+        None => UserId::ROOT,
+    };
+    let ask = body.ask.ok_or_else(|| unknown("request type", 0))?;
     let request = decode_ask(fields, ask, trailer)?;
-    let owner = owner.map_or_else(ClientId::default, ClientId);
-    let user = user.map_or(UserId::ROOT, UserId);
+
     Ok(match fields.0 {
         Kind::Forward => Frame::Forward { id: body.id, client: body.client, owner, user, request },
         _ => Frame::Request { id: body.id, request },
@@ -149,14 +157,14 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
                 session: write.session,
                 sequence: write.sequence,
                 lowest_unacknowledged: write.lowest_unacknowledged,
-                command: command.ok_or_else(|| unknown("a command for users and roles", 0))?,
+                command: command.ok_or_else(|| unknown("admin command type", 0))?,
             }
         }
         Ask::Users(audit_records) => Request::Users { audit_records },
     })
 }
 
-/// Encodes a server's reply to a client as a frame of this kind. A large response is not copied.
+/// Encodes a reply as a `Reply` or `ForwardReply` frame. A large response is not copied.
 pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
     let mut trailer = Bytes::new();
     let answer = match &reply.answer {
@@ -197,21 +205,22 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
     EncodedFrame::seal_small(kind, &pb::Reply { id, forwarded_to, answer: Some(answer) }, trailer)
 }
 
-/// Writes a report into the trailer, and returns its checksum.
+/// Serializes a report as JSON into the trailer, and returns its checksum.
 fn encode_report(report: &impl Serialize, trailer: &mut Bytes) -> u32 {
-    let json = serde_json::to_vec(report).expect("all keys of a report are strings");
+    let json = serde_json::to_vec(report).expect("a report always serializes to JSON");
     attach(json.into(), trailer)
 }
 
-/// Makes these bytes the trailer, and returns their checksum.
+/// Stores `bytes` as the trailer, and returns their checksum.
 fn attach(bytes: Bytes, trailer: &mut Bytes) -> u32 {
     *trailer = bytes;
     crc32c::crc32c(trailer)
 }
 
+/// Decodes and validates a `Reply` or `ForwardReply` frame.
 pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<Frame> {
     let body: pb::Reply = fields.decode(body)?;
-    let answer = body.answer.ok_or_else(|| unknown("an answer", 0))?;
+    let answer = body.answer.ok_or_else(|| unknown("response type", 0))?;
     if !matches!(
         answer,
         AnswerVariant::Written(_)
@@ -248,9 +257,9 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         }
         AnswerVariant::UpgradeFinished(format) => Answer::UpgradeFinished { format },
         AnswerVariant::Users(crc) => {
-            let damaged = "a list of users that was damaged on the way";
+            let damaged = "the user list does not match its checksum";
             let trailer = fields.checked_trailer(trailer, crc, damaged)?;
-            let view = decode_users(&trailer).ok_or_else(|| unknown("a list of users", 0))?;
+            let view = decode_users(&trailer).ok_or_else(|| unknown("user list format", 0))?;
             Answer::Users(Box::new(view))
         }
         AnswerVariant::Initialized(cluster) => {
@@ -282,9 +291,8 @@ impl From<IdempotencyKey> for pb::IdempotencyKey {
 impl pb::IdempotencyKey {
     fn validate(self, fields: Fields) -> Decoded<IdempotencyKey> {
         let hash = fields.decode_u128(&self.hash)?.to_be_bytes();
-        IdempotencyKey::from_parts(hash, self.retention_ms).ok_or_else(|| {
-            unknown("an idempotency key with a retention in ms of", self.retention_ms)
-        })
+        IdempotencyKey::from_parts(hash, self.retention_ms)
+            .ok_or_else(|| unknown("idempotency key retention (ms)", self.retention_ms))
     }
 }
 
@@ -301,12 +309,12 @@ impl pb::Read {
     }
 
     fn validate(self, fields: Fields, query: Bytes) -> Decoded<Request> {
-        let damaged = "a question that was damaged on the way";
+        let damaged = "the query does not match its checksum";
         let query = fields.checked_trailer(query, self.query_crc, damaged)?;
         let consistency = match self.consistency {
             1 => Consistency::Linearizable,
             2 => Consistency::Local,
-            other => return Err(unknown("a read of consistency", other)),
+            other => return Err(unknown("read consistency level", other)),
         };
         let wait =
             self.wait.map(|pb::WaitCondition { after, within }| WaitCondition { after, within });

@@ -1,102 +1,106 @@
-//! Frame format: header, checksum and lengths, and a decoder for streams of frames.
+//! The framing layer: the frame header, its checksum, size limits, and a decoder that splits a byte
+//! stream into frames. The parent module describes the layout of a frame.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use derive_more::{Display, TryFrom};
 
 /// Size of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 24;
-/// Maximum size in bytes of a message, such as a client's command or an entry's payload, unless
-/// configured otherwise.
+/// Default maximum size of a message, such as a client's command or an entry's payload, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum size of a command in bytes: a message, and a prefix by which state machines distinguish
-/// their commands.
+/// Maximum size of a command in bytes. It allows for the largest message, plus a prefix with which
+/// a state machine identifies the type of the command.
 pub const COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 64;
-/// Maximum size of a body in bytes. Bodies are small because prost may need many times their size
-/// in memory.
+/// Maximum size of a frame's body in bytes. Bodies are kept small because a decoded protobuf
+/// message can need many times its encoded size in memory.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of bytes after a header: the largest message and its body.
+/// Maximum size of a frame without its header, in bytes. It allows for the largest message and the
+/// largest body.
 pub const FRAME_BYTES_MAX: usize = MESSAGE_BYTES_MAX + BODY_BYTES_MAX;
-/// Maximum size in bytes of a state machine's response. It leaves room for the other fields of its
+/// Maximum size of a state machine's response in bytes. It leaves room for the other fields of the
 /// frame.
 pub const RESPONSE_BYTES_MAX: usize = FRAME_BYTES_MAX - 4 * 1024;
-/// Maximum size in bytes of a report as JSON. Decoded, it may take a hundred times as many.
+/// Maximum size of a JSON report in bytes. The decoded report can need a hundred times as much
+/// memory.
 pub const REPORT_BYTES_MAX: usize = 512 * 1024;
-/// Maximum number of bytes after a header until the handshake is complete. An unknown peer cannot
-/// make us allocate more.
+/// Maximum size of a frame without its header until the handshake is complete, in bytes. This
+/// limits how much memory an unidentified peer can make the receiver allocate.
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 
-/// Trailers up to this size are copied behind the body, because writing one small piece costs less
-/// than writing two.
+/// Trailers up to this size are copied into the same buffer as the body, because writing one small
+/// buffer is cheaper than writing two.
 const INLINE_BYTES_MAX: usize = 1024;
 
-/// Offsets of the kind and of the checksum in the header.
+/// Offset of the kind in the header.
 const KIND_AT: usize = 4;
+/// Offset of the checksum in the header.
 const CRC_AT: usize = 16;
 
-/// Kind of a message between servers and clients, as its frame's header names it. The numbers are
-/// part of the format and never change.
+/// The kind of a frame, as stored in its header. The numbers are part of the wire format and never
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, TryFrom)]
 #[repr(u8)]
 #[try_from(repr)]
 pub enum Kind {
-    /// First message of the dialler.
+    /// The first message from the end that opened the connection.
     Hello = 1,
-    /// The acceptor accepts the connection.
+    /// The server accepts the connection.
     Welcome = 2,
-    /// The acceptor refuses the connection.
+    /// The server rejects the connection.
     Refused = 3,
-    /// An initial member's report.
+    /// A report from an initial member during bootstrap.
     Bootstrap = 4,
-    /// Identity of a new member.
+    /// Assigns a new member its identity.
     Admit = 5,
-    /// A message of the core.
+    /// A Raft message.
     Message = 6,
     /// A client's request.
     Request = 7,
-    /// Reply to a client's request.
+    /// The reply to a client's request.
     Reply = 8,
-    /// Client's request, forwarded to the leader.
+    /// A client's request that is forwarded to the leader.
     Forward = 9,
-    /// Reply to a forwarded request.
+    /// The reply to a forwarded request.
     ForwardReply = 10,
-    /// Checks that the other end responds.
+    /// Checks that the other end is alive.
     Ping = 11,
-    /// Answer to a ping.
+    /// The response to a ping.
     Pong = 12,
-    /// Description of a snapshot that a leader offers.
+    /// Describes a snapshot that the leader offers to send.
     SnapshotOffer = 13,
-    /// Progress of a snapshot's receiver.
+    /// Reports how much of a snapshot has been received.
     SnapshotWant = 14,
-    /// Part of a snapshot.
+    /// A chunk of a snapshot.
     SnapshotChunk = 15,
-    /// The receiver's answer to a snapshot.
+    /// The receiver's final response to a snapshot.
     SnapshotAnswer = 16,
-    /// Request for a connection, by a member that cannot dial.
+    /// Asks a member to open a connection to the sender, because the sender cannot connect to that
+    /// member.
     DialBack = 17,
-    /// First frame on that connection.
+    /// The first frame on a connection that was opened in response to `DialBack`.
     DialledBack = 18,
 }
 
-/// A received frame with a verified checksum, whose body is not decoded yet. Both parts are slices
-/// of the received bytes: nothing is copied.
+/// A received frame whose checksum has been verified, but whose body has not been decoded yet. The
+/// body and the trailer are slices of the receive buffer, so nothing is copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawFrame {
     /// Kind of the frame.
     pub kind: Kind,
-    /// Body, encoded with prost.
+    /// The protobuf-encoded body.
     pub body: Bytes,
-    /// Raw bytes that carry checksums of their own.
+    /// Raw data that is protected by its own checksums.
     pub trailer: Bytes,
 }
 
-/// A frame to be sent: a newly encoded piece, followed by shared slices of larger data that is not
-/// copied.
+/// A frame that is ready to be sent. It consists of a newly encoded head, followed by shared slices
+/// of bulk data that are not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedFrame {
-    /// Header and body, followed by the trailer if it is small.
+    /// The header and the body, followed by the trailer if it is small.
     pub head: Bytes,
-    /// Trailer, unless it is contained in `head`.
+    /// The trailer, unless it is included in `head`.
     pub trailer: Vec<Bytes>,
 }
 
@@ -107,39 +111,39 @@ pub struct FrameDecoder {
     frame_bytes_max: usize,
 }
 
-/// Reason why received bytes are not a stream of frames.
+/// The reason why received bytes could not be split into frames.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The frame is longer than allowed.
-    #[error("a frame of {length} bytes is more than the {limit} that are taken here")]
+    #[error("the frame size of {length} bytes exceeds the limit of {limit} bytes")]
     TooLong {
-        /// Length from the header.
+        /// The length stated in the header.
         length: u32,
         /// Maximum length.
         limit: usize,
     },
-    /// The stated length of the body exceeds the frame, or the maximum of a body.
-    #[error("a frame of {length} bytes says that {body} of them are its body, which is too many")]
+    /// The body length in the header exceeds the frame length or the maximum body size.
+    #[error("invalid body length of {body} bytes in a frame of {length} bytes")]
     BodyTooLong {
         /// Length of the frame.
         length: u32,
         /// Length of the body.
         body: u32,
     },
-    /// The bytes were damaged, or belong to another protocol.
-    #[error("a frame's checksum is {found:08x} and should be {expected:08x}")]
+    /// The bytes were corrupted, or belong to a different protocol.
+    #[error("frame checksum mismatch: found {found:08x}, expected {expected:08x}")]
     Checksum {
-        /// Checksum in the header.
+        /// The checksum stored in the header.
         found: u32,
-        /// Checksum of the received bytes.
+        /// The checksum computed from the received bytes.
         expected: u32,
     },
-    /// The header has a value that this version does not know.
-    #[error("a frame with {what} {value}, which this version of the program does not know")]
+    /// The header contains a value that this version does not support.
+    #[error("this version does not support frames with {what} {value}")]
     Unsupported {
         /// Name of the field.
         what: &'static str,
-        /// Its value.
+        /// The unsupported value.
         value: u64,
     },
 }
@@ -151,7 +155,8 @@ impl EncodedFrame {
         Self { head: encode_head(kind, body, trailer_length, 0).freeze(), trailer }
     }
 
-    /// Like [`Self::seal`], for frames of clients: a small trailer becomes part of the head.
+    /// Encodes a frame like [`Self::seal`], but copies a small trailer into the head. Used for
+    /// client requests and replies.
     pub(super) fn seal_small(kind: Kind, body: &impl prost::Message, trailer: Bytes) -> Self {
         if trailer.len() > INLINE_BYTES_MAX {
             return Self::seal(kind, body, vec![trailer]);
@@ -161,29 +166,32 @@ impl EncodedFrame {
         Self { head: head.freeze(), trailer: Vec::new() }
     }
 
-    /// Returns the size of an encoded frame in bytes.
+    /// Returns the total size of the frame in bytes.
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.slices().map(Bytes::len).sum()
     }
 
-    /// Returns the id of the request, if this is a reply to a client.
+    /// Returns the request ID if this frame is a reply to a client.
     #[must_use]
     pub fn reply_id(&self) -> Option<u64> {
-        self.head.get(KIND_AT).filter(|kind| **kind == Kind::Reply as u8)?;
-        // The id is the first field, and protobuf leaves out a zero.
+        if *self.head.get(KIND_AT)? != Kind::Reply as u8 {
+            return None;
+        }
+        // The ID is field 1 of the body, so it comes first, after the tag byte `1 << 3`. Protobuf
+        // omits the field if the ID is zero.
         match self.head.get(HEADER_BYTES..)?.strip_prefix(&[1 << 3]) {
             Some(mut id) => prost::encoding::decode_varint(&mut id).ok(),
             None => Some(0),
         }
     }
 
-    /// Returns the pieces of an encoded frame in the order in which they must be sent.
+    /// Returns the frame's buffers in the order in which they must be sent.
     pub fn slices(&self) -> impl Iterator<Item = &Bytes> {
         std::iter::once(&self.head).chain(&self.trailer)
     }
 
-    /// Converts an encoded frame into its pieces, in the order in which they must be sent.
+    /// Converts the frame into its buffers, in the order in which they must be sent.
     pub fn into_slices(self) -> impl Iterator<Item = Bytes> {
         std::iter::once(self.head).chain(self.trailer)
     }
@@ -196,24 +204,25 @@ impl Default for FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// Creates a frame decoder for a connection whose handshake is not complete.
+    /// Creates a decoder for a new connection. It accepts frames of up to [`HELLO_BYTES_MAX`] bytes
+    /// until [`Self::set_frame_bytes_max`] is called.
     #[must_use]
     pub fn new() -> Self {
         Self { buffer: BytesMut::new(), frame_bytes_max: HELLO_BYTES_MAX }
     }
 
-    /// Sets the maximum size of a received frame, once the handshake is complete.
+    /// Sets the maximum size of a received frame. Call this once the handshake is complete.
     pub const fn set_frame_bytes_max(&mut self, frame_bytes_max: usize) {
         self.frame_bytes_max = frame_bytes_max;
     }
 
-    /// Returns the frame decoder's buffer, to which the caller appends the bytes that it receives.
+    /// Returns the receive buffer, to which the caller appends incoming bytes.
     pub const fn buffer(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
-    /// Returns the size of the frame that is partly received, as far as it is known; zero if there
-    /// is none.
+    /// Returns the total size of the partially received frame, or zero if there is none. If its
+    /// header is still incomplete, returns the size of the header.
     #[must_use]
     pub fn incoming_frame_bytes(&self) -> usize {
         match self.buffer.first_chunk::<HEADER_BYTES>() {
@@ -223,8 +232,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Returns the next received frame if it is complete. After an error, no further frames can be
-    /// decoded.
+    /// Returns the next frame, or `None` if it has not been received completely. After an error, no
+    /// further frames can be decoded.
     pub fn next_frame(&mut self) -> Result<Option<RawFrame>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
@@ -239,10 +248,12 @@ impl FrameDecoder {
             let body = header.body_length;
             return Err(FrameError::BodyTooLong { length, body });
         }
+
         let whole = HEADER_BYTES + header.length as usize;
         let checked = HEADER_BYTES + header.body_length as usize;
-        // The checksum covers the length, and is verified before the wait for the trailer. Otherwise a damaged
-        // length would swallow megabytes of later frames, while their sender counts as alive.
+        // Verify the checksum, which covers the length, before waiting for the trailer. Otherwise a
+        // corrupt length could make the decoder consume megabytes of later frames as this frame's
+        // trailer, while the sender still appears to be alive.
         if let Some(expected) = self.buffer.get(..checked).map(checksum)
             && header.crc != expected
         {
@@ -252,6 +263,7 @@ impl FrameDecoder {
             self.buffer.reserve(whole - self.buffer.len());
             return Ok(None);
         }
+
         let kind = header.kind()?;
         let mut body = self.buffer.split_to(whole).freeze();
         body.advance(HEADER_BYTES);
@@ -284,8 +296,9 @@ impl FrameHeader {
         }
     }
 
-    /// Returns the kind of the frame, if this version knows all values in the header. Called only
-    /// after the checksum was verified, so that damage is not mistaken for a newer version.
+    /// Returns the kind of the frame, or an error if the header contains a value that this version
+    /// does not support. Call this only after verifying the checksum, so that corruption is not
+    /// mistaken for a newer version.
     fn kind(&self) -> Result<Kind, FrameError> {
         for (what, value) in [
             ("flags", u64::from(self.flags)),
@@ -301,8 +314,8 @@ impl FrameHeader {
     }
 }
 
-/// Encodes the header and body of a frame. `trailer_length` is counted in the header; `room` bytes
-/// are reserved at the end of the buffer.
+/// Encodes the header and body of a frame. The length in the header includes `trailer_length`. The
+/// buffer has spare capacity for `room` more bytes.
 fn encode_head(
     kind: Kind,
     body: &impl prost::Message,
@@ -314,9 +327,9 @@ fn encode_head(
     head.put_u32_le(encode_length(body_length + trailer_length));
     head.put_u8(kind as u8);
     head.put_u8(0); // flags
-    head.put_u16_le(0);
+    head.put_u16_le(0); // reserved
     head.put_u64_le(0); // group
-    head.put_u32_le(0); // the checksum's place
+    head.put_u32_le(0); // checksum, filled in below
     head.put_u32_le(encode_length(body_length));
     body.encode_raw(&mut head);
     let crc = checksum(&head);
@@ -324,13 +337,13 @@ fn encode_head(
     head
 }
 
-/// Converts a length for the header of a frame. A length that does not fit becomes the largest
-/// value, which every receiver refuses.
+/// Converts a length to the `u32` stored in the header. A length that does not fit becomes
+/// `u32::MAX`, which every receiver rejects.
 fn encode_length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-/// Returns the CRC32C of a frame's header and body, without the four bytes of the checksum itself.
+/// Returns the CRC32C of a frame's header and body, skipping the four bytes of the checksum itself.
 fn checksum(head: &[u8]) -> u32 {
     let before = crc32c::crc32c(&head[..CRC_AT]);
     crc32c::crc32c_append(before, &head[CRC_AT + 4..])

@@ -1,6 +1,7 @@
-//! Encoding of a configuration as payload of its log entry: a version byte, then prost.
+//! Encodes a cluster configuration as the payload of a log entry: a version byte, followed by a
+//! protobuf message.
 //!
-//! All members store these bytes. Equal configurations have equal bytes.
+//! The encoding is deterministic, so equal configurations have identical bytes on all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +17,10 @@ use super::frame::Kind;
 use super::pb::pending_change::Kind as ChangeKindBody;
 use super::pb::{self};
 
-/// Version of the encoding, in the first byte of the payload.
+/// Version of the encoding, stored in the first byte of the payload.
 const MEMBERSHIP_VERSION: u8 = 1;
 
-/// Maximum size of the payload in bytes. A larger one is refused without decoding.
+/// Maximum size of the payload in bytes. A larger payload is rejected without being decoded.
 pub const MEMBERSHIP_BYTES_MAX: usize = 1024 * 1024;
 
 /// Encodes a cluster configuration as the payload of its log entry.
@@ -60,16 +61,16 @@ pub fn encode_membership(membership: &Membership) -> Bytes {
     payload.freeze()
 }
 
-/// Decodes a cluster configuration from the payload of its log entry.
+/// Decodes and validates a cluster configuration from the payload of its log entry.
 pub fn decode_membership(payload: &Bytes) -> Result<Membership, WireError> {
     let fields = Fields(Kind::Message);
     let (&version, _) =
-        payload.split_first().ok_or(fields.invalid("an empty configuration entry"))?;
+        payload.split_first().ok_or(fields.invalid("the configuration entry is empty"))?;
     if version != MEMBERSHIP_VERSION {
-        return Err(unknown("a configuration entry of version", version.into()));
+        return Err(unknown("configuration entry version", version.into()));
     }
     if payload.len() > MEMBERSHIP_BYTES_MAX {
-        return Err(fields.invalid("a configuration entry that is too large"));
+        return Err(fields.invalid("the configuration entry is too large"));
     }
     fields.decode::<pb::Membership>(payload.slice(1..))?.validate(fields)
 }
@@ -104,14 +105,14 @@ impl pb::Membership {
             let incarnation = fields.decode_u128(&body.incarnation)?;
             let member = Member { address: body.address, incarnation };
             if members.insert(id, member).is_some() {
-                return Err(fields.invalid("a configuration with one member twice"));
+                return Err(fields.invalid("the configuration lists a member twice"));
             }
         }
         let voters = voters_of(fields, &members, &self.voters)?;
         let old_voters =
             self.old_voters.map(|old| voters_of(fields, &members, &old.ids)).transpose()?;
         if self.outcomes.len() > OUTCOMES_MAX {
-            return Err(fields.invalid("a configuration that remembers too many changes"));
+            return Err(fields.invalid("the configuration records too many change outcomes"));
         }
         let outcomes = self
             .outcomes
@@ -119,14 +120,15 @@ impl pb::Membership {
             .map(|body| body.validate(fields))
             .collect::<Result<_, _>>()?;
         let pending_change = self.pending_change.map(|body| body.validate(fields)).transpose()?;
-        // Ids of later members are derived from this number, so it is limited like an index.
+        // The IDs of later members are derived from this number, so it has the same upper limit as
+        // an index.
         let initial_members = fields.index(self.initial_members)?.0;
         Ok(Membership { initial_members, members, voters, old_voters, pending_change, outcomes })
     }
 }
 
-/// Checks the voters in a received cluster configuration: at least one, each a member, without
-/// duplicates.
+/// Validates a list of voters in a received configuration. The list must not be empty or contain
+/// duplicates, and every voter must be a member.
 fn voters_of(
     fields: Fields,
     members: &BTreeMap<NodeId, Member>,
@@ -134,20 +136,20 @@ fn voters_of(
 ) -> Decoded<BTreeSet<NodeId>> {
     let voters: BTreeSet<NodeId> = ids.iter().copied().map(NodeId).collect();
     if voters.is_empty() {
-        return Err(fields.invalid("a configuration in which nobody votes"));
+        return Err(fields.invalid("the configuration has no voters"));
     }
     if voters.len() != ids.len() {
-        return Err(fields.invalid("a configuration with one voter twice"));
+        return Err(fields.invalid("the configuration lists a voter twice"));
     }
     if !voters.iter().all(|id| members.contains_key(id)) {
-        return Err(fields.invalid("a configuration with a voter that is no member"));
+        return Err(fields.invalid("the configuration has a voter that is not a member"));
     }
     Ok(voters)
 }
 
 impl pb::PendingChange {
     fn validate(self, fields: Fields) -> Decoded<PendingChange> {
-        let kind = match self.kind.ok_or_else(|| unknown("a kind of membership change", 0))? {
+        let kind = match self.kind.ok_or_else(|| unknown("membership change type", 0))? {
             ChangeKindBody::Promote(id) => ChangeKind::Promote(fields.node_id(id)?),
             ChangeKindBody::Remove(id) => ChangeKind::Remove(fields.node_id(id)?),
             ChangeKindBody::Demote(id) => ChangeKind::Demote(fields.node_id(id)?),
@@ -174,7 +176,7 @@ impl pb::ChangeOutcome {
                 let old_address = self.old_address;
                 ChangeOutcome::Replaced { id, address, old, old_address }
             }
-            kind => return Err(unknown("an outcome of a membership change of kind", kind)),
+            kind => return Err(unknown("membership change outcome", kind)),
         };
         Ok((RequestId(fields.decode_u128(&self.request)?), outcome))
     }

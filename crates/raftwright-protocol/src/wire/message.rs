@@ -1,4 +1,4 @@
-//! Messages of the Raft core: frames of kind `Message`.
+//! Encodes and decodes Raft messages, which are sent as frames of kind `Message`.
 
 use bytes::Bytes;
 use raftwright_core::{
@@ -16,8 +16,10 @@ use super::pb::vote_response::Refusal as VoteRefusalBody;
 use super::pb::{self, Empty};
 use super::{AppendHead, LogDigest, PeerContent, PeerMessage};
 
-/// Encodes a Raft message as a frame. `entries` contains exactly the encoded entries of an
-/// `AppendEntries`, in any number of slices. They are not copied.
+/// Encodes a Raft message as a frame.
+///
+/// For an `AppendEntries`, `entries` must contain exactly the message's encoded entries, split into
+/// any number of slices. The slices are not copied.
 #[must_use]
 pub fn encode_message(
     message: &Message,
@@ -47,7 +49,7 @@ pub fn encode_message(
     EncodedFrame::seal(Kind::Message, &body, Vec::new())
 }
 
-/// Encodes a received Raft message again.
+/// Encodes a Raft message from its decoded form, [`PeerMessage`].
 pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
     let free_log_bytes = message.free_log_bytes;
     match &message.content {
@@ -58,6 +60,7 @@ pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
     }
 }
 
+/// Encodes an `AppendEntries` frame whose trailer consists of `entries`.
 fn seal_append(
     head: AppendHead,
     entries: &[Bytes],
@@ -82,10 +85,11 @@ fn seal_append(
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
 }
 
+/// Decodes and validates a Raft message. The entries of an `AppendEntries` are left encoded.
 pub(super) fn decode(fields: Fields, body: Bytes, trailer: Bytes) -> Decoded<PeerMessage> {
     let body: pb::PeerMessage = fields.decode(body)?;
     let free_log_bytes = body.free_log_bytes;
-    let content = body.content.ok_or_else(|| unknown("a message", 0))?;
+    let content = body.content.ok_or_else(|| unknown("Raft message type", 0))?;
     if !matches!(content, Content::AppendEntries(_)) {
         fields.no_trailer(&trailer)?;
     }
@@ -133,16 +137,16 @@ impl pb::AppendEntries {
             round: self.round,
         };
         if self.bytes != trailer.len() as u64 {
-            return Err(fields.invalid("fewer or more bytes of entries than it says"));
+            return Err(fields.invalid("the entries do not have the stated size"));
         }
         if u64::from(self.count) * ENTRY_HEADER_BYTES as u64 > self.bytes {
-            return Err(fields.invalid("more entries than its bytes can hold"));
+            return Err(fields.invalid("the entry count is too large for the entries' size"));
         }
         if self.count == 0 && self.bytes > 0 {
-            return Err(fields.invalid("bytes of entries that it does not count"));
+            return Err(fields.invalid("the entry count is zero, but there is entry data"));
         }
         if head.prev_log_id.term > head.term {
-            return Err(fields.invalid("an entry of a term after the leader's"));
+            return Err(fields.invalid("the previous entry's term is higher than the leader's"));
         }
         Ok(head)
     }
@@ -186,9 +190,9 @@ impl pb::VoteResponse {
     fn validate(self, fields: Fields) -> Decoded<VoteResponse> {
         let refusal = match (self.granted, self.refusal) {
             (true, None) => None,
-            (true, Some(_)) => return Err(fields.invalid("a vote granted and refused at once")),
+            (true, Some(_)) => return Err(fields.invalid("the vote is both granted and rejected")),
             (false, refusal) => {
-                Some(match refusal.ok_or_else(|| unknown("a reason to refuse a vote", 0))? {
+                Some(match refusal.ok_or_else(|| unknown("vote rejection reason", 0))? {
                     VoteRefusalBody::StaleTerm(Empty {}) => VoteRefusal::StaleTerm,
                     VoteRefusalBody::AlreadyVoted(id) => {
                         VoteRefusal::AlreadyVoted { candidate: fields.node_id(id)? }
@@ -228,7 +232,7 @@ impl From<&AppendEntriesResponse> for pb::AppendEntriesResponse {
 
 impl pb::AppendEntriesResponse {
     fn validate(self, fields: Fields) -> Decoded<AppendEntriesResponse> {
-        let result = match self.result.ok_or_else(|| unknown("a result of an append", 0))? {
+        let result = match self.result.ok_or_else(|| unknown("AppendEntries result", 0))? {
             ResultBody::Match(index) => AppendResult::Match(fields.index(index)?),
             ResultBody::Conflict(conflict) => AppendResult::Conflict {
                 prev_index: fields.index(conflict.prev_index)?,
@@ -261,7 +265,7 @@ impl From<&ReadIndexResponse> for pb::ReadIndexResponse {
 
 impl pb::ReadIndexResponse {
     fn validate(self, fields: Fields) -> Decoded<ReadIndexResponse> {
-        let result = match self.result.ok_or_else(|| unknown("an answer to a read", 0))? {
+        let result = match self.result.ok_or_else(|| unknown("ReadIndex result", 0))? {
             ReadResultBody::Index(index) => Ok(fields.index(index)?),
             ReadResultBody::NotLeader(0) => Err(ReadRefused::NotLeader { leader: None }),
             ReadResultBody::NotLeader(id) => {

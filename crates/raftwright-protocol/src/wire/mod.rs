@@ -1,17 +1,31 @@
-//! Frames: the messages that members and clients exchange.
+//! The wire format: how the messages of members and clients are encoded as frames.
+//!
+//! A frame consists of a 24-byte little-endian header, a body and an optional trailer.
 //!
 //! ```text
-//! u32 length | u8 kind | u8 flags | u16 0 | u64 group | u32 crc32c | u32 body length | body |
-//! trailer
+//! offset  size  field
+//! 0       4     length of the body and the trailer
+//! 4       1     kind
+//! 5       1     flags (0)
+//! 6       2     reserved (0)
+//! 8       8     Raft group (0)
+//! 16      4     CRC32C of the rest of the header and the body
+//! 20      4     length of the body
+//! 24            body
+//!               trailer
 //! ```
 //!
-//! Little-endian. `length` counts the bytes after the header: body and trailer. The body is encoded
-//! with prost. The trailer contains raw bytes with checksums of their own: log entries exactly as
-//! on disk, a client's command, or a report as JSON. The header's checksum covers header and body.
+//! The body is a small protobuf message, defined in `proto/raft.proto`. The structs generated from
+//! that file are private to this module. The trailer carries bulk data that has its own checksums:
+//! log entries exactly as they are stored on disk, a client's command, or a report as JSON.
 //!
-//! Received bytes are validated and never cause a panic: lengths before memory is allocated,
-//! checksums before anything is decoded, and every field before it is converted to one of our
-//! types. `proto/raft.proto` defines the bodies; the structs that are generated from it are private.
+//! For example, a write with a 1000-byte command is a frame of kind `Request`. Its body contains
+//! the session, the sequence number and the CRC32C of the command, and its trailer is the 1000
+//! bytes.
+//!
+//! Received data is untrusted, and must never cause a panic. Lengths are checked before memory is
+//! allocated, checksums are verified before anything is decoded, and every field is validated
+//! before it is converted to one of this crate's types.
 
 mod body;
 mod change;
@@ -26,7 +40,7 @@ mod snapshot;
 mod users;
 mod write_result;
 
-/// The code that is generated from `proto/raft.proto`.
+/// The code generated from `proto/raft.proto`.
 #[allow(unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
 mod pb {
     include!("../../proto/raft.rs");
@@ -54,19 +68,19 @@ pub use self::users::{
     ADMIN_COMMAND_BYTES_MAX, decode_admin_command, decode_users, encode_admin_command, encode_users,
 };
 
-/// Hash of all log entries up to an index, with which members detect that their logs differ, and the
-/// leader's cluster time.
+/// A hash of all log entries up to an index, which members compare to detect diverged logs. It also
+/// carries the leader's cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogDigest {
-    /// Last entry that the digest covers.
+    /// Index of the last entry that the hash covers.
     pub through: Index,
-    /// Value of the digest.
+    /// The hash.
     pub value: u64,
     /// In a [`PeerMessage`], the leader's current cluster time in milliseconds.
     pub time: u64,
 }
 
-/// Answer of a follower to the leader that sent it a snapshot.
+/// A follower's final response to the leader that sent it a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotAnswer {
     /// The receiver installed the snapshot durably.
@@ -81,196 +95,205 @@ pub enum SnapshotAnswer {
         /// Term of the receiver.
         term: Term,
     },
-    /// The receiver has no disk space for it; contains the error message.
+    /// The receiver does not have enough disk space. The string is the error message.
     NoRoom(String),
-    /// The snapshot cannot be used; contains the reason.
+    /// The snapshot cannot be used. The string explains why.
     Useless(String),
 }
 
 /// A decoded message between servers, or between a client and a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// First message of the dialler.
+    /// The first message from the end that opened the connection.
     Hello(Hello),
-    /// Answer of the acceptor if it accepts the connection.
+    /// The reply to a hello if the connection is accepted.
     Welcome(Welcome),
-    /// Answer of the acceptor if it refuses the connection. Also sent later, before a connection is
-    /// closed for a reason.
+    /// The reply to a hello if the connection is rejected. It is also sent on an established
+    /// connection, to explain why that connection is about to be closed.
     Refused(Box<HelloRefused>),
-    /// An initial member's report while the cluster is being created.
+    /// A report from an initial member during bootstrap.
     Bootstrap(Report),
-    /// Leader's message to a server that was added: its identity as a member.
+    /// The leader's message that assigns a newly added server its identity as a member.
     Admit(Admit),
-    /// Message of the Raft core.
+    /// A Raft message.
     Message(PeerMessage),
-    /// Request of a client.
+    /// A client's request.
     Request {
-        /// Number of the request, chosen by the client and repeated in the reply.
+        /// The request ID, which the client chooses and the reply repeats.
         id: u64,
         /// The request.
         request: Request,
     },
-    /// Reply to a client's request.
+    /// The reply to a client's request.
     Reply {
-        /// Number of the request.
+        /// The request ID.
         id: u64,
         /// The reply.
         reply: Reply,
     },
-    /// Client's request that a follower forwards to the leader.
+    /// A client's request that a follower forwards to the leader.
     Forward {
-        /// Number of the request, repeated in the reply.
+        /// The request ID, which the reply repeats.
         id: u64,
-        /// The follower's number for its client, by which the leader treats clients fairly; zero if
-        /// unknown.
+        /// The number that the follower has assigned to its client, which the leader uses to
+        /// schedule clients fairly. Zero if unknown.
         client: u64,
-        /// Id of the client, derived from its secret. Sessions belong to this id.
+        /// The client's ID, which is derived from its secret. Sessions are owned by this ID.
         owner: ClientId,
-        /// User that the follower has authenticated.
+        /// The user that the follower has authenticated.
         user: UserId,
         /// The request.
         request: Request,
     },
     /// The leader's reply to a forwarded request.
     ForwardReply {
-        /// Number of the forwarded request.
+        /// The ID of the forwarded request.
         id: u64,
         /// The reply.
         reply: Reply,
     },
-    /// First message of a leader on a snapshot connection: describes the snapshot.
+    /// The leader's first message on a snapshot connection, which describes the snapshot.
     SnapshotOffer {
         /// The leader's term.
         term: Term,
         /// Description of the snapshot.
         info: SnapshotInfo,
     },
-    /// Progress of the receiver: it has all bytes before this offset. The first one starts the
-    /// transfer.
+    /// Tells the leader that the receiver has all bytes before `offset`. The first such message
+    /// starts the transfer.
     SnapshotWant {
-        /// Offset in the concatenation of all files of the snapshot.
+        /// An offset into the concatenation of all the snapshot's files.
         offset: u64,
     },
-    /// Part of a snapshot.
+    /// A chunk of a snapshot.
     SnapshotChunk {
         /// Offset of the first byte.
         offset: u64,
         /// The bytes.
         bytes: Bytes,
     },
-    /// The receiver's answer to a snapshot.
+    /// The receiver's final response to a snapshot.
     SnapshotAnswer(SnapshotAnswer),
-    /// Asks a member to open a connection for the sender, which cannot dial it.
+    /// Asks a member to open a connection to the sender, because the sender cannot connect to that
+    /// member.
     DialBack,
-    /// Begins that connection in place of a hello. From here on, the receiver acts as the dialler.
+    /// Sent instead of a hello on a connection that was opened in response to [`Self::DialBack`].
+    /// The receiver then continues as if it had opened the connection itself, and sends the hello.
     DialledBack {
-        /// The sender.
+        /// The sender's node ID.
         from: NodeId,
     },
-    /// Checks that the other end responds.
+    /// Checks that the other end is alive.
     Ping {
-        /// Value that the pong repeats.
+        /// A value that the pong repeats.
         nonce: u64,
     },
-    /// Answer to a ping.
+    /// The response to a ping.
     Pong {
-        /// Value from the ping.
+        /// The value from the ping.
         nonce: u64,
     },
 }
 
-/// Message that gives a server that was added to a cluster its identity as a member. Sent only
-/// after the entry that added it is committed.
+/// The message that assigns a newly added server its identity as a member. It is sent only after
+/// the entry that added the server has been committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admit {
-    /// Id of the cluster.
+    /// The cluster ID.
     pub cluster: u128,
-    /// Id of the new member.
+    /// The new member's ID.
     pub id: NodeId,
-    /// Incarnation that was added. A server with another incarnation ignores this message.
+    /// ID of the data directory that was added. A server with a different data directory ignores
+    /// this message.
     pub incarnation: u128,
-    /// Address under which it was added.
+    /// The address under which the server was added.
     pub address: String,
-    /// Initial members in the order of their addresses. They form the configuration at index 0.
+    /// The initial members, sorted by address. They form the configuration at index 0.
     pub initial_members: Vec<InitialMember>,
-    /// Index of a committed configuration with this id and incarnation. A server that was removed
-    /// after it ignores this message. The same configuration may also prove the removal of its former id.
+    /// Index of a committed configuration that contains this ID and incarnation.
+    ///
+    /// A server that was removed at a later index ignores this message. The configuration at this
+    /// index can also prove that the server's former ID was removed.
     pub at: Index,
 }
 
-/// A Raft message between members, with the sender's free log space and a digest of its log.
+/// A Raft message between members, together with the sender's free log space and a digest of its
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {
-    /// Bytes of log that the sender can still write. A leader uses this to accept only what a
-    /// quorum can store.
+    /// Number of bytes that the sender can still write to its log. The leader uses this to accept
+    /// only as many writes as a quorum can store.
     pub free_log_bytes: u64,
     /// The message.
     pub content: PeerContent,
-    /// Digest of the sender's applied log; only with a leader's `AppendEntries`.
+    /// Digest of the entries that the sender has applied. Only a leader's `AppendEntries` has one.
     pub digest: Option<LogDigest>,
 }
 
-/// A received Raft message; the entries of an `AppendEntries` are not decoded yet.
+/// A received Raft message. The entries of an `AppendEntries` are not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerContent {
-    /// Completely decoded message.
+    /// A fully decoded message.
     Whole(Message),
-    /// `AppendEntries` whose entries are still encoded.
+    /// An `AppendEntries` whose entries are still encoded.
     Append(AppendHead, Bytes),
 }
 
-/// `AppendEntries` without its entries.
+/// An `AppendEntries` without its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendHead {
     /// The leader's term.
     pub term: Term,
-    /// Last entry before the ones in the message.
+    /// The entry that immediately precedes the entries in this message.
     pub prev_log_id: LogId,
     /// The leader's commit index.
     pub commit_index: Index,
     /// Number of entries in the encoded bytes.
     pub count: u32,
-    /// The leader's latest round for confirming reads.
+    /// Number of the leader's latest round of confirming its leadership for linearizable reads.
     pub round: u64,
 }
 
-/// Reason why received bytes are not a valid frame. The connection cannot be used any further.
+/// The reason why received bytes are not a valid frame. After this error, the connection must be
+/// closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The header, a length or the checksum is wrong.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The body cannot be decoded as a message of its kind.
-    #[error("the body of a frame of kind {kind} cannot be decoded: {why}")]
+    #[error("cannot decode the body of the {kind} frame: {why}")]
     Body {
         /// Kind of the frame.
         kind: Kind,
-        /// Error message of the decoder.
+        /// The decoder's error message.
         why: String,
     },
-    /// The body lacks a required field, or has a value that no correct peer sends.
-    #[error("a frame of kind {kind} is not valid: {what}")]
+    /// The body lacks a required field, or contains a value that a correct peer never sends.
+    #[error("invalid {kind} frame: {what}")]
     Invalid {
         /// Kind of the frame.
         kind: Kind,
         /// Description of the error.
         what: &'static str,
     },
-    /// A value that only a newer version of the program knows.
-    #[error("{what} {value} is not known to this version of the program")]
+    /// The frame contains a value that this version does not support, presumably from a newer
+    /// version.
+    #[error("this version does not support {what} {value}")]
     Unsupported {
         /// Name of the field.
         what: &'static str,
-        /// The unknown value.
+        /// The unsupported value.
         value: u64,
     },
 }
 
 impl AppendHead {
-    /// Returns the complete `AppendEntries` message, given its decoded entries.
+    /// Builds the complete `AppendEntries` message from its decoded entries. Fails if their number
+    /// differs from `count`.
     pub fn with_entries(self, entries: Vec<EntryMeta>) -> Result<Message, WireError> {
         if entries.len() as u64 != u64::from(self.count) {
-            let what = "fewer or more entries than it says";
+            let what = "the number of entries differs from the stated count";
             return Err(WireError::Invalid { kind: Kind::Message, what });
         }
         Ok(Message::AppendEntries(AppendEntries {

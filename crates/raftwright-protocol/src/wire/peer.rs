@@ -1,4 +1,5 @@
-//! Handshake and identity of members: `Hello`, `Welcome`, `Bootstrap`, `Admit`.
+//! Converts the messages that establish a server's identity to and from protobuf: `Hello`,
+//! `Welcome`, `Bootstrap` and `Admit`.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +84,7 @@ impl From<Protocols> for pb::Protocols {
 pub(super) fn decode_protocols(fields: Fields, body: Option<pb::Protocols>) -> Decoded<Protocols> {
     let body = body.unwrap_or_default();
     if body.min > body.max {
-        return Err(fields.invalid("a range of protocols that ends before it begins"));
+        return Err(fields.invalid("the minimum protocol version exceeds the maximum"));
     }
     Ok(Protocols { min: body.min, max: body.max })
 }
@@ -111,10 +112,10 @@ pub(super) fn decode_peer_identity(
 ) -> Decoded<PeerIdentity> {
     let body = body.ok_or(fields.invalid("the identity of a server or client is missing"))?;
     if !body.state_machine.is_empty() && !is_state_machine_name(&body.state_machine) {
-        return Err(fields.invalid("the name of a state machine is not valid"));
+        return Err(fields.invalid("the state machine name is invalid"));
     }
     if member_data_bytes(&body.data) > MEMBER_DATA_BYTES_MAX {
-        return Err(fields.invalid("the data of a member is too long"));
+        return Err(fields.invalid("the member's metadata is too large"));
     }
     Ok(PeerIdentity {
         cluster: body.cluster.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
@@ -222,15 +223,18 @@ impl From<&Report> for pb::Bootstrap {
 
 pub(super) fn decode_report(fields: Fields, body: Bytes) -> Decoded<Report> {
     let body: pb::Bootstrap = fields.decode(body)?;
-    let view = match body.view.ok_or_else(|| unknown("an initial member's view", 0))? {
+    let view = match body.view.ok_or_else(|| unknown("bootstrap state", 0))? {
         ViewBody::Gathering(view) => {
             let mut initial_members = BTreeMap::new();
             for initial_member in view.initial_members {
-                let met = !initial_member.incarnation.is_empty();
-                let incarnation =
-                    met.then(|| fields.decode_u128(&initial_member.incarnation)).transpose()?;
+                // The incarnation is empty if the sender has not contacted this member yet.
+                let incarnation = if initial_member.incarnation.is_empty() {
+                    None
+                } else {
+                    Some(fields.decode_u128(&initial_member.incarnation)?)
+                };
                 if initial_members.insert(initial_member.address, incarnation).is_some() {
-                    return Err(fields.invalid("one initial member twice"));
+                    return Err(fields.invalid("an initial member is listed twice"));
                 }
             }
             View::Gathering { revision: view.revision, seen: view.seen, initial_members }
@@ -264,7 +268,7 @@ pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Decoded<Admit> {
     let body: pb::Admit = fields.decode(body)?;
     let at = fields.index(body.at)?;
     if at == Index(0) {
-        return Err(fields.invalid("a member added by no entry"));
+        return Err(fields.invalid("the member's configuration index is zero"));
     }
     Ok(Admit {
         cluster: fields.decode_u128(&body.cluster)?,
@@ -284,9 +288,9 @@ fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<pb::InitialMe
     initial_members.iter().map(body).collect()
 }
 
-/// Checks a received list of a cluster's initial members: not empty, in the order of their
-/// addresses, without duplicates. The list is written into the file NODE, which may only contain
-/// valid addresses.
+/// Validates a received list of initial members. The list must be non-empty, sorted by address and
+/// free of duplicates. Each address must be valid, because the list will be written to the `NODE`
+/// file in the data directory.
 fn decode_initial_members(
     fields: Fields,
     bodies: Vec<pb::InitialMember>,
@@ -298,7 +302,7 @@ fn decode_initial_members(
     }
     let in_order = initial_members.is_sorted_by(|first, second| first.address < second.address);
     if initial_members.is_empty() || !in_order {
-        return Err(fields.invalid("a list of initial members that is empty or out of order"));
+        return Err(fields.invalid("the list of initial members is empty or not sorted"));
     }
     Ok(initial_members)
 }

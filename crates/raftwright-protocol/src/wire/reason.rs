@@ -1,4 +1,4 @@
-//! Refusal of a request, part of a `Reply`.
+//! Converts the rejection of a request ([`Refusal`]) to and from protobuf, as part of a `Reply`.
 
 use super::body::{Decoded, Fields};
 use super::pb::refusal::Reason as ReasonBody;
@@ -23,7 +23,7 @@ impl pb::Refusal {
         let outcome = if self.outcome == 1 { Outcome::NotApplied } else { Outcome::Unknown };
         let reason = match self.reason {
             Some(reason) => reason.validate(fields)?,
-            // Only a newer version knows this reason: use its text instead.
+            // The reason was introduced by a newer version, so fall back to its text.
             None => Reason::Invalid(self.text),
         };
         Ok(Refusal { outcome, reason })

@@ -1,4 +1,4 @@
-//! Refusal of a connection: `Refused`.
+//! Converts the rejection of a connection to and from the body of a `Refused` frame.
 
 use bytes::Bytes;
 
@@ -79,7 +79,7 @@ pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Decoded<HelloRefuse
         Some(HelloReasonBody::OtherStateMachine(Empty {})) => HelloReason::OtherStateMachine,
         Some(HelloReasonBody::NoKey(Empty {})) => HelloReason::NoKey,
         Some(HelloReasonBody::Denied(what)) => HelloReason::Denied(what),
-        // Only a newer version knows this reason: use its text instead.
+        // The reason was introduced by a newer version, so fall back to its text.
         None => HelloReason::Invalid(body.text),
     };
     Ok(HelloRefused {

@@ -1,4 +1,8 @@
-//! Transfer of a snapshot: `SnapshotOffer`, `SnapshotWant`, `SnapshotChunk`, `SnapshotAnswer`.
+//! Encodes and decodes the frames of a snapshot transfer.
+//!
+//! The leader sends a `SnapshotOffer`, and the receiver requests data with `SnapshotWant`. The
+//! leader then sends the data as `SnapshotChunk` frames, and the receiver finishes with a
+//! `SnapshotAnswer`.
 
 use bytes::Bytes;
 use raftwright_core::Term;
@@ -21,13 +25,13 @@ pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Decoded<Frame> {
     let term = fields.term(term)?;
     let id = fields.log_id(id)?;
     if id.index.0 == 0 || id.term > term || file_bytes > bytes {
-        return Err(fields.invalid("a snapshot that cannot be"));
+        return Err(fields.invalid("the snapshot's index, term or size is invalid"));
     }
     let info = SnapshotInfo { id, file_bytes, bytes, checksum };
     Ok(Frame::SnapshotOffer { term, info })
 }
 
-/// Encodes a part of a snapshot as a frame. The bytes are not copied.
+/// Encodes a chunk of a snapshot as a frame, without copying the bytes.
 pub(super) fn encode_chunk(offset: u64, bytes: &Bytes) -> EncodedFrame {
     let body = pb::SnapshotChunk { offset, crc: crc32c::crc32c(bytes) };
     EncodedFrame::seal(Kind::SnapshotChunk, &body, vec![bytes.clone()])
@@ -36,7 +40,7 @@ pub(super) fn encode_chunk(offset: u64, bytes: &Bytes) -> EncodedFrame {
 pub(super) fn decode_chunk(fields: Fields, body: Bytes, bytes: Bytes) -> Decoded<Frame> {
     let pb::SnapshotChunk { offset, crc } = fields.decode(body)?;
     if bytes.is_empty() || crc != crc32c::crc32c(&bytes) {
-        return Err(fields.invalid("a piece that was damaged on the way"));
+        return Err(fields.invalid("the chunk is empty or does not match its checksum"));
     }
     Ok(Frame::SnapshotChunk { offset, bytes })
 }
@@ -64,6 +68,6 @@ pub(super) fn decode_answer(fields: Fields, body: Bytes) -> Decoded<Frame> {
         3 => SnapshotAnswer::StaleTerm { term: fields.term(term)? },
         4 => SnapshotAnswer::Useless(why),
         5 => SnapshotAnswer::NoRoom(why),
-        kind => return Err(unknown("an answer to a snapshot", kind)),
+        kind => return Err(unknown("snapshot response type", kind)),
     }))
 }

@@ -1,4 +1,5 @@
-//! Encoding of users, roles and the audit records, in frames, log entries and snapshots.
+//! Encodes users, roles and audit records as protobuf. Frames, log entries and snapshots all use
+//! this encoding.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -8,17 +9,18 @@ use super::pb::admin_command::Command as AdminCommandVariant;
 use super::pb::{self, Empty};
 use crate::users::{AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UsersView};
 
-/// Maximum bytes of an encoded [`AdminCommand`]. Decoded, it may take forty times as many.
+/// Maximum size of an encoded [`AdminCommand`] in bytes. The decoded command can need forty times
+/// as much memory.
 pub const ADMIN_COMMAND_BYTES_MAX: usize = 512 * 1024;
 
-/// Encodes a change of the users and roles.
+/// Encodes a change to users and roles.
 #[must_use]
 pub fn encode_admin_command(command: &AdminCommand) -> Bytes {
     pb::AdminCommand::from(command).encode_to_vec().into()
 }
 
-/// Decodes a change of the users and roles. Returns `None` if its form is unknown, or if it has more than
-/// [`ADMIN_COMMAND_BYTES_MAX`].
+/// Decodes a change to users and roles. Returns `None` if the command is malformed, unknown to this
+/// version, or larger than [`ADMIN_COMMAND_BYTES_MAX`].
 #[must_use]
 pub fn decode_admin_command(bytes: &Bytes) -> Option<AdminCommand> {
     if bytes.len() > ADMIN_COMMAND_BYTES_MAX {
@@ -33,7 +35,8 @@ pub fn encode_users(view: &UsersView) -> Bytes {
     pb::Users::from(view).encode_to_vec().into()
 }
 
-/// Decodes users, roles and audit records. Returns `None` if their form is unknown.
+/// Decodes users, roles and audit records. Returns `None` if the data is malformed or contains a
+/// command that this version does not know.
 #[must_use]
 pub fn decode_users(bytes: &Bytes) -> Option<UsersView> {
     pb::Users::decode(bytes.clone()).ok()?.into_view()
@@ -91,7 +94,8 @@ impl pb::AdminCommand {
             }
             AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked }) => {
                 let (name, Permissions(granted)) = granted?.into_role();
-                AdminCommand::ChangeRole { name, granted, revoked: revoked?.into_role().1.0 }
+                let (_, Permissions(revoked)) = revoked?.into_role();
+                AdminCommand::ChangeRole { name, granted, revoked }
             }
             AdminCommandVariant::RemoveRole(name) => AdminCommand::RemoveRole { name },
             AdminCommandVariant::RevokeTokens(Empty {}) => AdminCommand::RevokeTokens,
@@ -126,7 +130,10 @@ impl pb::Role {
 
     fn into_role(self) -> (String, Permissions) {
         let permission = |pb::Permission { read, write, from, until }| {
-            let scope = from.map_or(Scope::Log, |from| Scope::Keys(from, until));
+            let scope = match from {
+                Some(start) => Scope::Keys(start, until),
+                None => Scope::Log,
+            };
             Permission { scope, read, write }
         };
         (self.name, Permissions(self.permissions.into_iter().map(permission).collect()))

@@ -1,4 +1,5 @@
-//! Outcome of an earlier request: the question and its answer.
+//! Converts the query for an earlier write's outcome ([`RequestToken`]) and its response
+//! ([`WriteResult`]) to and from protobuf.
 
 use bytes::Bytes;
 
@@ -17,7 +18,10 @@ impl From<RequestToken> for pb::RequestToken {
 impl pb::RequestToken {
     pub(super) fn validate(self, fields: Fields) -> Decoded<RequestToken> {
         let Self { session, sequence, secret } = self;
-        let secret = secret.map_or(Ok(0), |secret| fields.decode_u128(&secret))?;
+        let secret = match secret {
+            Some(bytes) => fields.decode_u128(&bytes)?,
+            None => 0,
+        };
         Ok(RequestToken { name: RequestName { session, sequence }, secret })
     }
 }
@@ -45,7 +49,7 @@ impl pb::WriteResult {
             2 => Ok(WriteResult::Withdrawn { at: fields.log_id(self.at)? }),
             3 => Ok(WriteResult::Forgotten),
             4 => Ok(WriteResult::Expired),
-            kind => Err(unknown("the result of a write of kind", kind)),
+            kind => Err(unknown("write result type", kind)),
         }
     }
 }

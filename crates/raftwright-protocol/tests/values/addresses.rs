@@ -42,25 +42,25 @@ fn loopback_addresses_are_recognised_by_their_text() {
 
 #[test]
 fn errors_contain_the_cause_and_the_remedy() {
-    assert_eq!(error(""), "an empty address: write a port like 9990, or host:9990");
+    assert_eq!(error(""), "the address is empty; use a port such as 9990, or host:9990");
     assert_eq!(
         error("host"),
-        "'host' is no address: it names a host but no port; write 'host:9990'"
+        "'host' is not a valid address: the port is missing; try 'host:9990'"
     );
     assert_eq!(
         error("host:0"),
-        "'host:0' is no address: its port '0' is not a number from 1 to 65535; \
-         write 9990, :9990, host:9990 or [::1]:9990"
+        "'host:0' is not a valid address: the port '0' is not a number from 1 to 65535; use 9990, \
+         :9990, host:9990 or [::1]:9990"
     );
     assert_eq!(
         error("::1:9990"),
-        "'::1:9990' can be read in two ways: put an IPv6 address into brackets, \
+        "'::1:9990' is ambiguous; put the IPv6 address in brackets, \
          as in [::1]:9990"
     );
     assert_eq!(
         error("a b:1"),
-        "'a b:1' is no address: 'a b' is neither a host name nor an IP address; \
-         write host:9990 or [::1]:9990"
+        "'a b:1' is not a valid address: 'a b' is neither a host name nor an IP address; use \
+         host:9990 or [::1]:9990"
     );
     for text in ["65536", ":+1", "host:", "[::1]", "[::1]1", "[::g]:1", "[::1", "a..b:1"] {
         assert!(text.parse::<Address>().is_err(), "{text}");
@@ -78,17 +78,17 @@ fn a_list_ignores_spaces_and_keeps_the_order() {
 fn lists_that_no_cluster_can_have_are_refused() {
     assert_eq!(
         list_error(" "),
-        "an empty list of addresses: name the members of the cluster, as in ':9990,:9991'"
+        "the address list is empty; list the members of the cluster, as in ':9990,:9991'"
     );
     assert_eq!(
         list_error(":9990,localhost:9990"),
-        "':9990' and 'localhost:9990' are the same place: every member of a cluster needs \
-         an address of its own; name each of them once"
+        "':9990' and 'localhost:9990' are the same address; list each member once, with its own \
+         address"
     );
     assert_eq!(
         list_error("a:9990,:9991"),
-        "':9991' has no host and means this machine, which 'a:9990' could not reach by that \
-         name: give every member of the list a host, or none of them"
+        "':9991' has no host, so the remote member 'a:9990' could not reach it; specify a host for \
+         every member in the list, or for none"
     );
     assert!(":1,,:2".parse::<AddressList>().is_err());
     assert!(":1,localhost:2,127.0.0.1:3".parse::<AddressList>().is_ok());

@@ -140,7 +140,8 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) refuses :9991 (n1): it speaks protocol 4 to 5, and :9992 (n2) speaks 3"
+        ":9992 (n2) rejected :9991 (n1): it supports protocol version 4 to 5, but :9992 (n2) \
+         supports 3"
     );
 }
 
@@ -246,7 +247,7 @@ fn a_member_is_removed_if_a_newer_committed_final_configuration_lacks_it() {
     assert_eq!(server.judge(&gone), Err(HelloReason::Removed { at: Index(7) }));
     assert_eq!(
         server.text(&gone),
-        ":9992 (n2) refuses :9993 (n3): it was removed from the cluster at index 7"
+        ":9992 (n2) rejected :9993 (n3): it was removed from the cluster at index 7"
     );
 }
 
@@ -352,8 +353,8 @@ fn the_refusal_of_a_copy_describes_the_cause() {
     server.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 4, nonce: 1 });
     assert_eq!(
         server.text(&hello(Role::Peer, party(1))),
-        ":9992 (n2) refuses :9991 (n1): its data directory is a copy from before start 4, or a \
-         second process runs on it"
+        ":9992 (n2) rejected :9991 (n1): its data directory is a copy made before startup 4, or a \
+         second process is using it"
     );
 }
 

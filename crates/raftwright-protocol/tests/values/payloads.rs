@@ -72,16 +72,16 @@ fn commands_with_an_idempotency_key() {
 #[test]
 fn unknown_payloads_are_named_in_the_error() {
     let cases = [
-        (Kind::COMMAND, &[0; 39][..], "a command without its header"),
-        (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
-        (Kind::KEYED_COMMAND, &[0; 92], "a command without its header"),
-        (Kind::REFUSED_COMMAND, &[1; 92], "a refused command of unknown form"),
-        (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
-        (Kind::TIME, &[0; 17], "a time entry of unknown form"),
-        (Kind::SESSION, &[], "a session entry of unknown form"),
-        (Kind::SESSION, &[2, 0], "a session entry of unknown form"),
-        (Kind::SESSION, &[3; 16], "a session entry of unknown form"),
-        (Kind::SESSION, &[4], "a session entry of unknown form"),
+        (Kind::COMMAND, &[0; 39][..], "a command with an incomplete or invalid header"),
+        (Kind::USER_COMMAND, &[0; 55], "a command with an incomplete or invalid header"),
+        (Kind::KEYED_COMMAND, &[0; 92], "a command with an incomplete or invalid header"),
+        (Kind::REFUSED_COMMAND, &[1; 92], "a rejected command with an unrecognized layout"),
+        (Kind::ADMIN, &[0; 56], "a change to users and roles with an unrecognized layout"),
+        (Kind::TIME, &[0; 17], "a time entry with an unrecognized layout"),
+        (Kind::SESSION, &[], "a session entry with an unrecognized layout"),
+        (Kind::SESSION, &[2, 0], "a session entry with an unrecognized layout"),
+        (Kind::SESSION, &[3; 16], "a session entry with an unrecognized layout"),
+        (Kind::SESSION, &[4], "a session entry with an unrecognized layout"),
         (Kind(9), &[], "an entry of kind 9"),
     ];
     for (kind, payload, what) in cases {

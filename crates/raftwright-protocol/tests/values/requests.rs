@@ -62,7 +62,7 @@ fn the_codes_never_change() {
 fn a_refusal_begins_with_the_outcome() {
     assert_eq!(
         Refusal::not_applied(Reason::TooLarge { limit: 10, size: 11 }).to_string(),
-        "not applied: the message has 11 bytes and the limit is 10"
+        "not applied: the message size of 11 bytes exceeds the limit of 10 bytes"
     );
     assert!(Refusal::unknown(Reason::LeaderLost).to_string().starts_with("outcome unknown: "));
 }

@@ -106,7 +106,7 @@ fn a_changed_bit_of_a_command_is_found() {
         damaged[at] ^= 1 << (bit % 8);
         let invalid = WireError::Invalid {
             kind: Kind::Request,
-            what: "a command that was damaged on the way",
+            what: "the command does not match its checksum",
         };
         assert_eq!(decode(&damaged), Err(invalid));
     }
@@ -119,9 +119,12 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
     assert_eq!(decode(&forged(11, 1, 0, &[], &[])), unsupported("flags", 1));
     assert_eq!(decode(&forged(11, 0, 7, &[], &[])), unsupported("group", 7));
     // An empty body stands for a variant that only a newer version knows.
-    for (kind, what) in
-        [(4, "an initial member's view"), (6, "a message"), (7, "a request"), (8, "an answer")]
-    {
+    for (kind, what) in [
+        (4, "bootstrap state"),
+        (6, "Raft message type"),
+        (7, "request type"),
+        (8, "response type"),
+    ] {
         match decode(&forged(kind, 0, 0, &[], &[])) {
             Err(WireError::Unsupported { what: found, .. }) => assert_eq!(found, what),
             other => panic!("{kind}: {other:?}"),
@@ -140,7 +143,7 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
     let response = [0x2a, 2, 0x08, 3];
     assert!(matches!(
         decode(&forged(6, 0, 0, &response, &[])),
-        Err(WireError::Unsupported { what: "a reason to refuse a vote", .. })
+        Err(WireError::Unsupported { what: "vote rejection reason", .. })
     ));
     // An unknown field is ignored (field 15 of a ping).
     let ping = [0x09, 5, 0, 0, 0, 0, 0, 0, 0, 0x78, 1];
@@ -240,7 +243,7 @@ fn configurations_that_no_cluster_can_have_are_refused() {
     let version = Bytes::from_static(&[2]);
     assert_eq!(
         decode_membership(&version).expect_err("a newer version").to_string(),
-        "a configuration entry of version 2 is not known to this version of the program"
+        "this version does not support configuration entry version 2"
     );
     assert!(decode_membership(&Bytes::new()).is_err());
     assert!(decode_membership(&Bytes::from(vec![1; MEMBERSHIP_BYTES_MAX + 1])).is_err());
