@@ -1,8 +1,11 @@
-//! The server without sockets, threads and clock.
+//! The deterministic logic of a Raft server. This crate uses no sockets, threads or clocks.
 //!
-//! [`server::Server`] makes all decisions of a server: events go in, actions come out. The runtime
-//! and the simulator both drive it. Inside it, [`replica::Replica`] joins the consensus core with
-//! the log, the client sessions and a [`StateMachine`].
+//! [`server::Server`] makes all of a server's decisions: it receives events and returns actions for
+//! its caller to execute. The production runtime and the simulator both drive this same type, so
+//! the simulator tests the code that runs in production.
+//!
+//! Inside the server, [`replica::Replica`] connects the consensus core to the log, the client
+//! sessions and the application's [`StateMachine`].
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 

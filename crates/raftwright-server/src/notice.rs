@@ -1,4 +1,5 @@
-//! Notices for the operator, one line each.
+//! Log messages for the operator. The server logic returns them as values, and the runtime writes
+//! them to its log.
 
 use std::borrow::Cow;
 
@@ -7,99 +8,107 @@ use raftwright_protocol::LostEntries;
 use raftwright_protocol::hello::ExpectedIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
-/// A message for the operator. Its text is one line.
+/// A log message for the operator. It is displayed as a single line.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Notice {
     /// General information, such as the data directory, this member's identity, or the state found
-    /// at start.
+    /// at startup.
     #[display("{_0}")]
     Fact(String),
-    /// A problem that the server handles, for example a refused connection.
+    /// A problem that the server handles by itself, for example a rejected connection.
     #[display("{_0}")]
     Warning(String),
-    /// A server needs a change of the membership.
+    /// A problem that the operator can fix with a membership change.
     #[display("{text}")]
     ChangeNeeded {
         /// Description of the problem.
         text: String,
-        /// The change.
+        /// The membership change that fixes the problem.
         remedy: Remedy,
     },
-    /// The configuration may have another address for this member than the one at which it listens.
+    /// This member may be listening on a different address than the cluster configuration lists for
+    /// it.
     #[display("{text}")]
     OtherAddress {
         /// Description of the problem.
         text: String,
-        /// Id of this member.
+        /// ID of this member.
         member: NodeId,
-        /// Address that this server was started with, if the configuration has another one.
+        /// The address that this server was started with, if the configuration lists a different
+        /// address.
         address: Option<String>,
     },
-    /// This server has no cluster. It creates one on request, or joins one.
+    /// This server does not belong to a cluster yet. It is waiting for a request to create or join
+    /// one.
     #[display(
-        "this server belongs to no cluster, and serves no client until it creates or joins one"
+        "this server does not belong to a cluster and will not serve clients until it creates \
+         or joins one"
     )]
     AwaitsInit {
         /// Address of this server.
         address: String,
     },
-    /// This server has no cluster, and a member of a cluster with another secret has dialled its address.
+    /// This server does not belong to a cluster, but a member of an existing cluster has tried to
+    /// connect to it. That cluster uses a different cluster secret than this server.
     #[display(
-        "a cluster exists already: {by} looks for one of its members at this address, but \
-         this server has neither the data of that member nor the secret of the cluster"
+        "a cluster already exists: {by} expects a member of its cluster at this address, but \
+         this server has neither that member's data nor the cluster secret"
     )]
     LacksSecret {
-        /// IP address of a server of that cluster.
+        /// IP address of the member that tried to connect.
         by: String,
     },
-    /// This member's log differs from the leader's.
+    /// This member's log contradicts the leader's log at a committed index.
     #[display(
-        "this member's log differs from the leader's at committed index {at}: two \
-         histories exist, and this member serves no more requests; keep its data directory, \
-         which may have the only copy of acknowledged writes; then start it with an empty one, and replace the member"
+        "this member has stopped serving because its log diverged from the leader's at committed \
+         index {at}; keep its data directory, which may hold the only copy of acknowledged \
+         writes; then start the server with an empty data directory and replace the member"
     )]
     Diverged {
-        /// Committed index at which they differ.
+        /// The committed index at which the two logs differ.
         at: Index,
-        /// The replacement of this member.
+        /// The membership change that replaces this member.
         remedy: Remedy,
     },
-    /// This member's log or snapshots are damaged. The text describes the damage.
+    /// This member's log or snapshots are corrupt. The string describes the corruption.
     #[display(
-        "{_0}; this member neither serves nor votes, and changes nothing until a leader repairs it"
+        "{_0}; this member will not serve requests, vote or modify its files until a leader \
+         repairs it"
     )]
     Damaged(String),
-    /// This member's last log write is damaged, and may have contained entries that the member acknowledged.
+    /// This member's last log write is corrupt, and it may have contained entries that the member
+    /// acknowledged.
     #[display(
-        "the last write of this member is damaged, and it may have acknowledged {_0}: it votes only for \
-         a log that reaches so far"
+        "this member's last log write is corrupt, and the member may have acknowledged {_0}; it \
+         will only vote for candidates whose log reaches at least that far"
     )]
     LostEntries(LostEntries),
-    /// This member's state differs from that of a majority.
+    /// This member's state hash differs from the hash that a majority of the members computed.
     #[display(
-        "a majority has another state than this member at index {at}, so it serves no more \
-         requests; copy its data directory if you want to find the cause, and resync it"
+        "this member has stopped serving because its state hash at index {at} differs from the \
+         majority's; copy its data directory if you want to investigate, then resync the member"
     )]
     Outvoted {
-        /// Index at which they differ.
+        /// The log index at which the hashes were compared.
         at: Index,
         /// Address of this member.
         address: String,
     },
-    /// The node's host name resolves to a loopback address, and another member cannot reach it.
+    /// Another member cannot reach this server, because the server's host name resolves to a
+    /// loopback address.
     #[display(
-        "{member} cannot reach this server: the host name {host} leads to loopback on this \
-         machine; correct /etc/hosts, or listen at another address"
+        "{member} cannot reach this server: the host name {host} resolves to a loopback address \
+         on this machine; fix /etc/hosts or listen on another address"
     )]
     Unreachable {
         /// Address of the other member.
         member: String,
-        /// Host name of this node.
+        /// Host name of this server.
         host: String,
-        /// Address to listen at instead.
+        /// The address to listen on instead.
         bind: String,
     },
-    /// A leader is known.
+    /// This member has learned who the leader is.
     #[display("{} leads in term {term}", if *own { "this server" } else { address })]
     Leads {
         /// Address of the leader.
@@ -109,64 +118,72 @@ pub enum Notice {
         /// `true` if this member is the leader.
         own: bool,
     },
-    /// This member knows no leader.
+    /// This member does not know of a current leader.
     #[display("no leader in term {term}")]
     NoLeader {
         /// Current term.
         term: u64,
     },
-    /// The disk is full, and writes wait.
+    /// The disk is full, so writes are blocked until space is freed.
     #[display("{what}")]
     NoSpace {
-        /// Path, bytes needed, and advice, as text for people.
+        /// Human-readable text with the path, the number of bytes needed, and advice.
         what: String,
     },
 }
 
 impl Notice {
-    /// Returns the notice that tells the operator why a connection was refused, with advice.
+    /// Builds a notice that explains why a connection between two servers was rejected and, where
+    /// possible, how to fix the problem.
     #[must_use]
     pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
         let HelloRefused { reason, refuser, refused } = refusal;
-        let name = refused.id.map_or_else(|| refused.address.clone(), |id| id.to_string());
+        let name = match refused.id {
+            Some(id) => id.to_string(),
+            None => refused.address.clone(),
+        };
         let replace = Some(Remedy::replace(&name, &refused.address, &refuser.address));
+
         let (advice, remedy) = match reason {
-            HelloReason::Unsupported { .. } => ("upgrade the older one", None),
+            HelloReason::Unsupported { .. } => ("upgrade the server with the older version", None),
             HelloReason::OtherStateMachine => {
-                ("correct the address, or start the same program on both", None)
+                ("fix the address or run the same application on both servers", None)
             }
-            HelloReason::WrongCluster => ("correct the address, or the data directory", None),
+            HelloReason::WrongCluster => ("check the address and the data directory", None),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>
             {
                 let remedy = Remedy::replace(&id.to_string(), address, &refused.address);
-                ("if that is lost, replace the member", Some(remedy))
+                ("if the original data directory is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
                 ("stop the servers of one of these clusters", None)
             }
-            HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
+            HelloReason::WrongNode { .. } => ("check which server listens on that address", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
                 ("it can be added again", Some(Remedy::add(&refused.address, &refuser.address)))
             }
             HelloReason::IncarnationMismatch { .. } => (
-                "start it with the member's directory, or with an empty one and replace the member",
+                "start the server with the member's original data directory, or start it with an \
+                 empty data directory and replace the member",
                 replace,
             ),
-            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => {
-                ("stop it, start it with an empty directory, and replace the member", replace)
-            }
+            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => (
+                "stop the server, restart it with an empty data directory, and replace the member",
+                replace,
+            ),
             HelloReason::DuplicateIdentity { .. } => {
                 ("stop the process that runs on a copy of the data directory", None)
             }
-            HelloReason::NoKey => ("start it with its own data directory", None),
+            HelloReason::NoKey => ("start the server with its own data directory", None),
             HelloReason::StartNotNamed { .. }
             | HelloReason::Denied(_)
             | HelloReason::New
             | HelloReason::AcceptorRemoved { .. }
             | HelloReason::Invalid(_) => return Self::Warning(refusal.to_string()),
         };
+
         let text = format!("{refusal}; {advice}");
         match remedy {
             Some(remedy) => Self::ChangeNeeded { text, remedy },
@@ -175,42 +192,51 @@ impl Notice {
     }
 }
 
-/// A membership change that solves a problem. The program turns it into instructions for its operator.
+/// A membership change that fixes a problem. The application turns it into instructions for the
+/// operator, such as a command to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
-    /// Address of the server that is to become a member.
+    /// Address of the server that should become a member.
     pub server: String,
-    /// Id or address of the member that `server` replaces; `None` if it replaces no member.
+    /// ID or address of the member that `server` replaces, or `None` if `server` is simply added.
     pub replaces: Option<String>,
-    /// Addresses of members that can make the change, with commas between them.
+    /// Comma-separated addresses of the members to which the change can be sent.
     pub contact: String,
 }
 
 impl Remedy {
-    /// Adds a server.
+    /// Returns a remedy that adds `server` to the cluster.
     #[must_use]
     pub fn add(server: &str, contact: &str) -> Self {
         Self { server: server.into(), replaces: None, contact: contact.into() }
     }
 
-    /// Replaces the member `old` by a server.
+    /// Returns a remedy that replaces the member `old` with `server`.
     #[must_use]
     pub fn replace(old: &str, server: &str, contact: &str) -> Self {
         Self { replaces: Some(old.into()), ..Self::add(server, contact) }
     }
 }
 
-/// Escapes control characters in a text of foreign origin, for a terminal or a log. The text then
-/// stays within its line and has no effect on the text around it.
+/// Escapes the control characters in untrusted text before it is written to a terminal or a log.
+/// This prevents the text from forging extra log lines or changing how the surrounding text is
+/// displayed.
 #[must_use]
 pub fn escaped(text: &str) -> Cow<'_, str> {
-    // Characters that change the direction of text can make a line look like another one.
+    // Unicode bidirectional controls are escaped too, because they can visually reorder a line.
     let is_control =
         |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if !text.contains(is_control) {
         return text.into();
     }
-    let shown =
-        |c: char| if is_control(c) { c.escape_default().collect() } else { String::from(c) };
-    text.chars().map(shown).collect::<String>().into()
+
+    let mut result = String::new();
+    for c in text.chars() {
+        if is_control(c) {
+            result.extend(c.escape_default());
+        } else {
+            result.push(c);
+        }
+    }
+    result.into()
 }

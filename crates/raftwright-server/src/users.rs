@@ -1,4 +1,8 @@
-//! Users and roles, as part of the replicated state.
+//! The cluster's users, roles and audit log. They are part of the replicated state, so they change
+//! only when a committed [`AdminCommand`] or membership change is applied.
+//!
+//! The audit log doubles as the change history: the revision of the users, and whether a user has
+//! changed since a token was issued, are both derived from its records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -12,24 +16,26 @@ use raftwright_protocol::users::{
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{Reason, fill};
 
-/// Number of audit records that are kept. Like all limits here, it must be equal on all
-/// members.
+/// Number of audit records that are kept. Like the limits on users and permissions below, it
+/// affects the replicated state and must be the same on all members.
 const AUDIT_RECORDS_MAX: usize = 10_000;
 
-/// Approximate maximum bytes of the audit records in one answer, which must fit into a frame.
+/// Approximate maximum size of the audit records in one response, in bytes. The response must fit
+/// into a single frame.
 const LISTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Maximum number of users, and of roles.
+/// Maximum number of users. The same limit applies to roles.
 const USERS_MAX: usize = 10_000;
 
-/// Maximum number of permissions of a role, and of roles of a user.
+/// Maximum number of permissions per role. The same limit applies to roles per user.
 const PERMISSIONS_MAX: usize = 1000;
 
-/// The users and roles of a cluster, and the last audit records.
+/// The users and roles of a cluster, and its most recent audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
     view: UsersView,
-    /// Names and rights of the users, by the ids that they connect with.
+    /// Each user's name and effective permissions, keyed by the ID that the user connects with.
+    /// This index is derived from `view`.
     logins: BTreeMap<UserId, Login>,
 }
 
@@ -51,10 +57,11 @@ impl Users {
         users
     }
 
-    /// Validates users and roles that were created elsewhere, and takes them over.
+    /// Validates users and roles that were created outside this cluster, for example by etcd, and
+    /// builds a `Users` from them.
     ///
     /// # Errors
-    /// A user or role is invalid. The text names it, and says why.
+    /// Fails if a user or role is invalid. The message names it and gives the reason.
     pub fn checked(view: UsersView) -> Result<Self, String> {
         let mut trial = Self::default();
         for (name, role) in &view.roles {
@@ -66,17 +73,27 @@ impl Users {
         Ok(Self { view, ..trial })
     }
 
-    /// Returns the users, the roles, and this many of the last audit records, for clients: without hashes and keys.
-    /// There are fewer records if they are very large.
+    /// Returns the users and roles in a form that is safe to send to clients, without password
+    /// hashes or the token key.
+    ///
+    /// The result includes the last `audit_records` audit records, or fewer if they would exceed
+    /// about 8 MiB.
     #[must_use]
     pub fn view(&self, audit_records: usize) -> UsersView {
         let UsersView { users, roles, audit_records: all, .. } = &self.view;
+
+        // Take the newest records that fit into the response.
         let mut bytes = 0;
-        let fitting = all.iter().rev().take(audit_records).take_while(|record| {
+        let mut count = 0;
+        for record in all.iter().rev().take(audit_records) {
             bytes += record.user.len() + encode_admin_command(&record.command).len();
-            bytes <= LISTED_BYTES_MAX
-        });
-        let audit_records = all[all.len() - fitting.count()..].to_vec();
+            if bytes > LISTED_BYTES_MAX {
+                break;
+            }
+            count += 1;
+        }
+        let audit_records = all[all.len() - count..].to_vec();
+
         let mut users = users.clone();
         for user in users.values_mut() {
             user.password_hash.clear();
@@ -84,35 +101,40 @@ impl Users {
         fill!(UsersView { users, roles: roles.clone(), audit_records, token_key: None })
     }
 
-    /// Returns the audit records after the entry with this index.
+    /// Returns the audit records of the log entries after `index`.
     pub fn audit_records_after(&self, index: Index) -> impl Iterator<Item = &AuditRecord> {
         let first = self.view.audit_records.partition_point(|record| record.at <= index);
         self.view.audit_records[first..].iter()
     }
 
-    /// Returns everything, with hashes and keys, for a snapshot and for logins at this server.
+    /// Returns the complete data, including password hashes and the token key. Use this only for
+    /// snapshots and to authenticate clients on this server.
     #[must_use]
     pub const fn whole_view(&self) -> &UsersView {
         &self.view
     }
 
-    /// Returns the index of the last entry that changed users or roles.
+    /// Returns the index of the last log entry that changed users or roles, or 0 if no such change
+    /// remains in the audit log.
     #[must_use]
     pub fn last_change(&self) -> Index {
         let is_change = |record: &&AuditRecord| !matches!(record.command, AdminCommand::Note(_));
         self.view.audit_records.iter().rev().find(is_change).map_or(Index(0), |record| record.at)
     }
 
-    /// Returns the revision of users and roles, which etcd's API reports. It never falls, and is above zero,
-    /// which etcd takes for a request without a login.
+    /// Returns the auth revision that etcd's API reports. It never decreases. It is always at least
+    /// 1, because etcd uses revision 0 for an unauthenticated request.
     #[must_use]
     pub fn revision(&self) -> Index {
-        // Notes may have displaced all changes.
-        self.last_change().max(self.remembered_from()).max(Index(1))
+        // `Note` records may have pushed every real change out of the audit log, in which case
+        // `last_change` falls back to 0.
+        self.last_change().max(self.audit_complete_after()).max(Index(1))
     }
 
-    /// Returns `true` if a user may have been created or changed after a [revision](Self::revision), or if logins
-    /// were turned off since.
+    /// Returns `true` if `user` may have been created or changed after `revision` (see
+    /// [`Self::revision`]), or if authentication has been disabled since then.
+    ///
+    /// If the audit log no longer reaches back to `revision`, the result is `true`.
     #[must_use]
     pub fn has_changed_after(&self, user: &str, revision: Index) -> bool {
         let is_change = |record: &AuditRecord| match &record.command {
@@ -122,37 +144,42 @@ impl Users {
             AdminCommand::RequireLogins { token_key } => token_key.is_none(),
             _ => false,
         };
-        revision < self.remembered_from() || self.audit_records_after(revision).any(is_change)
+        revision < self.audit_complete_after() || self.audit_records_after(revision).any(is_change)
     }
 
-    /// Returns an index after which no audit record was dropped.
-    fn remembered_from(&self) -> Index {
+    /// Returns an index after which the audit log is complete, meaning that no later record has
+    /// been dropped.
+    fn audit_complete_after(&self) -> Index {
         let records = &self.view.audit_records;
         if records.len() < AUDIT_RECORDS_MAX { Index(0) } else { records[0].at }
     }
 
-    /// Checks that a user is root, or has permissions for which `permits` returns `true`. The anonymous user passes
-    /// while logins are not required.
+    /// Authorizes a request. The check passes if the user is root, has the root role, or has
+    /// permissions for which `permits` returns `true`. The anonymous user passes while
+    /// authentication is disabled.
     ///
     /// # Errors
-    /// [`Reason::Denied`].
+    /// Returns [`Reason::Denied`] if the check fails.
     pub fn check(
         &self,
         user: UserId,
         permits: impl FnOnce(&Permissions) -> bool,
     ) -> Result<(), Reason> {
+        let is_auth_enabled = self.view.token_key.is_some();
+        if user.is_root() || (user == UserId::ANONYMOUS && !is_auth_enabled) {
+            return Ok(());
+        }
+
         let what = match self.logins.get(&user) {
-            _ if user.is_root() => return Ok(()),
-            _ if user == UserId::ANONYMOUS && self.view.token_key.is_none() => return Ok(()),
             Some(login) if login.is_root || permits(&login.permissions) => return Ok(()),
-            Some(login) => format!("user {} has no permission for this", login.name),
-            None if user == UserId::ANONYMOUS => "a login is required".into(),
-            None => "the cluster has no such user, or not any more".into(),
+            Some(login) => format!("user {} has no permission for this request", login.name),
+            None if user == UserId::ANONYMOUS => "authentication is required".into(),
+            None => "no such user; the user may have been removed".into(),
         };
         Err(Reason::Denied { what })
     }
 
-    /// Returns the name of a user.
+    /// Returns a user's name, or a placeholder if the user is anonymous or has been removed.
     #[must_use]
     pub fn name(&self, user: UserId) -> &str {
         match self.logins.get(&user) {
@@ -163,22 +190,27 @@ impl Users {
         }
     }
 
-    /// Revokes all login tokens, because a member that knows their key leaves at this entry. The key is only cleared:
-    /// every member could compute a key that `apply` derives, so the next login creates the new one.
+    /// Revokes all auth tokens, because a member that knows the token key leaves the cluster at log
+    /// index `at`.
+    ///
+    /// The key is only cleared here, and the next login generates a new one. A key that was derived
+    /// while applying an entry would be deterministic, so the departing member could compute it
+    /// too.
     pub(crate) fn revoke_tokens(&mut self, at: Index) {
         if self.view.token_key.is_some() {
-            // A configuration entry has no date. The last audit record is usually that of the membership change.
+            // A configuration entry has no timestamp. Use that of the last audit record, which is
+            // usually the record of this membership change.
             let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
             let _never_refused =
                 self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
         }
     }
 
-    /// Carries out a command of an administrator, and records it. The command is in the entry at `at`.
+    /// Applies an administrator's command from the log entry at `at`, and adds it to the audit log.
     ///
     /// # Errors
-    /// The reason why the command was refused, as text for people. In an [`AdminCommand::IfUnchanged`], the commands
-    /// before the refused one stay applied.
+    /// Returns a human-readable reason if the command is rejected. An [`AdminCommand::IfUnchanged`]
+    /// is not atomic: the commands before the rejected one stay applied.
     pub(crate) fn apply(
         &mut self,
         at: Index,
@@ -193,11 +225,15 @@ impl Users {
         if since != self.last_change() {
             return Err("the users and roles have changed in the meantime".into());
         }
-        commands.into_iter().try_for_each(|command| self.apply_one(at, date_ms, user, command))
+        for command in commands {
+            self.apply_one(at, date_ms, user, command)?;
+        }
+        Ok(())
     }
 
-    /// Refuses to change the user or the role `root`, which exist without being stored. Only etcd's API distinguishes
-    /// between a `root` that is stored and one that is not.
+    /// Rejects a command that would change the built-in `root` user or role. Both exist without
+    /// being stored. Only etcd's API distinguishes between a stored and an implicit `root`, and its
+    /// commands bypass this check through [`AdminCommand::IfUnchanged`].
     fn refuse_root(&self, command: &AdminCommand) -> Result<(), String> {
         let what = match command {
             AdminCommand::SetUser { name, .. } if name == ROOT_ROLE => "user",
@@ -212,6 +248,7 @@ impl Users {
         Err(format!("the {what} root always exists, and may do everything"))
     }
 
+    /// Applies a single command and appends an audit record for it.
     fn apply_one(
         &mut self,
         at: Index,
@@ -219,7 +256,9 @@ impl Users {
         user: UserId,
         mut command: AdminCommand,
     ) -> Result<(), String> {
-        let name = self.name(user).to_owned();
+        // Look up the name first, because the command may remove the user who sent it.
+        let author = self.name(user).to_owned();
+
         match &mut command {
             AdminCommand::SetUser { name, roles } => {
                 self.set_user(UserId::new_number(at.0, date_ms, name), name, roles)?;
@@ -230,9 +269,11 @@ impl Users {
             }
             AdminCommand::SetRole { name, permissions } => {
                 let before = self.set_role(name, permissions)?;
-                command = shorter_change(name, &before.0, permissions).unwrap_or(command);
+                command = role_diff(name, &before.0, permissions).unwrap_or(command);
             }
-            AdminCommand::ChangeRole { .. } => return Err("a role is set as a whole".into()),
+            AdminCommand::ChangeRole { .. } => {
+                return Err("cannot change part of a role; set all of its permissions".into());
+            }
             AdminCommand::RemoveRole { name } => {
                 self.view.roles.remove(name).ok_or_else(|| format!("there is no role {name}"))?;
                 self.update_users_with(name);
@@ -241,25 +282,36 @@ impl Users {
             AdminCommand::SetPassword { name, hash } => {
                 let user = self.view.users.get_mut(name);
                 let user = user.ok_or_else(|| format!("there is no user {name}"))?;
-                // Taking the hash out of the command keeps it out of the audit record.
+                // Move the hash out of the command so that it does not end up in the audit record.
                 user.password_hash = mem::take(hash);
             }
             AdminCommand::RequireLogins { token_key } => {
                 self.view.token_key = token_key.as_mut().map(mem::take);
             }
-            AdminCommand::RevokeTokens => self.view.token_key.iter_mut().for_each(Bytes::clear),
-            AdminCommand::SetTokenKey(key) => {
-                *self.view.token_key.as_mut().ok_or("no logins are required")? = mem::take(key);
+            AdminCommand::RevokeTokens => {
+                if let Some(token_key) = &mut self.view.token_key {
+                    token_key.clear();
+                }
             }
-            AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
+            AdminCommand::SetTokenKey(key) => {
+                let Some(token_key) = &mut self.view.token_key else {
+                    return Err("cannot set a token key while authentication is disabled".into());
+                };
+                *token_key = mem::take(key);
+            }
+            AdminCommand::IfUnchanged { .. } => {
+                return Err("conditional commands cannot be nested".into());
+            }
         }
+
         let audit_records = &mut self.view.audit_records;
-        audit_records.push(AuditRecord::new(at, date_ms, name, command));
+        audit_records.push(AuditRecord::new(at, date_ms, author, command));
         audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
         Ok(())
     }
 
-    /// Sets the roles of a user, who gets this number if the name is new.
+    /// Creates a user or replaces an existing user's roles. `number` is only assigned if the user
+    /// is new.
     fn set_user(
         &mut self,
         number: u64,
@@ -280,7 +332,7 @@ impl Users {
         Ok(())
     }
 
-    /// Sets the permissions of a role. Returns its previous permissions.
+    /// Creates a role or replaces its permissions. Returns the previous permissions.
     fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<Permissions, String> {
         check_name("role", name, &self.view.roles)?;
         if permissions.len() > PERMISSIONS_MAX {
@@ -291,7 +343,8 @@ impl Users {
         Ok(before.unwrap_or_default())
     }
 
-    /// Updates the logins of all users that have this role. If the role no longer exists, it is removed from them.
+    /// Recomputes the permissions of all users that have this role. If the role has been deleted,
+    /// it is also removed from those users.
     fn update_users_with(&mut self, role: &str) {
         let has_role = |(_, user): &(&String, &User)| user.roles.contains(role);
         let changed: Vec<String> =
@@ -306,7 +359,7 @@ impl Users {
         }
     }
 
-    /// Derives the rights of a user from the roles.
+    /// Recomputes a user's effective permissions from the user's roles.
     fn update_login(&mut self, name: &str) {
         let Some(user) = self.view.users.get(name) else { return };
         let granted = user.roles.iter().filter_map(|role| self.view.roles.get(role));
@@ -319,11 +372,11 @@ impl Users {
     }
 }
 
-/// Returns the difference between a role's old and new permissions for its audit record, if that is shorter than the
-/// new permissions.
-fn shorter_change(name: &str, before: &[Permission], now: &[Permission]) -> Option<AdminCommand> {
-    // The keys are slices of the whole command's buffer. They are copied, so that the record does not keep that
-    // buffer alive.
+/// Describes a role update as the permissions that were granted and revoked, for the audit log.
+/// Returns `None` unless this diff is shorter than the new list of permissions.
+fn role_diff(name: &str, before: &[Permission], now: &[Permission]) -> Option<AdminCommand> {
+    // The keys are slices of the buffer that holds the whole command. Copy them so that the audit
+    // record does not keep that buffer alive.
     let copy = |permission: &&Permission| {
         let copy = |key: &Bytes| Bytes::copy_from_slice(key);
         let scope = match &permission.scope {
@@ -339,7 +392,8 @@ fn shorter_change(name: &str, before: &[Permission], now: &[Permission]) -> Opti
     is_shorter.then(|| AdminCommand::ChangeRole { name: name.into(), granted, revoked })
 }
 
-/// Checks the name of a user or role that is to be set.
+/// Validates the name of a user or role that is being created or updated, and checks that there is
+/// room for it among the `known` names. `what` is `"user"` or `"role"`.
 fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(format!("the name of a {what} has 1 to {NAME_BYTES_MAX} bytes"));
@@ -348,7 +402,9 @@ fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<
         return Err(format!("the name of a {what} has no spaces and no control characters"));
     }
     if known.len() >= USERS_MAX && !known.contains_key(name) {
-        return Err(format!("there are {USERS_MAX} of them already"));
+        return Err(format!(
+            "cannot add a {what}: the limit of {USERS_MAX} {what}s has been reached"
+        ));
     }
     Ok(())
 }
@@ -385,8 +441,8 @@ mod tests {
         assert!(!users.has_changed_after("alice", users.revision()));
     }
 
-    /// Members of two versions apply the same log, so these limits may only change with the format
-    /// version.
+    /// During a rolling upgrade, members of two versions apply the same log, so these limits may
+    /// only change together with the format version.
     #[test]
     fn limits_that_are_equal_on_all_members() {
         assert_eq!((AUDIT_RECORDS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));

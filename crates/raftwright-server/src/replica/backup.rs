@@ -1,8 +1,17 @@
-//! What a leader does for its continuous backup: it keeps the log that is not uploaded yet, writes a snapshot, hashes its
-//! state, and commits a nonce.
+//! The leader's support for the continuous backup.
 //!
-//! The uploader runs beside the replica, which never waits for it. It reads a [`BackupView`], and answers with its
-//! [`BackupNeeds`]. The replica meets those only as far as they cost its clients nothing.
+//! An *uploader* copies the leader's committed entries and snapshots to the backup target. The
+//! target may be slow or down, so the uploader runs separately and the replica never waits for it.
+//! The uploader reads the leader's state from a [`BackupView`] and states what it needs in
+//! [`BackupNeeds`]. It can ask the leader to:
+//!
+//! - keep the log entries that are not uploaded yet,
+//! - write a snapshot,
+//! - hash the state, or
+//! - commit a *nonce*, a number that identifies the backup together with the cluster ID.
+//!
+//! Clients take priority over the backup. For example, if the disk fills up, the leader compacts
+//! its log even though the uploader still needs the entries.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term, Time};
@@ -13,71 +22,82 @@ use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Origin, Replica};
 use crate::state_machine::Persistence;
 
-/// The nonce of a restored or recovered cluster, until it has committed one. Two restores with the same file and token
-/// give clusters with the same id, which must not share a backup. The id of a new cluster is random, and its nonce is 0.
+/// Placeholder nonce of a restored or recovered cluster that has not committed a real nonce yet.
+///
+/// Two restores from the same file with the same token produce clusters with the same ID. Each
+/// needs its own nonce so that they do not write to the same backup. A newly bootstrapped cluster
+/// has a random ID, and uses the nonce 0.
 pub(super) const AWAITED_NONCE: u64 = u64::MAX;
 
-/// The state of a leader that has applied all entries of earlier leaders, as its uploader sees it.
+/// The leader's state as the backup uploader sees it.
+///
+/// A view exists only after the leader has applied all entries from earlier terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupView {
     /// Term of this leader.
     pub term: Term,
-    /// With the id of the cluster, it names the backup; `None` until a restored cluster has committed one.
+    /// Number that identifies the backup together with the cluster ID. `None` until a restored
+    /// cluster has committed a nonce.
     pub nonce: Option<u64>,
-    /// Last applied entry.
+    /// Index of the last applied entry.
     pub applied: Index,
-    /// No later entry can have changed the state machine or the users.
+    /// Index of the last entry that may have changed the state machine or the users.
     pub last_change: Index,
     /// Digest of the log up to the last applied entry.
     pub digest: u64,
-    /// [Revision](crate::StateMachine::revision) of the state after that entry.
+    /// [Revision](crate::StateMachine::revision) of the state after the last applied entry.
     pub revision: u64,
-    /// Last entry that has outvoted the state of a member. An earlier checkpoint may have that state.
+    /// Index of the last entry that reported a state hash mismatch between a member and the
+    /// majority. A checkpoint from before this index may contain that member's wrong state.
     pub outvoted_at: Index,
-    /// Last entry that can be read from the log on disk.
+    /// Index of the last entry that can be read from the log on disk.
     pub durable: Index,
     /// Cluster time in milliseconds.
     pub time_ms: u64,
-    /// Milliseconds since 1970.
+    /// Wall-clock time in milliseconds since the Unix epoch.
     pub date_ms: u64,
-    /// Last entry of the newest snapshot file.
+    /// Last entry that the newest snapshot file covers.
     pub snapshot: LogId,
-    /// The last index at which the state was hashed for the backup, with the hash, unless that has failed.
+    /// The last index at which the state was hashed for the backup, and the hash. The hash is
+    /// `None` if hashing failed.
     pub hashed: Option<(Index, Option<u64>)>,
-    /// The disk is nearly full, so an older snapshot must not be kept open.
+    /// Whether the disk is nearly full. If so, the uploader must not keep an older snapshot open.
     pub lacks_space: bool,
 }
 
-/// What the uploader needs from its leader.
+/// What the backup uploader asks the leader to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupNeeds {
-    /// Term of the leader that it works for. In any other, the needs do not count.
+    /// Term of the leader that the uploader works for. The needs are ignored in any other term.
     pub term: Term,
-    /// It still has to read the entries after this one.
+    /// Keep the entries after this index, because the uploader has not read them yet.
     pub log_after: Option<Index>,
-    /// It needs a snapshot file at this index or a later one. This stays set for as long as it has the file open.
+    /// Provide a snapshot file at this index or later. The uploader leaves this set for as long as
+    /// it has the file open.
     pub snapshot_from: Option<Index>,
-    /// It needs the hash of the state at this index or a later one.
+    /// Hash the state at this index or later.
     pub hash_from: Option<Index>,
-    /// The cluster should commit this nonce, which must not have the highest bit set.
+    /// Commit this nonce. Its highest bit must not be set.
     pub nonce: Option<u64>,
 }
 
-/// The state of a replica's work for the backup.
+/// Tracks what the replica is doing on behalf of the backup uploader.
 #[derive(Debug, Default)]
 pub(super) struct BackupService {
     needs: BackupNeeds,
-    /// The log has entries below the newest snapshot that stay for the backup.
+    /// Whether the log keeps entries below the newest snapshot for the uploader.
     holds_log: bool,
-    /// The uploader may have a snapshot open.
+    /// Whether the uploader may have a snapshot file open.
     holds_snapshot: bool,
-    /// Number and index of the request for a hash that is not answered yet.
+    /// Request number and log index of the pending hash request.
     hashing: Option<(u64, Index)>,
+    /// Result of the last hash request, for [`BackupView::hashed`].
     hashed: Option<(Index, Option<u64>)>,
 }
 
 impl BackupService {
-    /// Takes the answer to one of this member's own requests for a hash, if that was for the backup.
+    /// Records the response to this member's own hash request `number`. Ignores the response if the
+    /// request was not made for the backup.
     pub(super) fn receive_hash(&mut self, number: u64, answer: &Answer) {
         let Some((_, index)) = self.hashing.take_if(|(own, _)| *own == number) else { return };
         let hash = match answer {
@@ -89,10 +109,14 @@ impl BackupService {
 }
 
 impl Replica {
-    /// Returns what the uploader sees; `None` unless this member should upload.
+    /// Returns the state that the backup uploader needs, or `None` if this member should not
+    /// upload. Only a leader that is up to date and still applies entries uploads.
     #[must_use]
     pub fn backup_view(&self) -> Option<BackupView> {
-        self.uploads_backup().then(|| BackupView {
+        if !self.uploads_backup() {
+            return None;
+        }
+        Some(BackupView {
             term: self.raft.term(),
             nonce: Some(self.machine.backup_nonce).filter(|nonce| *nonce != AWAITED_NONCE),
             applied: self.machine.applied(),
@@ -109,7 +133,7 @@ impl Replica {
         })
     }
 
-    /// Replaces the needs of the uploader.
+    /// Sets the uploader's needs, replacing the previous ones.
     pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
         self.begin_call(now);
         self.backup.needs = needs;
@@ -119,47 +143,66 @@ impl Replica {
         self.raft.is_leader() && self.is_current() && !self.has_stopped_applying()
     }
 
-    /// Returns the needs that count.
+    /// Returns the uploader's needs, or no needs if they are from another term or this member no
+    /// longer uploads.
     fn backup_needs(&self) -> BackupNeeds {
-        let counts = self.backup.needs.term == self.raft.term() && self.uploads_backup();
-        if counts { self.backup.needs } else { BackupNeeds::default() }
+        let is_valid = self.backup.needs.term == self.raft.term() && self.uploads_backup();
+        if is_valid { self.backup.needs } else { BackupNeeds::default() }
     }
 
-    /// Returns `true` well before this member would refuse writes for lack of space.
+    /// Returns `true` if free disk space is below twice the level at which this member rejects
+    /// writes.
     fn lacks_space_for_backup(&self) -> bool {
         self.space.own_free / 2 < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files()
     }
 
-    /// Returns the entry after which the log stays for the backup. If that log gets too large, the backup gets a gap.
+    /// Returns the index after which log entries are kept for the uploader.
+    ///
+    /// Returns `None` if the uploader needs no entries, or if the log has grown too large to keep
+    /// them. Compacting entries that were not uploaded leaves a gap in the backup.
     pub(super) fn log_held_for_backup(&self) -> Option<Index> {
         let log_bytes = self.snapshots.log_bytes;
         let bytes_max =
             (self.limits.snapshots.log_bytes_max / 2).min(self.disk_budget().log_for_backup);
-        let is_affordable = || log_bytes <= bytes_max && !self.lacks_space_for_backup();
-        self.backup_needs().log_after.filter(|_| is_affordable())
+        let log_after = self.backup_needs().log_after?;
+        let is_affordable = log_bytes <= bytes_max && !self.lacks_space_for_backup();
+        is_affordable.then_some(log_after)
     }
 
-    /// Does what the uploader needs, and frees what it has stopped holding.
+    /// Starts the work that the uploader has asked for, and frees the log entries and snapshots
+    /// that it no longer needs.
     pub(super) fn serve_backup(&mut self, now: Time) {
         let needs = self.backup_needs();
-        if needs.snapshot_from.is_some_and(|index| self.snapshot_to_send().index < index) {
+        if let Some(index) = needs.snapshot_from
+            && self.snapshot_to_send().index < index
+        {
             self.snapshots.request_file();
         }
-        if needs.hash_from.is_some_and(|index| self.backup.hashed.is_none_or(|it| it.0 < index)) {
+        if let Some(index) = needs.hash_from
+            && self.backup.hashed.is_none_or(|(hashed_at, _)| hashed_at < index)
+        {
             self.hash_for_backup(now);
         }
-        if let Some(nonce) = needs.nonce.filter(|nonce| *nonce != self.machine.backup_nonce) {
+        if let Some(nonce) = needs.nonce
+            && nonce != self.machine.backup_nonce
+        {
             self.propose_nonce(now, nonce);
         }
 
+        // Catch up on a log compaction that was limited for the uploader's sake.
         let newest = self.snapshots.newest;
         let holds_log = self.log_held_for_backup().is_some_and(|index| index < newest.index);
-        if std::mem::replace(&mut self.backup.holds_log, holds_log) && !holds_log {
+        let held_log = std::mem::replace(&mut self.backup.holds_log, holds_log);
+        if held_log && !holds_log {
             self.compact_log();
         }
-        // A deposed leader's uploader keeps its snapshot until it has learned of that.
+
+        // Prune old snapshots once the uploader has closed its file. This reads the unfiltered
+        // needs, because the uploader of a deposed leader keeps the file open until it notices the
+        // change of leader.
         let holds_snapshot = self.backup.needs.snapshot_from.is_some();
-        if std::mem::replace(&mut self.backup.holds_snapshot, holds_snapshot)
+        let held_snapshot = std::mem::replace(&mut self.backup.holds_snapshot, holds_snapshot);
+        if held_snapshot
             && !holds_snapshot
             && self.persistence() == Persistence::Files
             && !self.snapshots.is_resetting_log()
@@ -168,7 +211,8 @@ impl Replica {
         }
     }
 
-    /// Hashes the state at the commit index, unless a comparison of the members is under way.
+    /// Starts hashing the state at the commit index, unless another hash or a comparison of the
+    /// members' states is in progress.
     fn hash_for_backup(&mut self, now: Time) {
         if self.verifier.is_idle() {
             let (request, index) = (self.next_number(), self.raft.commit_index());
@@ -178,7 +222,8 @@ impl Replica {
     }
 
     fn propose_nonce(&mut self, now: Time, nonce: u64) {
-        // Until then, the entry with this nonce may be on its way.
+        // Wait for the leader's previous proposal to be applied, because it may already contain
+        // this nonce.
         let is_ready = self.machine.applied() >= self.own_command_at;
         if !is_ready || !self.accepts_entries() {
             return;

@@ -1,4 +1,17 @@
-//! Client requests: each is answered, refused, forwarded to the leader, or admitted to the log.
+//! Dispatches client requests, and decides which writes are admitted to the log.
+//!
+//! A request is answered directly, rejected, forwarded to the leader, or queued as a log entry. For
+//! example, a write with sequence number 3 in client session 17 takes these steps:
+//!
+//! 1. If it arrives at a follower, the follower forwards it to the leader.
+//! 2. The leader checks the user's permissions. If a job (`jobs.rs`) is using the state machine and
+//!    the session table, the write is postponed until the job finishes.
+//! 3. If session 17 already stores a response for sequence number 3, the write is a retry. The
+//!    leader returns the stored response.
+//! 4. Otherwise the leader checks the size of the command, the state machine's own limits, the free
+//!    disk space and its backlog. If a check fails, the write is rejected as "not applied".
+//! 5. The write joins the current batch, which [`Replica::finish_step`] proposes to the Raft core.
+//!    The client gets its response when the entry is applied.
 
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Time};
@@ -18,7 +31,8 @@ use super::queries::QueryRequest;
 use super::{Origin, Replica};
 
 impl Replica {
-    /// Handles a request of a client, or of a member for its client. The reply may come later.
+    /// Handles a request from a client, or one that another member forwarded. The reply appears in
+    /// the [`Ready`](super::Ready) of this step or a later one.
     pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
         self.begin_call(now);
         // Postponed requests go first, so that requests are handled in order of arrival.
@@ -32,7 +46,8 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
         self.receive_hash(now, from, request, &reply.answer);
-        // The reply proves that the entry is committed. The core need not wait for the next `AppendEntries`.
+        // A successful write proves that its entry is committed, so the core can advance the commit
+        // index without waiting for the next `AppendEntries`.
         if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
             self.step_core(now, Input::Committed { from, at: *at });
         }
@@ -40,7 +55,7 @@ impl Replica {
         self.forwards.answer_forwarded(request, reply, leader, &mut self.ready);
     }
 
-    /// Drops the requests of a closed connection: their replies are no longer needed.
+    /// Drops the requests of a closed connection, because their replies can no longer be delivered.
     pub fn drop_requests_of_connection(&mut self, now: Time, connection: u64) {
         self.begin_call(now);
         self.forwards.drop_requests_of_connection(connection);
@@ -50,26 +65,36 @@ impl Replica {
         self.queries.drop_reads_of_connection(connection, is_busy);
     }
 
-    /// Stops or resumes answering the reads of a client. The driver stops them while the client
-    /// does not read the answers already sent to it.
+    /// Pauses (`hold` is `true`) or resumes answering the reads of a connection.
+    ///
+    /// This is backpressure: the caller pauses a connection whose client does not read the
+    /// responses that were already sent.
     pub fn hold_answers(&mut self, connection: u64, hold: bool) {
         self.queries.hold_answers(connection, hold);
     }
 
-    /// Returns the units of work that a request costs the state machine, in addition to its bytes. Returns `None` if
-    /// the cost depends on the state, and a job is using the state.
+    /// Returns the work that a request costs the state machine, in the units of
+    /// [`ClientLimits`](super::ClientLimits) and not counting its size.
+    ///
+    /// Returns `None` if the cost depends on the state and cannot be computed now, because a job is
+    /// using the state.
     pub(crate) fn command_cost(&self, request: &Request) -> Option<u32> {
         let Request::Write { command, .. } = request else { return Some(0) };
-        let cost = self.idle_machine().and_then(|machine| machine.apply.cost(command));
-        cost.or_else(|| (!self.machine.apply.may_be_costly(command)).then_some(0))
+        if let Some(machine) = self.idle_machine()
+            && let Some(cost) = machine.apply.cost(command)
+        {
+            return Some(cost);
+        }
+        if self.machine.apply.may_be_costly(command) { None } else { Some(0) }
     }
 
-    /// Handles a client's request: answers it, queues it for the log, or forwards it to the leader.
+    /// Routes a request: rejects it, forwards it to the leader, postpones it, or serves it here.
     fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
-        // This comes before the checks below, so that a diverged or stopping member still reports its status.
+        // Handle status requests before the checks below, so that a diverged or stopping member
+        // still reports its status.
         if let Request::Report(sections) = request {
             let report = Box::new(self.report(now, sections));
             return self.ready.reply(origin, Answer::Report(report));
@@ -92,22 +117,22 @@ impl Replica {
         if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
-        // A running job owns the state machine and the session table. `self.machine` is then an empty
-        // placeholder, in which every session would look expired, so the request waits for the job.
+        // While a job owns the state machine and the session table, `self.machine` is an empty
+        // placeholder in which every session would look expired. The request must wait for the job.
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
         self.serve_request(now, origin, request);
     }
 
-    /// Carries out a request that this member can serve now.
+    /// Executes a request that this member can serve now.
     fn serve_request(&mut self, now: Time, origin: Origin, request: Request) {
         match request {
-            // `dispatch_request` has handled these.
+            // Already handled by `dispatch_request`.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
             Request::Read { query, consistency, wait } => {
-                let question = QueryRequest { query, consistency, wait };
-                self.queries.add(now, origin, question, &self.limits, &mut self.ready);
+                let read = QueryRequest { query, consistency, wait };
+                self.queries.add(now, origin, read, &self.limits, &mut self.ready);
             }
             Request::Members => {
                 let view = Box::new(self.members_view());
@@ -149,21 +174,23 @@ impl Replica {
         }
     }
 
-    /// Forwards a client's request to the leader. Refuses it if no leader is connected, or if the
-    /// request was already forwarded.
+    /// Forwards a client's request to the leader. Rejects the request if no leader is connected, or
+    /// if another member has already forwarded it once.
     fn forward_request(&mut self, origin: Origin, request: Request) {
         let leader = self.raft.leader().filter(|id| *id != self.raft.id());
         let leader_address = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
         let newest_format = self.machine.newest_format;
         let refusal = match leader {
-            // A leader with an older program does not know the newest format, and would wrongly
-            // report the upgrade as finished.
+            // A leader that runs an older version does not know the newest format. It would wrongly
+            // report that the upgrade is finished.
             Some(to)
                 if request == Request::FinishUpgrade
                     && !self.peers.understands(to, newest_format) =>
             {
                 let leader = leader_address.unwrap_or_default();
-                Reason::Invalid(format!("the leader {leader} runs an older program"))
+                Reason::Invalid(format!(
+                    "the leader {leader} runs an older version; upgrade it first"
+                ))
             }
             Some(to) if !origin.forwarded && self.peers.is_linked(to) => {
                 let number = self.next_number();
@@ -176,16 +203,18 @@ impl Replica {
         self.ready.refuse(origin, Outcome::NotApplied, refusal);
     }
 
-    /// Postpones a client's request until the running job has finished, or refuses it if too many bytes wait.
+    /// Postpones a request until the running job has finished. Rejects the request if the queue of
+    /// postponed requests is full.
     fn postpone_request(&mut self, origin: Origin, request: Request) {
         let bytes_max = self.limits.uncommitted_bytes_max;
         if !self.postponed.add(origin, request, self.clock.cluster_time(), bytes_max) {
-            let what = "the state machine works on a long command".into();
+            let what = "too many requests are waiting for a slow command to finish".into();
             self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
     }
 
-    /// Handles the postponed requests once the running job has ended, or once another member leads.
+    /// Dispatches the postponed requests, if the running job has finished or this member is no
+    /// longer the leader.
     pub(super) fn continue_postponed_requests(&mut self, now: Time) {
         let must_wait = self.is_machine_busy() && self.raft.is_leader();
         if self.postponed.is_empty() || must_wait {
@@ -199,7 +228,8 @@ impl Replica {
         self.note_refusals(now, Asked::Write);
     }
 
-    /// Queues the entry that opens a session. If the client has a secret, only that client can use the session.
+    /// Queues the entry that opens a session. If the client identified itself with a secret, the
+    /// entry records it as the owner, and no other client can use the session.
     fn register_session(&mut self, origin: Origin, one_shot: bool) {
         let owner = origin.owner;
         let change = match (owner.is_known(), one_shot) {
@@ -217,21 +247,26 @@ impl Replica {
         self.queue_request(QueuedRequest::session_entry(origin, change, numbers));
     }
 
-    /// Checks that a session exists and belongs to the client. A write to a session that does not
-    /// exist must not enter the log: the next registration may get that number.
+    /// Checks that a session exists and that this client may use it.
+    ///
+    /// A write for a nonexistent session must not enter the log, because a later registration could
+    /// be assigned that session ID.
     fn check_session_owner(&self, origin: Origin, session: u64) -> Result<(), Reason> {
         match self.machine.sessions().owner(session) {
             Some(owner) if !owner.is_known() || owner == origin.owner => Ok(()),
             Some(_) => Err(Reason::OtherClient { session }),
+            // A new leader does not know all sessions until it has applied the entries of earlier
+            // terms.
             None if !self.is_current() => Err(Reason::LeaderNotReady),
-            // A newer leader may have opened the session with an entry that this member lacks.
+            // A session's ID is the index of the entry that opened it. A newer leader may have
+            // committed that entry without this member knowing.
             None if session > self.machine.applied().0 => Err(Reason::LeaderNotReady),
             None => Err(Reason::SessionExpired { session }),
         }
     }
 
-    /// Returns the answer to a write that needs no log entry: a refusal if the client may not use the
-    /// session, or the stored answer if the write is already applied.
+    /// Returns the response to a write if no log entry is needed: a rejection if the client may not
+    /// use the session, or the stored response if the write was already applied.
     fn answer_without_entry(&self, origin: Origin, position: SessionPosition) -> Option<Answer> {
         let SessionPosition { session, sequence, .. } = position;
         if let Err(reason) = self.check_session_owner(origin, session) {
@@ -241,12 +276,12 @@ impl Replica {
         Some(Answer::Written { at, response })
     }
 
-    /// Answers a client that asks for the outcome of a write. The client must own the write's session, or present the
-    /// owner's secret.
+    /// Answers a client that asks whether an earlier write was applied. The client must own the
+    /// write's session or present the owner's secret.
     fn answer_write_result(&mut self, origin: Origin, RequestToken { name, secret }: RequestToken) {
         let owner = if secret == 0 { origin.owner } else { ClientId::of_secret(secret) };
         match self.check_session_owner(Origin { owner, ..origin }, name.session) {
-            // An expired session applies no further writes.
+            // No further write can be applied in an expired session, so that is not an error here.
             Ok(()) | Err(Reason::SessionExpired { .. }) => {}
             Err(Reason::LeaderNotReady) if self.is_current() => {
                 let what = "no session of that number has been opened yet".into();
@@ -260,7 +295,8 @@ impl Replica {
             let applied = WriteResult::Applied { at, response };
             return self.ready.reply(origin, Answer::WriteResult(applied));
         }
-        // The write is not applied, but a copy of it may still be in a socket or in a log.
+
+        // The write is not applied yet, but a copy of it may still be in flight or in a log.
         // A withdrawal entry makes the outcome final: later copies are ignored.
         self.queue_session_change(origin, SessionChange::Withdraw, &[name.session, name.sequence]);
     }
@@ -268,14 +304,15 @@ impl Replica {
     /// Queues a client's command for the log.
     fn queue_command(&mut self, origin: Origin, position: SessionPosition, command: Bytes) {
         let header = self.command_header(position);
-        let (kind, header) = match origin.user.is_root() {
-            true => (Kind::COMMAND, header),
-            false => (Kind::USER_COMMAND, header.with_user(origin.user)),
+        let (kind, header) = if origin.user.is_root() {
+            (Kind::COMMAND, header)
+        } else {
+            (Kind::USER_COMMAND, header.with_user(origin.user))
         };
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
-    /// Queues a command of an administrator for the log, like [`Self::queue_command`].
+    /// Queues an administrative command for the log, like [`Self::queue_command`].
     pub(super) fn queue_admin(
         &mut self,
         origin: Origin,
@@ -287,8 +324,10 @@ impl Replica {
         self.queue_request(QueuedRequest { origin, kind: Kind::ADMIN, header, command });
     }
 
-    /// Encodes the header of a command, with the cluster time and the date. The time is no later than the arrival of
-    /// the oldest postponed request. Otherwise the command could expire a lease whose renewal is postponed.
+    /// Encodes the header of a command entry: session position, cluster time and wall-clock time.
+    ///
+    /// The cluster time is capped at the arrival time of the oldest postponed request. Otherwise,
+    /// applying the command could expire a lease whose renewal is still postponed.
     pub(super) fn command_header(&self, position: SessionPosition) -> EntryHeader {
         let SessionPosition { session, sequence, lowest_unacknowledged } = position;
         let time = self.postponed.first_arrival().unwrap_or(self.clock.cluster_time());
@@ -298,8 +337,11 @@ impl Replica {
         )
     }
 
-    /// Proposes the command that the state machine asks for, if any. The state machine is consulted only after
-    /// it has applied all entries of earlier leaders, and its own previous command.
+    /// Proposes the command that the state machine itself wants to run, if any, such as a history
+    /// compaction.
+    ///
+    /// The state machine is asked only after it has applied all entries from earlier terms and the
+    /// leader's previous proposal.
     pub(super) fn propose_own_command(&mut self, now: Time) {
         let is_ready = self.machine.applied() >= self.own_command_at;
         let Some(machine) = self.idle_machine() else { return };
@@ -310,10 +352,10 @@ impl Replica {
             Ok(Some(command)) => command,
             Ok(None) => return,
             Err(error) => {
-                // The state machine is asked in every step, so only the first failure in a row is logged.
+                // This runs in every step, so log only the first of consecutive failures.
                 if !std::mem::replace(&mut self.is_own_command_failing, true) {
                     self.ready.warning =
-                        Some(format!("the leader's own command is not proposed: {error}"));
+                        Some(format!("cannot propose the state machine's own command: {error}"));
                 }
                 return;
             }
@@ -325,8 +367,8 @@ impl Replica {
         self.own_command_at = self.raft.last_log_id().index;
     }
 
-    /// Queues a client's request for the log, or refuses it. A refusal here is definite, because
-    /// nothing has been appended.
+    /// Queues a request for the log if it is admitted. Otherwise rejects it as "not applied", which
+    /// is certain because nothing was appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
         match self.admit_request(&queued) {
             Err(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
@@ -334,8 +376,10 @@ impl Replica {
         }
     }
 
-    /// Admits a client's request to the log, or returns the reason to refuse it. If this member lacks
-    /// disk space that a quorum has, also schedules a transfer of leadership.
+    /// Checks whether a request may be appended to the log, and returns the reason if it may not.
+    ///
+    /// If this member is out of disk space but a quorum of the others is not, this also schedules a
+    /// leadership transfer.
     pub(super) fn admit_request(&mut self, queued: &QueuedRequest) -> Result<(), Reason> {
         let size = queued.command.len() as u64;
         let limit = self.limits.command_bytes_max;
@@ -345,7 +389,8 @@ impl Replica {
         if queued.has_command() {
             match self.machine.admit(&queued.command, self.proposals.bytes()) {
                 Ok(()) => {}
-                // An urgent request is admitted anyway: a lease could expire before it is sent again.
+                // Admit an urgent request anyway, because a lease could expire before the client
+                // retries its renewal.
                 Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
                 Err(reason) => return Err(reason),
             }
@@ -353,14 +398,19 @@ impl Replica {
 
         let required_bytes = self.required_log_bytes(queued);
         if !self.space.has_room(required_bytes, &self.raft) {
-            let successor = self.schedule_transfer_for_space(required_bytes);
-            return Err(successor.map_or(Reason::DiskFull, |to| self.handing_over(to)));
+            return match self.schedule_transfer_for_space(required_bytes) {
+                Some(successor) => Err(self.handing_over(successor)),
+                None => Err(Reason::DiskFull),
+            };
         }
-        self.overload().map_or(Ok(()), |what| Err(Reason::Busy { what: what.into() }))
+        if let Some(what) = self.overload() {
+            return Err(Reason::Busy { what: what.into() });
+        }
+        Ok(())
     }
 
-    /// Returns `true` if this member leads and can append entries: it is not stopping, transferring leadership,
-    /// diverged, out of disk space or overloaded.
+    /// Returns `true` if this member is the leader and can append entries. It cannot while it is
+    /// stopping, transferring leadership, diverged, out of disk space or overloaded.
     #[must_use]
     pub fn accepts_entries(&self) -> bool {
         let is_leaving = self.stopping || self.raft.handing_over().is_some();
@@ -371,56 +421,65 @@ impl Replica {
             && self.overload().is_none()
     }
 
-    /// Returns `true` if entries pile up in this leader's memory, because the followers make them durable faster than
-    /// the leader's own disk does.
+    /// Returns `true` if entries are piling up in this leader's memory because its own disk is
+    /// slower than those of the followers.
     pub(crate) fn has_disk_backlog(&self) -> bool {
         self.raft.is_leader()
             && self.raft.durable_index() < self.raft.commit_index()
             && self.log.buffer.bytes() > self.limits.uncommitted_bytes_max / 2
     }
 
-    /// Returns the cause if so much work is in progress that the leader accepts no more.
+    /// Returns a description of the overload if the leader has too much work in progress to accept
+    /// more.
     fn overload(&self) -> Option<&'static str> {
         let uncommitted = self.proposals.bytes();
         let buffered_bytes = self.log.buffer.bytes();
         let max = self.limits.uncommitted_bytes_max;
         if uncommitted > max || buffered_bytes > 3 * max {
-            return Some("the log has too much that is not committed");
+            return Some("too much data is waiting to be committed");
         }
         let unapplied = self.raft.commit_index().0.saturating_sub(self.machine.applied().0);
-        (unapplied > self.limits.unapplied_entries_max).then_some("the state machine lags")
+        if unapplied > self.limits.unapplied_entries_max {
+            return Some("too many committed entries are waiting to be applied");
+        }
+        None
     }
 
-    /// Returns the log space needed to admit a request. Ending a session frees memory, so it may use
-    /// the reserve.
+    /// Returns the free disk space, in bytes, that is required to admit a request.
+    ///
+    /// A request that closes a session frees memory, so it may use the log's reserved space.
     fn required_log_bytes(&self, queued: &QueuedRequest) -> u64 {
         let bytes = queued.encoded_bytes() as u64;
-        match queued.ends_session() {
-            true => bytes + self.proposals.bytes(),
-            false => self.log_bytes_to_admit(bytes) + self.bytes_to_leave_free(queued),
+        if queued.ends_session() {
+            bytes + self.proposals.bytes()
+        } else {
+            self.log_bytes_to_admit(bytes) + self.bytes_to_leave_free(queued)
         }
     }
 
-    /// Returns the disk space that a request must leave to the files of the state machine. So a full disk always has
-    /// room to delete, and to get the space back.
+    /// Returns the disk space, in bytes, that must remain free for the state machine's files after
+    /// this request.
+    ///
+    /// Only commands that add data have to respect this reserve. On a full disk, clients can
+    /// therefore still delete data, and the state machine has room to reclaim the space.
     fn bytes_to_leave_free(&self, queued: &QueuedRequest) -> u64 {
         let reserved = self.bytes_reserved_for_files();
         let needed = self.log_bytes_to_admit(queued.encoded_bytes() as u64) + reserved;
-        // Far from a full disk, the command is not decoded.
+        // Check the space first, because `adds_data` has to decode the command.
         let must_leave = !self.space.has_room(needed, &self.raft)
             && queued.has_command()
             && self.machine.apply.adds_data(&queued.command);
         if must_leave { reserved } else { 0 }
     }
 
-    /// Returns the log space needed to admit an entry: its own size, that of all pending requests, and
-    /// the reserve.
+    /// Returns the free disk space, in bytes, that is required to admit an entry: the sum of its
+    /// own size (at least `entry_room_min`), all pending requests, and the log's reserve.
     pub(super) fn log_bytes_to_admit(&self, entry_bytes: u64) -> u64 {
         let own = entry_bytes.max(self.limits.entry_room_min);
         own + self.proposals.bytes() + self.limits.reserved_log_bytes
     }
 
-    /// Proposes all client requests that this step admitted as one batch.
+    /// Proposes all requests that were admitted in this step as one batch.
     pub(super) fn propose_queued_requests(&mut self, now: Time) {
         let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
         if !sizes.is_empty() {
@@ -428,15 +487,15 @@ impl Replica {
         }
     }
 
-    /// Fails all requests that only a leader can complete, because this member has lost leadership or stopped
-    /// serving.
+    /// Fails all requests that only a leader can complete. Called when this member loses leadership
+    /// or stops serving.
     pub(super) fn fail_pending_requests(&mut self) {
         self.proposals.fail_pending_requests(&mut self.ready);
-        self.members.fail_meetings(&mut self.ready);
+        self.members.fail_unproposed_changes(&mut self.ready);
         self.fail_verification();
     }
 
-    /// Returns a new number for a forwarded request or an identity request.
+    /// Returns a new number for a request that this member sends, such as a forwarded request.
     pub(super) const fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number

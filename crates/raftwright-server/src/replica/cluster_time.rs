@@ -1,25 +1,45 @@
-//! Cluster time: milliseconds that only the leader's monotonic clock advances.
+//! Cluster time: a replicated clock that drives lease expiry.
 //!
-//! The leader writes the time into each command, and sends it with its heartbeats. A new leader continues from the
-//! last time that it has received. The time of the applied entries never goes back, and no wall clock affects it.
-//! Each entry also has the leader's date, for display.
+//! Wall clocks differ between machines and can jump, and one jump could expire all leases at once.
+//! The state machine therefore uses *cluster time*, a count of milliseconds that only the leader's
+//! monotonic clock advances. The leader writes the cluster time into each command entry and sends
+//! it with its heartbeats. A new leader continues from the last value that it received. The cluster
+//! time of applied entries never decreases. Entries also carry the leader's wall-clock time, for
+//! display.
 //!
-//! A lease may end only if its holder could have renewed it. So the time stands still in three cases:
+//! # Example
 //!
-//! - There is no leader. A new one counts from the moment at which it has applied its first entry. A
-//!   leader whose process is suspended does not count.
-//! - The leader refuses all entries, for example because the disks are full.
-//! - Entries wait, and the commit index or the applied index has not moved for [`STALL_TIMEOUT_MS`].
+//! 1. At cluster time 5000, leader A grants a lease with a TTL of 10 s. It expires at 15000.
+//! 2. A sends a heartbeat with cluster time 8000, and crashes.
+//! 3. The election takes 2 s. No client can renew a lease, and the cluster time stays at 8000.
+//! 4. The new leader B continues from 8000, so the lease still has 7 s left.
 //!
-//! A request that has reached the leader gets the cluster time of its arrival. No later time reaches the log or the
-//! followers before that request does, so a lease cannot expire while its renewal waits at the leader.
+//! # When the clock pauses
 //!
-//! A member takes the time only from the leader that wrote its last log entry. The time stands still
-//! during an election, so a deposed leader may be ahead of its successor. Its time would make the
-//! cluster time jump, and leases would end early.
+//! A lease may expire only if its holder had a chance to renew it. Cluster time therefore pauses in
+//! three cases:
 //!
-//! A state machine may ask to be woken at a time. The leader then appends an entry that has only a
-//! time, so that all members wake their state machines at the same place in the log.
+//! - There is no leader, or the leader's process is suspended. A new leader restarts the clock when
+//!   it has applied the first entry of its term.
+//! - The leader rejects all entries, for example because the disks are full.
+//! - Entries are waiting, but the commit index or the applied index has not advanced for
+//!   [`STALL_TIMEOUT_MS`].
+//!
+//! A request that has to wait at the leader is stamped with the cluster time of its arrival, and no
+//! later time reaches the log or the followers ahead of it. A lease therefore cannot expire while
+//! its renewal is queued at the leader.
+//!
+//! # Deposed leaders
+//!
+//! A member accepts cluster time only from the leader that wrote its last log entry. Because the
+//! clock pauses during an election, a deposed leader can be ahead of its successor. Accepting its
+//! value would make the cluster time jump, and leases would expire early.
+//!
+//! # Wake-ups
+//!
+//! A state machine can ask to be woken at a given cluster time. At that time, the leader appends an
+//! entry that contains only a timestamp, so that all members wake their state machines at the same
+//! log index.
 
 use bytes::Bytes;
 use raftwright_core::{Index, Raft, Term, Time};
@@ -28,49 +48,63 @@ use raftwright_log::Kind;
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Machine, Origin, Replica};
 
-/// Shortest cluster time between two entries that only wake the state machine, in milliseconds.
+/// Minimum interval between two wake-up entries, in milliseconds of cluster time.
 const WAKE_INTERVAL_MS: u64 = 10;
 
-/// Cluster time after which another wake-up entry is appended if the last one is not applied, in milliseconds.
+/// How long the leader waits for a wake-up entry to be applied before it appends another, in
+/// milliseconds of cluster time.
 const WAKE_RETRY_MS: u64 = 1000;
 
-/// Milliseconds without progress of the commit index or the applied index after which the cluster time stands still.
-/// This is half of the shortest lease of etcd's API, whose holders renew after a third. It is a constant, so that a
-/// longer election timeout does not take more time from a lease.
+/// How long the commit index or the applied index may stall before the cluster time pauses, in
+/// milliseconds.
+///
+/// This is half of the shortest lease TTL in etcd's API, whose clients renew after a third of the
+/// TTL. It does not depend on the election timeout, so that a longer timeout does not let a stall
+/// use up more of a lease.
 const STALL_TIMEOUT_MS: u64 = 1000;
 
-/// Longest interval between two steps of a leader whose cluster time runs, in milliseconds. A gap of more than twice
-/// this time means that the process was suspended, and the excess is not added to the cluster time.
+/// Maximum interval between two steps of the leader while the cluster time is running, in
+/// milliseconds.
+///
+/// A gap of more than twice this interval means that the process was suspended. The excess is not
+/// added to the cluster time.
 const TICK_MS: u64 = 200;
 
-/// A member's knowledge of the cluster time.
+/// A member's view of the cluster time.
 ///
-/// A cluster time is a `u64` of milliseconds. A local time is a [`Time`] of this member's monotonic clock.
+/// Cluster times are `u64` milliseconds. Local times are [`Time`] values from this member's
+/// monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct ClusterClock {
     /// Cluster time at `local_now`, in milliseconds.
     cluster_time: u64,
+    /// Local time of the last call of [`Self::advance`].
     local_now: Time,
-    /// Latest cluster time at which the leader had no uncommitted entry and no postponed request. Followers get this
-    /// time, and the next leader continues from it. So a renewal that is lost with this leader is still in time when
-    /// the client sends it again.
+    /// Latest cluster time at which the leader had no uncommitted entries and no postponed
+    /// requests.
+    ///
+    /// This is the value that followers receive and that the next leader continues from. If a lease
+    /// renewal is lost when this leader fails, the client's retry therefore still arrives in time.
     settled_cluster_time: u64,
-    /// Term of the last log entry. Only the leader of this term and applied entries can advance the time.
+    /// Term of the last log entry. Only the leader of this term, or an applied entry, can advance
+    /// the cluster time.
     term: Term,
+    /// Whether this member is the leader.
     leads: bool,
-    /// Local time up to which the cluster time advances with this member's monotonic clock.
+    /// Local time at which the cluster time pauses, unless a later step extends this limit.
     local_limit: Time,
-    /// Local time of the next step, if the cluster time runs.
+    /// Local time at which the next step is due. `None` while the cluster time is paused.
     local_tick: Option<Time>,
     commit: ProgressWatch,
     apply: ProgressWatch,
-    /// Date at `local_now` in milliseconds since 1970, for display.
+    /// Wall-clock time at `local_now` in milliseconds since the Unix epoch, for display.
     pub(super) date_ms: u64,
-    /// Cluster time of the last entry that was appended to wake the state machine.
+    /// Cluster time of the last wake-up entry that this leader appended.
     woken_cluster_time: u64,
 }
 
-/// Detects a stall: an index that does not advance although entries wait for it.
+/// Detects a stall: the commit index or the applied index does not advance although entries are
+/// waiting.
 #[derive(Debug, Default)]
 struct ProgressWatch {
     index: Index,
@@ -78,7 +112,8 @@ struct ProgressWatch {
 }
 
 impl ProgressWatch {
-    /// Records the index. If entries wait, returns the time at which the index counts as stalled unless it advances.
+    /// Records the current index. If entries are waiting, returns the time at which the index will
+    /// count as stalled unless it advances first.
     fn stalls_at(&mut self, now: Time, index: Index, entries_wait: bool) -> Option<Time> {
         let since = self.waits_since.filter(|_| index == self.index).unwrap_or(now);
         *self = Self { index, waits_since: entries_wait.then_some(since) };
@@ -100,21 +135,24 @@ impl ClusterClock {
         self.local_tick = (self.local_now < limit).then_some(self.local_now + TICK_MS);
     }
 
-    /// Records the time of an applied entry.
+    /// Advances the clock to the cluster time of an applied entry, if that is later.
     pub(super) fn observe(&mut self, cluster_time: u64) {
         self.cluster_time = self.cluster_time.max(cluster_time);
         self.settled_cluster_time = self.settled_cluster_time.max(cluster_time);
     }
 
-    /// Records the time that the leader of a term has sent.
+    /// Records a cluster time sent by the leader of `term`. Ignores the value unless that leader
+    /// wrote this member's last log entry.
     pub(super) fn observe_leader(&mut self, term: Term, cluster_time: u64) {
         if term == self.term {
             self.observe(cluster_time);
         }
     }
 
-    /// Records the term of the last log entry. If the term has changed, a follower discards the time of the former
-    /// leader, and falls back to the cluster time of the last applied entry.
+    /// Records the term of the last log entry.
+    ///
+    /// If the term has changed, a follower discards the time that it received from the former
+    /// leader and falls back to the cluster time of the last applied entry.
     pub(super) fn follow_log(&mut self, term: Term, applied_cluster_time: u64) {
         if term != self.term && !self.leads {
             self.cluster_time = applied_cluster_time;
@@ -123,7 +161,8 @@ impl ClusterClock {
         self.term = term;
     }
 
-    /// Records that this member won or lost leadership. Either way, the time stands still at first.
+    /// Records that this member won or lost leadership. In both cases, the cluster time is reset to
+    /// its last settled value and paused.
     pub(super) fn set_leading(&mut self, leads: bool) {
         self.leads = leads;
         self.woken_cluster_time = 0;
@@ -137,18 +176,20 @@ impl ClusterClock {
         self.cluster_time
     }
 
-    /// Returns the cluster time for the followers.
+    /// Returns the cluster time that is sent to the followers.
     pub(super) const fn settled_cluster_time(&self) -> u64 {
         self.settled_cluster_time
     }
 
-    /// Returns the cluster time from which an entry must wake the state machine, if one must.
+    /// Returns the cluster time at which to append a wake-up entry, given the time that the state
+    /// machine `wanted`. Returns `None` if it wants no wake-up or this member is not the leader.
     fn wake_time(&self, wanted: Option<u64>, applied_cluster_time: u64) -> Option<u64> {
         if !self.leads {
             return None;
         }
         let wanted = wanted?;
-        // The last wake-up entry may not be applied yet. A second one follows only after `WAKE_RETRY_MS`.
+        // If the last wake-up entry is not applied yet, wait `WAKE_RETRY_MS` before appending
+        // another.
         let is_unapplied = applied_cluster_time < self.woken_cluster_time;
         let earliest = if is_unapplied {
             self.woken_cluster_time.saturating_add(WAKE_RETRY_MS)
@@ -158,7 +199,11 @@ impl ClusterClock {
         Some(wanted.max(earliest))
     }
 
-    /// Decides at the end of a leader's step how long the cluster time runs from now on.
+    /// Decides how long the cluster time keeps running. The leader calls this at the end of each
+    /// step.
+    ///
+    /// `serves` is `true` if the leader accepts writes. `has_postponed` is `true` if requests are
+    /// waiting for the state machine.
     pub(super) fn pace(
         &mut self,
         raft: &Raft,
@@ -180,22 +225,23 @@ impl ClusterClock {
         }
     }
 
-    /// Returns the local time of the next step that the cluster time needs, if it runs. `machine` is `None` during
-    /// a job.
+    /// Returns the local time at which the clock needs the next step, or `None` if it is paused.
+    /// `machine` is `None` while a job is using the state machine.
     pub(super) fn next_deadline(&self, machine: Option<&Machine>) -> Option<Time> {
         let tick = self.local_tick?;
-        let wake =
-            self.time_until_wake(machine).map(|left| self.local_now + left.clamp(1, TICK_MS));
-        Some(wake.map_or(tick, |wake| wake.min(tick)))
+        let Some(until_wake) = self.time_until_wake(machine) else { return Some(tick) };
+        let wake = self.local_now + until_wake.clamp(1, TICK_MS);
+        Some(wake.min(tick))
     }
 
-    /// Returns the cluster time until this member must append an entry that wakes the state machine.
+    /// Returns the milliseconds of cluster time until this member must append a wake-up entry.
     pub(super) fn time_until_wake(&self, machine: Option<&Machine>) -> Option<u64> {
-        let wake = self.wake_time(machine?.next_wake, machine?.time)?;
+        let machine = machine?;
+        let wake = self.wake_time(machine.next_wake, machine.time)?;
         Some(wake.saturating_sub(self.cluster_time))
     }
 
-    /// Records that an entry wakes the state machine now, and returns its header.
+    /// Records that a wake-up entry is appended now, and returns the header for that entry.
     pub(super) fn wake(&mut self) -> EntryHeader {
         self.woken_cluster_time = self.cluster_time;
         EntryHeader::new(None, &[self.cluster_time, self.date_ms])
@@ -203,15 +249,17 @@ impl ClusterClock {
 }
 
 impl Replica {
-    /// Appends an entry that wakes the state machine, if it is time.
+    /// Queues a wake-up entry if one is due.
     pub(super) fn wake_state_machine(&mut self) {
         if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
             self.queue_time_entry();
         }
     }
 
-    /// For tests: a leader lets the cluster time jump forward to `time`, and appends an entry with it. Returns the
-    /// cluster time of the last applied entry.
+    /// Advances the cluster time to `time` and appends an entry with that time, if this member is a
+    /// leader that accepts entries. Intended for tests.
+    ///
+    /// Returns the cluster time of the last applied entry.
     pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
         self.begin_call(now);
         if self.machine.time < time && self.accepts_entries() {
@@ -259,7 +307,7 @@ mod tests {
         let mut clock = ClusterClock::default();
         clock.follow_log(Term(1), 0);
         clock.observe_leader(Term(1), 5000);
-        // The next leader was cut off from the first one, and went on from an earlier time.
+        // The next leader was partitioned from the first, and continued from an earlier time.
         clock.follow_log(Term(2), 900);
         clock.observe_leader(Term(2), 1000);
         clock.observe_leader(Term(1), 5100);
@@ -276,7 +324,7 @@ mod tests {
         assert_eq!(clock.wake_time(Some(90), 70), Some(90));
         clock.woken_cluster_time = 100;
         assert_eq!(clock.wake_time(Some(90), 70), Some(1100), "the entry is not applied yet");
-        // A state machine that asks for a time in the past does not fill the log.
+        // Wake-ups are rate-limited, so asking for a time in the past cannot flood the log.
         assert_eq!(clock.wake_time(Some(90), 100), Some(110));
     }
 }

@@ -1,51 +1,69 @@
-//! When a [state machine on disk](crate::DiskStateMachine) commits, and how long its snapshot files are kept.
+//! Schedules the commits of a [state machine on disk](crate::DiskStateMachine), and expires its
+//! snapshot files.
 //!
-//! A commit in this file is a transaction of the database, not Raft's commit of an entry.
+//! In this file, "commit" means a database transaction, not the commit of a Raft entry.
 //!
-//! The database takes the place of the newest snapshot, and a commit follows the same rules: it contains only entries
-//! that are durable in this member's log, and the log is compacted only up to the last commit. A snapshot file is
-//! written only for a peer or a backup.
+//! Committing after every entry would be slow, and is unnecessary because entries can be replayed
+//! from the log. The database commits periodically instead, and its last commit acts as the
+//! member's newest snapshot. It follows the same two rules as a snapshot: a commit contains only
+//! entries that are durable in this member's log, and the log is compacted only up to the last
+//! commit. A snapshot file is written only when a peer or a backup needs one.
+//!
+//! # Example
+//!
+//! With the default commit interval of 1000 ms:
+//!
+//! 1. The database has committed up to entry 100. Applying entry 101 schedules a commit 1000 ms
+//!    later.
+//! 2. By then, entries up to 180 are applied, but the log is durable only up to 175. Applying
+//!    pauses until entry 180 is durable.
+//! 3. The database commits at entry 180, and the log may be compacted up to there.
+//! 4. If the member crashes at entry 200, it restarts from entry 180 and replays the rest.
 
 use raftwright_core::{Index, LogId, Time};
 
 use super::Replica;
 use crate::state_machine::Persistence;
 
-/// Bytes of a commit record that add one interval to the time between two commits.
+/// The time between two commits grows by one commit interval for each this many bytes of the commit
+/// record. The record contains all client sessions, so it can be large.
 const COMMIT_RECORD_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
-/// Commit intervals for which a snapshot file is kept after it was last needed. An interrupted transfer can then
-/// resume with the same file, and a backup has time to open it.
+/// How long a snapshot file is kept after it was last needed, in commit intervals. This lets an
+/// interrupted transfer resume with the same file, and gives a backup time to open it.
 const KEEP_INTERVALS: u64 = 60;
-/// Commit intervals before a snapshot file is written again after the disk had no room for it.
+/// How long to wait before retrying a snapshot file that could not be written, in commit intervals.
 pub(super) const RETRY_INTERVALS: u64 = 3;
-/// Commit intervals for which a stop waits for the last commit.
+/// How long shutdown waits for the final commit, in commit intervals.
 const STOP_INTERVALS: u64 = 10;
 
-/// Maximum number of early commits that scans can cause in one commit interval. Commands wait during each commit.
-const HURRIED_PER_INTERVAL: u64 = 20;
+/// Maximum number of early commits that scans can trigger per commit interval. The limit exists
+/// because commands are blocked during each commit.
+const EARLY_COMMITS_PER_INTERVAL: u64 = 20;
 
-/// The commits of a state machine on disk, and its snapshot files.
+/// The commit schedule of a state machine on disk, and the lifetime of its snapshot files.
 #[derive(Debug, Default)]
 pub(super) struct DatabaseCommits {
-    /// Last entry in the database.
+    /// Last log entry that the database has committed.
     pub(super) at: LogId,
-    /// Time of the next commit; `None` if there are no changes.
+    /// When the next commit is due. `None` if there are no uncommitted changes.
     due: Option<Time>,
-    /// Bytes of the entries that were given to the state machine since the last commit.
+    /// Payload bytes of the entries that were passed to the state machine since the last commit.
     pub(super) bytes: u64,
-    /// The member is stopping: the next commit is its last, and it applies no more entries.
+    /// Set during shutdown. No more entries are applied, and the next commit is the last.
     pub(super) is_final: bool,
-    /// Snapshot file that this member wrote, while it is kept.
+    /// Last entry of the snapshot file that this member wrote, for as long as the file is kept.
     pub(super) file: Option<LogId>,
-    /// Times until which the file is kept for a backup, and for a peer.
+    /// Time until which the file is kept for a backup.
     pub(super) backup_until: Time,
+    /// Time until which the file is kept for a peer.
     pub(super) peer_until: Time,
-    /// The data directory may contain snapshot files that the database has made obsolete.
+    /// Whether the data directory may contain snapshot files that the database has made obsolete.
     pub(super) has_snapshot_files: bool,
 }
 
 impl DatabaseCommits {
-    /// Creates the state for a database that ends with this entry. An earlier start may have left files.
+    /// Creates the schedule for a database that has committed up to `at`. Assumes that an earlier
+    /// process run has left snapshot files behind.
     pub(super) fn new(at: LogId) -> Self {
         Self { at, has_snapshot_files: true, ..Self::default() }
     }
@@ -57,26 +75,31 @@ impl Replica {
         now + KEEP_INTERVALS * self.limits.commit_interval
     }
 
-    /// Returns the time of the next commit, with or without a snapshot file after it.
+    /// Returns when the next commit is due, either on schedule or because a snapshot file is
+    /// needed.
     pub(super) fn database_commit_due_at(&self) -> Option<Time> {
-        self.database_commits.as_ref()?.due.into_iter().chain(self.snapshots.file_due_at()).min()
+        let commits = self.database_commits.as_ref()?;
+        [commits.due, self.snapshots.file_due_at()].into_iter().flatten().min()
     }
 
-    /// Returns the last entry in the database; `None` if the state is in memory.
+    /// Returns the index of the last entry that the database has committed, or `None` if the state
+    /// machine has no database.
     #[must_use]
     pub fn database_index(&self) -> Option<Index> {
         self.database_commits.as_ref().map(|commits| commits.at.index)
     }
 
-    /// Brings the next commit forward, if there are changes.
+    /// Schedules the next commit earlier, because a scan is waiting for it. Does nothing if there
+    /// are no uncommitted changes.
     pub(crate) fn hurry_database_commit(&mut self, now: Time) {
-        let soon = now + self.limits.commit_interval / HURRIED_PER_INTERVAL;
+        let soon = now + self.limits.commit_interval / EARLY_COMMITS_PER_INTERVAL;
         if let Some(DatabaseCommits { due: Some(due), .. }) = &mut self.database_commits {
             *due = soon.min(*due);
         }
     }
 
-    /// Returns the time at which snapshot files are removed.
+    /// Returns when the snapshot files may be deleted, or `None` if there are none or one is in
+    /// use.
     fn files_expire_at(&self) -> Option<Time> {
         let commits = self.database_commits.as_ref()?;
         if !commits.has_snapshot_files || self.snapshots.uses_files() {
@@ -85,8 +108,10 @@ impl Replica {
         Some(commits.backup_until.max(commits.peer_until))
     }
 
-    /// Returns the time of the next commit or removal of snapshot files. A commit that waits for the disk or for a
-    /// job needs no deadline, because the end of that work causes a step.
+    /// Returns when the next commit or deletion of snapshot files is due.
+    ///
+    /// A commit that waits for a log write or for a job needs no deadline, because finishing that
+    /// work triggers a step anyway.
     pub(super) fn next_database_deadline(&self) -> Option<Time> {
         if self.needs_step {
             return None;
@@ -97,7 +122,7 @@ impl Replica {
         [self.database_commit_due_at(), self.files_expire_at()].into_iter().flatten().min()
     }
 
-    /// Compacts the log if the state machine has just committed, and plans its next commit.
+    /// Schedules the next database commit, and compacts the log if a commit has just finished.
     pub(super) fn follow_database_commits(&mut self, now: Time) {
         let (Some(commits), Some(database)) = (&mut self.database_commits, self.machine.database)
         else {
@@ -122,23 +147,24 @@ impl Replica {
         }
     }
 
-    /// Removes the snapshot files once no peer and no backup needs them, and compacts the log that was kept for them.
+    /// Deletes the snapshot files once no peer or backup needs them, and compacts the log entries
+    /// that were kept for them.
     pub(super) fn expire_files(&mut self, now: Time) {
         if self.files_expire_at().is_none_or(|at| now < at) {
             return;
         }
         let Some(commits) = &mut self.database_commits else { return };
         commits.has_snapshot_files = false;
-        // A file beyond this index is a leader's snapshot. The log depends on it until the database is filled from
-        // it.
+        // Keep files beyond this index. Such a file is a snapshot from the leader, and the log
+        // depends on it until the database has been restored from it.
         self.ready.discarded = Some(commits.at.index);
         if commits.file.take().is_some() {
             self.compact_log();
         }
     }
 
-    /// Returns `true` if there is a snapshot file to send to a peer. Otherwise requests one, which is sent when the
-    /// core next asks for a transfer.
+    /// Returns `true` if there is a snapshot file to send to a peer. Otherwise schedules writing a
+    /// file, which is sent the next time the Raft core asks for a transfer.
     pub fn prepare_snapshot_to_send(&mut self) -> bool {
         let first = self.raft.log_start().index.max(Index(1));
         let is_ready =
@@ -149,14 +175,19 @@ impl Replica {
         is_ready
     }
 
-    /// Returns the last entry of the snapshot that peers are sent; `0@0` if there is none.
+    /// Returns the last entry of the snapshot that would be sent to a peer, or `0@0` if there is no
+    /// snapshot.
     pub(crate) fn snapshot_to_send(&self) -> LogId {
-        let file = |commits: &DatabaseCommits| commits.file.unwrap_or_default();
-        self.database_commits.as_ref().map_or(self.snapshots.newest, file)
+        match &self.database_commits {
+            Some(commits) => commits.file.unwrap_or_default(),
+            None => self.snapshots.newest,
+        }
     }
 
-    /// Stops applying entries, and commits those that are applied. Returns the time until which a stop waits for
-    /// that; `None` if the state is in memory, or this was called before.
+    /// Stops applying entries and schedules the final commit before shutdown.
+    ///
+    /// Returns the deadline until which shutdown should wait for the commit. Returns `None` if
+    /// there is no database, or if this was already called.
     pub(crate) fn begin_last_database_commit(&mut self, now: Time) -> Option<Time> {
         let commits = self.database_commits.as_mut()?;
         if commits.is_final {
@@ -175,10 +206,10 @@ impl Replica {
         self.database_commits.as_ref().is_some_and(|commits| commits.is_final)
     }
 
-    /// Returns `true` if the state machine is on disk, and is running a job or has uncommitted changes.
+    /// Returns `true` if the state machine has a database with uncommitted changes or a running
+    /// job. Always returns `false` on a diverged member.
     pub(crate) fn has_database_changes(&self) -> bool {
-        let has_changes =
-            |commits: &DatabaseCommits| commits.due.is_some() || self.is_machine_busy();
-        self.diverged_at.is_none() && self.database_commits.as_ref().is_some_and(has_changes)
+        let Some(commits) = &self.database_commits else { return false };
+        self.diverged_at.is_none() && (commits.due.is_some() || self.is_machine_busy())
     }
 }

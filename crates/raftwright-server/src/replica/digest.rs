@@ -1,5 +1,12 @@
-//! Digests of the applied log. A leader sends its digest with `AppendEntries`. A member with
-//! another digest at the same index has a different history, and stops serving.
+//! Detects diverged logs by comparing digests, and takes a diverged member out of service.
+//!
+//! Raft assumes that two entries with the same index and term are identical. Undetected data loss
+//! can break that assumption. Each member therefore keeps a *digest*, a running hash of all entries
+//! that it has applied, and the leader sends its digest with `AppendEntries`.
+//!
+//! For example, the leader sends its digest for index 120 to a follower that has applied up to 100.
+//! The follower keeps the value, and compares it with its own digest after it applies entry 120. If
+//! the two differ, the logs have diverged and the follower stops serving.
 
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Entry;
@@ -9,22 +16,23 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Replica;
 
-/// A difference between this member and other members, with the index at which it was found.
+/// An inconsistency between this member and the rest of the cluster, with the log index at which it
+/// was detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Divergence {
     /// This member's log differs from the leader's at a committed index. The member stops serving.
     Log(Index),
-    /// This member's state differs from that of a majority of the voters. The member stops serving until it is
-    /// resynced.
+    /// This member's state differs from that of a majority of the voters. The member stops serving
+    /// until it is resynced.
     State(Index),
-    /// This member's state differs from another member's, and no state has a majority. The member keeps serving.
+    /// This member's state differs from another member's, but neither state has a majority. The
+    /// member keeps serving.
     Undecided(Index),
-    /// A file of this member's state is damaged. The member stops serving, and asks for a resync.
+    /// One of the state machine's files is corrupt. The member stops serving and requests a resync.
     Damage(Index),
 }
 
-/// Returns the digest of a log after this entry is appended. Replicas compare digests to detect
-/// that their logs differ.
+/// Returns the digest of the log after `entry`, given the digest of all entries before it.
 pub(super) fn extend(digest: u64, entry: &Entry) -> u64 {
     let Entry { index, term, kind, flags, payload } = entry;
     let numbers = [digest, index.0, term.0, u64::from(kind.0) << 8 | u64::from(*flags)];
@@ -33,59 +41,66 @@ pub(super) fn extend(digest: u64, entry: &Entry) -> u64 {
 }
 
 impl Replica {
-    /// Returns the digest of the applied log, for comparison by other members, and the cluster time.
+    /// Returns the digest of the applied log and the cluster time, to be sent to other members.
+    /// Returns `None` if this member has stopped serving.
     #[must_use]
     pub fn digest(&self) -> Option<LogDigest> {
         let digest = LogDigest { time: self.clock.settled_cluster_time(), ..self.machine.digest() };
         self.diverged_at.is_none().then_some(digest)
     }
 
-    /// Receives the digest from the leader of a term. It is compared with this member's digest once the
-    /// same entries are applied here.
+    /// Handles a digest from the leader of `term`. The digest is compared with this member's own
+    /// once this member has applied the same entries.
     pub fn receive_digest(&mut self, now: Time, term: Term, digest: LogDigest) {
         self.begin_call(now);
         if self.diverged_at.is_some() {
             return;
         }
         self.clock.observe_leader(term, digest.time);
-        // A digest that is not compared yet is kept. If each one replaced the last, a lagging member would compare
-        // none.
-        let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
-        if digest.through >= self.machine.applied() && !waits {
-            self.expected = Some(digest);
+        // Do not replace a digest that still awaits comparison. Otherwise a lagging member would
+        // never reach the index of the stored digest, and would never compare any.
+        let has_pending =
+            self.leader_digest.is_some_and(|stored| stored.through > self.machine.applied());
+        if digest.through >= self.machine.applied() && !has_pending {
+            self.leader_digest = Some(digest);
             let own = self.machine.digest();
             self.compare_digests(own.through, own.value);
         }
     }
 
-    /// Compares the digest of this member's log up to `index` with the leader's, if that is known. If
-    /// they differ, this member stops serving.
+    /// Compares `own`, this member's digest at `index`, with the leader's digest for that index if
+    /// there is one. Stops serving if they differ.
     pub(super) fn compare_digests(&mut self, index: Index, own: u64) {
-        let Some(expected) = self.expected.take_if(|expected| expected.through == index) else {
+        let Some(leader_digest) =
+            self.leader_digest.take_if(|leader_digest| leader_digest.through == index)
+        else {
             return;
         };
-        if expected.value != own {
+        if leader_digest.value != own {
             self.stop_serving(Divergence::Log(index));
         }
     }
 
-    /// Stops applying entries and answering clients. From now on this member neither sends nor receives Raft
-    /// messages, as if it were partitioned. So it can safely resume later from a leader's snapshot.
+    /// Stops applying entries and serving clients.
+    ///
+    /// From now on, this member neither sends nor receives Raft messages, as if it were
+    /// partitioned. Raft tolerates partitions, so the member can safely resume later from a
+    /// leader's snapshot.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
         let (Divergence::Log(at)
         | Divergence::State(at)
         | Divergence::Undecided(at)
         | Divergence::Damage(at)) = divergence;
         self.diverged_at = Some(at);
-        self.expected = None;
+        self.leader_digest = None;
         self.verifier.differs_at = match divergence {
             Divergence::Log(_) => None,
             Divergence::State(_) | Divergence::Undecided(_) => Some(at),
             Divergence::Damage(_) => self.verifier.differs_at,
         };
-        // Hides the state from the program's direct reads, too.
+        // Also hide the state from the application's direct reads.
         self.machine.apply.make_current(&self.machine.users, true);
-        // This member will not learn the outcome of these requests.
+        // Fail all requests in progress, because this member will never learn their outcome.
         self.fail_pending_requests();
         self.forwards.handle_leader_change(None, &mut self.ready);
         self.queries.refuse_all(&Reason::Diverged { at }, &mut self.ready);
@@ -96,7 +111,8 @@ impl Replica {
         self.ready.divergence = Some(divergence);
     }
 
-    /// Ends [`Self::stop_serving`] for a state that is as it was. To the others, a partition has healed.
+    /// Undoes [`Self::stop_serving`]. The state must not have changed in the meantime. To the other
+    /// members, this looks like the end of a network partition.
     pub(super) fn resume_serving(&mut self) {
         self.diverged_at = None;
         self.machine.make_current();

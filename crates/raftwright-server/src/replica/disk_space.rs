@@ -1,5 +1,8 @@
-//! Disk space. A leader accepts only entries that it and a quorum can store. If only its own disk
-//! is full, it transfers leadership.
+//! Tracks the free disk space of all members.
+//!
+//! Members report their free space in their Raft messages. The leader accepts an entry only if both
+//! the leader and a quorum have room for it. If the leader's disk is full but a quorum of the other
+//! members has room, it transfers leadership.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,26 +14,26 @@ use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space};
 use super::Replica;
 use super::peers::Peers;
 
-/// Bytes of log reserved for the term and vote. They suffice for a few dozen votes, so that the members can elect a
-/// leader even if all their disks are full.
+/// Disk space that a follower reserves for writing its term and vote, in bytes. This is enough for
+/// a few dozen votes, so the members can elect a leader even if all their disks are full.
 const VOTES_BYTES: u64 = 64 * 1024;
 
-/// Bytes of log that the disks of this member and of its peers can still take.
+/// Free space for the log on this member and its peers, in bytes.
 #[derive(Debug)]
 pub(super) struct DiskSpace {
     /// Free bytes of this member; `u64::MAX` if they are [unknown](Space::Unknown).
     pub(super) own_free: u64,
-    /// Free bytes of each peer, as stated in its last message.
+    /// Free bytes of each peer, as reported in its last message.
     pub(super) free: BTreeMap<NodeId, u64>,
-    /// Bytes that were submitted to the log but are not written yet, by write id. Until then the disk
-    /// reports their space as free.
+    /// Sizes of the log writes that were submitted but are not durable yet. The disk still reports
+    /// their space as free.
     unwritten: VecDeque<(WriteId, u64)>,
-    /// Member that takes over leadership because it has disk space that this member lacks.
+    /// Voter that should become the leader because it has disk space and this member does not.
     pub(super) successor: Option<NodeId>,
 }
 
 impl DiskSpace {
-    /// Creates the state before the first report, in which space is unlimited.
+    /// Creates the initial state. Space counts as unlimited until it is first reported.
     pub(super) fn new() -> Self {
         Self {
             own_free: u64::MAX,
@@ -40,7 +43,7 @@ impl DiskSpace {
         }
     }
 
-    /// Counts the entries of a write that was submitted to the log.
+    /// Counts the entries of a submitted log write as used space.
     pub(super) fn add_submitted_write(&mut self, write_id: WriteId, entries: &[Bytes]) {
         self.unwritten.push_back((write_id, byte_count(entries)));
     }
@@ -50,27 +53,33 @@ impl DiskSpace {
         while self.unwritten.pop_front_if(|(write_id, _)| *write_id <= through).is_some() {}
     }
 
-    /// Returns `true` if a leader's entries fit on the disk without the space reserved for votes. Entries that do not
-    /// fit are dropped like a lost message, and the leader sends them again. Only a minority of the members drops
-    /// entries, because the leader checks that a quorum has more space than this.
+    /// Returns `true` if `bytes` of entries from the leader fit on the disk without using the space
+    /// reserved for votes.
+    ///
+    /// Entries that do not fit are dropped like a lost message, and the leader sends them again. At
+    /// most a minority drops entries, because the leader has checked that a quorum has more space
+    /// than is required here.
     pub(super) fn has_space_for_entries(&self, bytes: u64) -> bool {
         let unwritten = self.unwritten.iter().map(|(_, bytes)| bytes);
         bytes == 0 || self.own_free >= bytes + unwritten.sum::<u64>() + VOTES_BYTES
     }
 
-    /// Returns `true` if a member is known to have no space for this many more bytes of log.
+    /// Returns `true` if member `id` is known to have less than `bytes` of free space.
     pub(super) fn lacks(&self, id: NodeId, bytes: u64, raft: &Raft) -> bool {
         let free = if id == raft.id() { Some(&self.own_free) } else { self.free.get(&id) };
         free.is_some_and(|free| *free < bytes)
     }
 
-    /// Returns `true` if this member *and* a quorum can store this many more bytes of log.
+    /// Returns `true` if both this member and a quorum can store `bytes` more of log.
     pub(super) fn has_room(&self, bytes: u64, raft: &Raft) -> bool {
         self.own_free >= bytes && raft.membership().is_quorum(|id| !self.lacks(id, bytes, raft))
     }
 
-    /// Returns the connected voter with the most free disk space, if this member cannot store this
-    /// many more bytes, but a quorum without it can.
+    /// Returns the connected voter with the most free space, as a candidate for a leadership
+    /// transfer.
+    ///
+    /// Returns `None` if this member can store `bytes` itself, or if the other members that can do
+    /// not form a quorum.
     pub(super) fn voter_with_most_room(
         &self,
         bytes: u64,
@@ -84,12 +93,13 @@ impl DiskSpace {
             return None;
         }
         let voters = raft.membership().voters.iter().copied().filter(|id| peers.is_linked(*id));
+        // On a tie, choose the lowest ID.
         voters.filter_map(|id| Some((free(id)?, Reverse(id)))).max().map(|(_, Reverse(id))| id)
     }
 }
 
 impl Replica {
-    /// Returns the limits for the log on this member's disk.
+    /// Returns the size limits for the log, derived from this member's disk usage.
     pub(super) fn disk_budget(&self) -> DiskBudget {
         DiskBudget::of(DiskUsage {
             free: Space::from_limit(self.space.own_free),
@@ -98,23 +108,26 @@ impl Replica {
         })
     }
 
-    /// Schedules a transfer of leadership to the voter with the most disk space, if a quorum can store
-    /// `bytes` and this member cannot. Returns that voter.
+    /// Schedules a leadership transfer to the voter with the most free space, if this member cannot
+    /// store `bytes` but a quorum of the others can. Returns the chosen voter.
     pub(super) fn schedule_transfer_for_space(&mut self, bytes: u64) -> Option<NodeId> {
         let to = self.space.voter_with_most_room(bytes, &self.raft, &self.peers)?;
         self.space.successor = Some(to);
         Some(to)
     }
 
-    /// Transfers leadership to a voter with more disk space. Usually `admit_request` has chosen that voter when it
-    /// refused a write. If the state machine has a timer, the voter is chosen here without a write: the cluster time
-    /// stands still under a leader without space, so the timer would never fire.
+    /// Transfers leadership to a voter with more disk space, if necessary.
+    ///
+    /// Usually `admit_request` has chosen the voter when it rejected a write. If the state machine
+    /// has a timer pending, the voter is chosen here even without a write. Cluster time is paused
+    /// while the leader is out of space, so the timer would otherwise never fire.
     pub(super) fn transfer_for_space(&mut self, now: Time) {
-        let chosen = self.space.successor.take().or_else(|| {
-            self.machine.next_wake?;
-            self.space.voter_with_most_room(self.log_bytes_to_admit(0), &self.raft, &self.peers)
-        });
-        let Some(to) = chosen else { return };
+        let mut successor = self.space.successor.take();
+        if successor.is_none() && self.machine.next_wake.is_some() {
+            let bytes = self.log_bytes_to_admit(0);
+            successor = self.space.voter_with_most_room(bytes, &self.raft, &self.peers);
+        }
+        let Some(to) = successor else { return };
         if self.raft.is_leader() && self.raft.handing_over().is_none() {
             self.step_core(now, Input::TransferLeadership { to: Some(to) });
         }

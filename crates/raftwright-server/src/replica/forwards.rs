@@ -1,4 +1,5 @@
-//! Client requests that this member has forwarded to the leader.
+//! Tracks the client requests that this member has forwarded to the leader, so that the leader's
+//! replies can be routed back to the clients.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +8,14 @@ use raftwright_protocol::{Answer, Outcome, Reason, Reply, Request};
 
 use super::{Forward, LOCAL, Origin, Ready};
 
-/// Bit in a forwarded client number that marks a client inside this process, so that its number cannot collide with a
-/// connection id. [`URGENT`](super::URGENT) has this bit set.
-const INSIDE: u64 = 1 << 63;
+/// Bit that marks an in-process client in [`Forward::client`], so that its number cannot collide
+/// with a connection ID. [`URGENT`](super::URGENT) has this bit set.
+const IN_PROCESS_BIT: u64 = 1 << 63;
 
-/// Forwarded requests without a reply, by number. Each is answered once: with the leader's reply,
-/// or with an unknown outcome when that can no longer arrive.
+/// Forwarded requests that await a reply, keyed by request number.
+///
+/// Each request is answered once: with the leader's reply, or with "outcome unknown" when no reply
+/// can be expected any more.
 #[derive(Debug, Default)]
 pub(super) struct Forwards(BTreeMap<u64, ForwardedRequest>);
 
@@ -21,7 +24,8 @@ pub(super) struct Forwards(BTreeMap<u64, ForwardedRequest>);
 struct ForwardedRequest {
     origin: Origin,
     to: NodeId,
-    /// Target of the transfer if the request is one; `Some(None)` if the client named no target.
+    /// `Some` if the request is a leadership transfer. The inner value is the address of the
+    /// target, if the client specified one.
     transfer: Option<Option<String>>,
 }
 
@@ -30,7 +34,8 @@ impl Forwards {
         self.0.is_empty()
     }
 
-    /// Records a request until the leader `to` replies. Returns the [`Forward`] that the driver must send.
+    /// Records a request that is forwarded to the leader `to`. Returns the [`Forward`] that must be
+    /// sent.
     pub(super) fn add(
         &mut self,
         number: u64,
@@ -44,7 +49,7 @@ impl Forwards {
         };
         self.0.insert(number, ForwardedRequest { origin, to, transfer });
         let Origin { connection, client, owner, user, .. } = origin;
-        let client = if connection == LOCAL { INSIDE | client } else { connection };
+        let client = if connection == LOCAL { IN_PROCESS_BIT | client } else { connection };
         Forward { to, number, client, owner, user, request }
     }
 
@@ -53,7 +58,7 @@ impl Forwards {
         self.0.retain(|_, forwarded| forwarded.origin.connection != connection);
     }
 
-    /// Passes the leader's reply to a forwarded request on to the client.
+    /// Relays the leader's reply to the client that sent the request.
     pub(super) fn answer_forwarded(
         &mut self,
         number: u64,
@@ -67,29 +72,30 @@ impl Forwards {
         }
     }
 
-    /// Gives up client requests that were forwarded over a lost connection: they may or may not
-    /// have arrived.
+    /// Fails the requests that were forwarded to `peer`, because the connection was lost. Their
+    /// outcome is unknown, since they may or may not have arrived.
     pub(super) fn fail_forwards_to(&mut self, peer: NodeId, ready: &mut Ready) {
         self.give_up_forwards(|forwarded| forwarded.to == peer, ready);
     }
 
-    /// Handles a new leader, or the loss of one. Requests forwarded to a former leader are given
-    /// up, because a leader that hangs may never answer.
+    /// Handles a change of leader. `leader` is the ID and address of the new leader, or `None` if
+    /// there is no leader.
     ///
-    /// A forwarded transfer succeeds if the new leader is the requested target, or if none was
-    /// named.
+    /// Requests that were forwarded to a former leader fail with an unknown outcome, because a hung
+    /// leader may never reply. The exception is a leadership transfer, which succeeds if the new
+    /// leader is the requested target or the client specified no target.
     pub(super) fn handle_leader_change(
         &mut self,
         leader: Option<(NodeId, String)>,
         ready: &mut Ready,
     ) {
         let Some((leader, address)) = leader else {
-            // A transfer stays pending while there is no leader, because the next leader decides its result.
+            // Keep transfers pending, because their result depends on who becomes the next leader.
             return self.give_up_forwards(|forwarded| forwarded.transfer.is_none(), ready);
         };
-        let meant = |wanted: &Option<String>| wanted.as_ref().is_none_or(|to| *to == address);
+        let is_target = |wanted: &Option<String>| wanted.as_ref().is_none_or(|to| *to == address);
         let done = self.0.extract_if(.., |_, forwarded| {
-            forwarded.to != leader && forwarded.transfer.as_ref().is_some_and(meant)
+            forwarded.to != leader && forwarded.transfer.as_ref().is_some_and(is_target)
         });
         for (_, forwarded) in done {
             ready.reply(forwarded.origin, Answer::Transferred { to: address.clone() });

@@ -1,4 +1,7 @@
-//! The replicated state at one entry, as snapshots contain it.
+//! A point-in-time copy of the replicated state, and its encoding in snapshots.
+//!
+//! A snapshot has two parts. The first part, called `own` in the code, is the replica's own state:
+//! configuration, client sessions, users and so on. The second part is the state machine's data.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -14,13 +17,18 @@ use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine::{self, CodecError, SnapshotCheck};
 use crate::users::Users;
 
-/// Copy of the replicated state after one entry, for a snapshot. Another thread writes it while the
-/// state machine continues.
+/// A copy of the replicated state as of one log entry.
+///
+/// Another thread writes the copy as a snapshot, or hashes it, while the state machine continues to
+/// apply entries.
 #[derive(derive_more::Debug)]
 pub struct FrozenState {
     /// Last applied entry, and the configuration at that entry.
-    pub(super) is: Snapshot,
+    pub(super) position: Snapshot,
+    /// Name of the state machine.
     pub(super) state_machine: &'static str,
+    /// The state machine's data. The fields from `sessions` to `outvoted_at` are copied from the
+    /// [`Machine`](super::Machine) fields of the same names.
     pub(super) state: Box<dyn state_machine::Snapshot>,
     #[debug(skip)]
     pub(super) check: Option<SnapshotCheck>,
@@ -35,12 +43,13 @@ pub struct FrozenState {
     pub(super) awaits_bump: bool,
     pub(super) backup_nonce: u64,
     pub(super) outvoted_at: Index,
-    /// Hash of the commit record from which the cluster was recovered. Only the first snapshot of that cluster has it.
+    /// Hash of the database commit record from which the cluster was recovered. Set only in the
+    /// first snapshot of a recovered cluster.
     pub(crate) supersedes: Option<u64>,
 }
 
-/// The part of a snapshot that precedes the state machine's own data, such as the configuration and
-/// the client sessions.
+/// Protobuf encoding of the first part of a snapshot, which contains the replica's own state, such
+/// as the configuration and the client sessions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ReplicaStateBody {
     /// The cluster's format version.
@@ -78,7 +87,8 @@ pub(super) struct ReplicaStateBody {
     pub(super) outvoted_at: u64,
 }
 
-/// The field of [`ReplicaStateBody`] that names the state machine. It is decoded and checked before the other fields.
+/// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
+/// checked before the other fields are decoded.
 #[derive(Clone, PartialEq, prost::Message)]
 struct StateMachineBody {
     #[prost(string, optional, tag = "12")]
@@ -89,7 +99,7 @@ impl FrozenState {
     /// Returns the last log entry that the copied state contains.
     #[must_use]
     pub const fn at(&self) -> LogId {
-        self.is.at
+        self.position.at
     }
 
     /// Returns the state machine's own data in the copied state.
@@ -98,10 +108,12 @@ impl FrozenState {
         &*self.state
     }
 
-    /// Checks that the state machine can restore this copy. It must pass before the copy is written as a snapshot.
+    /// Checks that the state machine can restore this copy. The check must pass before the copy is
+    /// written as a snapshot.
     ///
     /// # Errors
-    /// The state cannot be encoded, or restoring it fails or gives a different state.
+    /// Returns an error if the state cannot be encoded, if restoring it fails, or if the restored
+    /// state differs.
     pub fn check(&self) -> Result<(), CodecError> {
         match &self.check {
             Some(check) => check(&*self.state),
@@ -109,20 +121,23 @@ impl FrozenState {
         }
     }
 
-    /// Returns a hash of a snapshot of this state, without its format. Takes as long as encoding one.
+    /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
+    ///
+    /// The hash covers everything in a snapshot except the format version and the backup nonce.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
-        // Members that different releases have restored from one backup have the same state, but different formats and nonces.
+        // If different releases restore their members from the same backup, the members have the
+        // same state but different format versions and nonces.
         let body = ReplicaStateBody { format: 0, backup_nonce: 0, ..self.body() };
         hasher.write_all(&body.encode_to_vec())?;
         self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
     }
 
-    /// Encodes the part of a snapshot that precedes the state machine's data.
+    /// Encodes the replica's own state, which precedes the state machine's data in a snapshot.
     #[must_use]
     pub fn own(&self) -> Vec<u8> {
         self.body().encode_to_vec()
@@ -131,8 +146,8 @@ impl FrozenState {
     fn body(&self) -> ReplicaStateBody {
         ReplicaStateBody {
             format: self.format,
-            membership_index: self.is.membership_index.0,
-            membership: encode_membership(&self.is.membership),
+            membership_index: self.position.membership_index.0,
+            membership: encode_membership(&self.position.membership),
             final_membership_index: self.final_membership.0.0,
             final_membership: encode_membership(&self.final_membership.1),
             last_change: self.last_change.map(|id| Bytes::copy_from_slice(&id.0.to_be_bytes())),
@@ -150,11 +165,11 @@ impl FrozenState {
     }
 }
 
-/// Returns the configuration that a snapshot contains, and its index. `own` was written by
+/// Returns the index and the contents of the configuration in a snapshot. `own` is the output of
 /// [`FrozenState::own`].
 ///
 /// # Errors
-/// Returns an error if `own` is damaged.
+/// Returns an error if `own` is corrupt.
 pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
     let membership = decode_membership(&own.membership).map_err(invalid_data)?;
@@ -166,12 +181,13 @@ pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>
     Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
 }
 
-/// Returns the hash of the commit record that this snapshot may replace, although the commit record is of another cluster.
+/// Returns the hash of the database commit record that this snapshot supersedes, if any. The
+/// snapshot may replace that database even though the record belongs to another cluster.
 pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
     Ok(decode_replica_state(own)?.supersedes)
 }
 
-/// Decodes the part of a snapshot that precedes the state machine's data.
+/// Decodes the replica's own state from the first part of a snapshot.
 pub(super) fn decode_replica_state(own: &[u8]) -> io::Result<ReplicaStateBody> {
     ReplicaStateBody::decode(own).map_err(invalid_data)
 }

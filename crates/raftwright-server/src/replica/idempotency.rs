@@ -1,12 +1,24 @@
-//! Writes with an idempotency key: how the leader admits them, and how every member applies them.
+//! Writes with an idempotency key: how the leader admits them and how each member applies them.
 //!
-//! Whether a write is a repeat is decided when its entry is applied, because only the log orders concurrent calls. The
-//! leader cannot decide it earlier: the first call may still be in the log unapplied, or a newer leader may have
-//! applied it.
+//! Client sessions deduplicate the client library's own retries. They do not help if the
+//! application repeats a write, for example through another member. The application can attach an
+//! *idempotency key* to the write instead. Only the first write with a given key is applied, and
+//! duplicates receive its response.
 //!
-//! For the same reason, the leader does not answer "not applied" when the state machine refuses to admit the command.
-//! For example, the first call fills the quota, and its repeat no longer fits. The leader appends the key and the
-//! reason without the command. That entry gets the first response if there is one, and the refusal otherwise.
+//! Duplicates are detected when the entry is applied, because only the log orders concurrent
+//! writes. The leader cannot decide at admission: the first write may be in the log but not applied
+//! yet, or a newer leader may have applied it.
+//!
+//! For the same reason, the leader must not simply answer "not applied" when the state machine
+//! rejects the command at admission. For example:
+//!
+//! 1. A write with key K is applied as entry 40 and fills the quota. Its response is lost.
+//! 2. The application repeats the write with key K, and the state machine rejects it because the
+//!    quota is full. Answering "not applied" would be wrong.
+//! 3. The leader appends entry 41, which contains the key and the reason for the rejection, but not
+//!    the command.
+//! 4. Applying entry 41 finds key K and returns the response of entry 40. If the key were unknown,
+//!    it would return the rejection.
 
 use bytes::Bytes;
 use raftwright_core::LogId;
@@ -32,15 +44,18 @@ impl Replica {
         let header = self.command_header(position).with_user(origin.user).with_key(key);
         let mut queued = QueuedRequest { origin, kind: Kind::KEYED_COMMAND, header, command };
         let mut admitted = self.admit_request(&queued);
+        // The write may be a duplicate, so send the rejection through the log. See the module
+        // documentation.
         if let Err(reason @ (Reason::Full { .. } | Reason::Invalid(_))) = &admitted {
             queued.kind = Kind::REFUSED_COMMAND;
-            queued.command = serde_json::to_vec(reason).expect("a reason is valid JSON").into();
+            queued.command =
+                serde_json::to_vec(reason).expect("a reason serializes to JSON").into();
             admitted = self.admit_request(&queued);
         }
         let Err(reason) = admitted else { return self.proposals.queue(queued) };
 
-        // No entry can be appended, for example because the disk is full. A stored response is committed, so a repeat
-        // can still get it.
+        // No entry can be appended, for example because the disk is full. A duplicate can still be
+        // answered if the first response is already stored, because that response is committed.
         match self.machine.sessions().keys.first_response(origin.user, key) {
             Ok(Some((at, response))) => self.ready.reply(origin, Answer::Written { at, response }),
             Ok(None) | Err(_) => self.ready.refuse(origin, Outcome::NotApplied, reason),
@@ -49,8 +64,11 @@ impl Replica {
 }
 
 impl Machine {
-    /// Calls `apply` for the entry at `at` if the user has not used the key yet, and stores the response. Returns the
-    /// position and the response of the first write with the key, or the reason why nothing was applied.
+    /// Calls `apply` for the entry at `at` and stores its response, unless `user` has already used
+    /// `key`.
+    ///
+    /// Returns the log position and the response of the first write with this key. The inner error
+    /// rejects this write, and the outer error halts the member.
     pub(super) fn apply_once_for_key(
         &mut self,
         at: LogId,
@@ -67,7 +85,7 @@ impl Machine {
             return Ok(Err(reason));
         }
         let result = apply(self)?;
-        // A refused write does not use up its key, so the caller can try it again.
+        // A rejected write does not consume its key, so the caller can retry with the same key.
         if let Ok(response) = &result {
             self.sessions.keys.insert(user, key, at, self.time, &stored_response(response));
         }

@@ -1,12 +1,23 @@
-//! Jobs: work of the state machine, which runs outside the steps of consensus.
+//! Runs the state machine in *jobs*, separately from consensus.
 //!
-//! A command or a query may take long, and this member must meanwhile send heartbeats, vote and
-//! replicate. So the replica never calls these functions of the state machine itself. It puts them
-//! into a [`MachineJob`], which contains the state machine. The driver runs the job, on any thread,
-//! and passes the result to [`Replica::finish_job`]. There is at most one job at a time.
+//! A command or a query can take a long time, and meanwhile the member must keep sending
+//! heartbeats, voting and replicating. The replica therefore never applies commands or runs queries
+//! itself. It moves the state machine into a [`MachineJob`] together with the work to do. The
+//! *driver* (the code that calls the replica) runs the job on any thread and passes the result to
+//! [`Replica::finish_job`]. At most one job exists at a time.
 //!
-//! **Invariant:** the state machine, the client sessions and the applied index change together. So
-//! an answer, a repeated request and the index of a snapshot always refer to the same state.
+//! # Example
+//!
+//! 1. Entries up to 10 are applied, and the commit index advances to 13. A read is waiting for
+//!    index 12.
+//! 2. [`Replica::finish_step`] creates a job with entries 11 to 13 and the read. The replica keeps
+//!    an empty placeholder machine that still reports the applied index 10.
+//! 3. The driver calls [`MachineJob::run`], which applies the entries and then answers the read.
+//!    Meanwhile, the replica continues to handle Raft messages.
+//! 4. [`Replica::finish_job`] puts the state machine back and replies to the clients.
+//!
+//! **Invariant:** the state machine, the client sessions and the applied index change together.
+//! Responses, duplicate detection and snapshots therefore always refer to a consistent state.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,32 +33,38 @@ use super::queries::{PendingRead, ReadNumber, ReadResult};
 use super::{Ready, Replica};
 use crate::state_machine::{Persistence, Show};
 
-/// Work for the state machine, together with the state machine: entries to apply and queries to
-/// answer after them, a snapshot to take, or a database to commit or to fill from a snapshot.
+/// A unit of work for the state machine. The job owns the state machine while it exists.
+///
+/// A job applies entries, takes a snapshot, commits a database, or restores a database from a
+/// snapshot. It then answers queries.
 #[derive(Debug)]
 pub struct MachineJob {
     number: u64,
     machine: Box<Machine>,
     entries: Vec<Entry>,
     reads: Vec<(ReadNumber, PendingRead)>,
+    /// Position at which to commit the database or copy the state. If set, `entries` is empty.
     snapshot: Option<Snapshot>,
-    /// The job must copy the state at `snapshot`, to be written or hashed. If `false`, it only commits the database.
+    /// Whether to copy the state at `snapshot`, so that it can be written or hashed. If `false`,
+    /// the job only commits the database.
     wants_file: bool,
-    /// That copy is only hashed.
+    /// Whether the copy is for hashing rather than for a snapshot file.
     is_for_hash: bool,
     /// Time at which the job was created.
     now: Time,
-    /// Approximate bytes of answers to queries; the other queries are left for the next job.
+    /// Approximate limit on the total size of query responses, in bytes. The remaining queries are
+    /// left for the next job.
     answer_bytes_max: u64,
 }
 
-/// Result of a [`MachineJob`], with the state machine.
+/// The result of a [`MachineJob`]. It returns the state machine to the replica.
 #[derive(Debug)]
 pub struct MachineResult {
     number: u64,
     machine: Box<Machine>,
     applied: Vec<AppliedEntry>,
-    /// Lines that were not shown before, with the index of the entry that produced them.
+    /// Output lines that have not been printed before, with the index of the entry that produced
+    /// them.
     lines: Vec<(Index, Vec<Show>)>,
     reads: Vec<(ReadNumber, PendingRead, ReadResult)>,
     frozen: Option<FrozenState>,
@@ -57,16 +74,17 @@ pub struct MachineResult {
 /// Lends the state machine to one job at a time.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
-    /// The next job, until the driver takes it.
+    /// The prepared job, until the driver takes it.
     next: Option<Box<MachineJob>>,
     last_number: u64,
-    /// The last job has not finished, and owns the state machine.
+    /// Whether an unfinished job owns the state machine.
     is_working: bool,
-    /// A leader's snapshot has replaced the state machine that the running job owns.
+    /// Whether a leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
-    /// The empty machine that the replica has during a job, kept here for reuse between jobs.
+    /// The empty machine that stands in for the real one during a job. Kept here between jobs for
+    /// reuse.
     placeholder: Option<Box<Machine>>,
-    /// A committed entry could not be applied, so no later entry may be applied.
+    /// Set if a committed entry could not be applied. No later entry may be applied then.
     halted: bool,
 }
 
@@ -75,36 +93,41 @@ pub(super) struct Jobs {
 pub(super) struct AppliedEntry {
     pub(super) index: Index,
     pub(super) term: Term,
-    /// Answer to the request that proposed the entry.
+    /// Response to the request that proposed the entry.
     pub(super) answer: Option<Answer>,
     /// Digest of the log up to this entry.
     pub(super) digest: u64,
 }
 
-/// Reason why a member stops at a committed entry. It must not skip the entry, because other members
-/// may have applied it.
+/// The reason why a member cannot apply a committed entry and has to stop.
+///
+/// The member must not skip the entry, because other members may have applied it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Halt {
-    /// This version does not understand the entry, which a newer one wrote. The text names the entry.
+    /// The entry was written by a newer version, and this version does not understand it. The
+    /// string identifies the entry.
     #[error("{0}")]
     TooNew(String),
-    /// The state machine returned an error or panicked. The text names the entry and the error, which is the source.
+    /// The state machine returned an error or panicked. The string describes the entry and the
+    /// failure. If the state machine returned an error, it is available as the source.
     #[error("{0}")]
     StateMachine(String, #[source] Option<ErrorSource>),
-    /// The entry needs a damaged file of the state, and no other member has replaced it. The text names both.
+    /// Applying the entry needs a state machine file that is corrupt, and the member could not be
+    /// resynced from another member. The string describes the entry and the corruption.
     #[error("{0}")]
     Damaged(String),
 }
 
 impl MachineJob {
-    /// Does the work. May take as long as the state machine needs.
+    /// Runs the job. This blocks for as long as the state machine needs.
     #[must_use]
     pub fn run(mut self) -> MachineResult {
         let mut applied = Vec::with_capacity(self.entries.len());
         let mut lines = Vec::new();
         let mut halt = self.update_state(&mut applied, &mut lines).err();
 
-        // After a failure the state may contain a partial change. It must be neither saved nor read.
+        // After a failure, the state may contain a partially applied command. It must be neither
+        // saved nor read.
         let mut frozen = None;
         if halt.is_none() {
             match self.save_state() {
@@ -124,8 +147,8 @@ impl MachineJob {
         MachineResult { number, machine, applied, lines, reads, frozen, halt }
     }
 
-    /// Fills the database from a pending snapshot, if any, and applies the entries. Appends their results to
-    /// `applied`, and their output to `lines`.
+    /// Restores the database from a pending snapshot, if there is one, and applies the entries.
+    /// Appends their results to `applied` and their output to `lines`.
     fn update_state(
         &mut self,
         applied: &mut Vec<AppliedEntry>,
@@ -144,17 +167,18 @@ impl MachineJob {
             Ok(())
         };
         catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-            // The first entry without a result is the one that has panicked.
+            // The entry that panicked is the first one without a result.
             let what = match entries.get(applied.len()) {
                 Some(Entry { index, term, .. }) => format!("applying entry {index} of term {term}"),
                 None if unloaded.is_some() => "restoring a snapshot into the database".into(),
-                None => "asking for the version or the next wake".into(),
+                None => "reading the version or the next wake-up time".into(),
             };
             Err(Halt::for_panic(&what, &*panic))
         })
     }
 
-    /// Commits the database if the job has a snapshot position, and copies the state if `wants_file` is set.
+    /// Commits the database if the job has a snapshot position. Also returns a copy of the state if
+    /// `wants_file` is set.
     fn save_state(&mut self) -> Result<Option<FrozenState>, Halt> {
         let Some(position) = self.snapshot.take() else { return Ok(None) };
         let doing = if self.wants_file { "taking a snapshot" } else { "committing the database" };
@@ -164,7 +188,8 @@ impl MachineJob {
             if self.is_for_hash {
                 return self.machine.freeze_for_hash(position).map(Some);
             }
-            let frozen = self.wants_file.then(|| self.machine.freeze(position)).transpose();
+            let frozen =
+                if self.wants_file { self.machine.freeze(position).map(Some) } else { Ok(None) };
             self.machine.file_needs.wants_checkpoint = false;
             frozen
         };
@@ -180,7 +205,8 @@ impl MachineJob {
 }
 
 impl Halt {
-    /// Returns the reason for an entry that this version does not understand.
+    /// Creates the halt for an entry that this version does not understand. `what` describes the
+    /// entry.
     pub(super) fn for_unknown_entry(at: LogId, what: &str) -> Self {
         let LogId { index, .. } = at;
         Self::TooNew(format!(
@@ -188,7 +214,7 @@ impl Halt {
         ))
     }
 
-    /// Returns the reason for an error that the state machine returned for an entry.
+    /// Creates the halt for an error that the state machine returned while applying an entry.
     pub(super) fn for_error(at: LogId, error: io::Error) -> Self {
         let LogId { index, term } = at;
         let what = format!("applying entry {index} of term {term} failed: {error}");
@@ -198,7 +224,8 @@ impl Halt {
         }
     }
 
-    /// Returns the reason for a panic of the state machine in `what`.
+    /// Creates the halt for a panic in the state machine. `what` describes the operation that
+    /// panicked.
     fn for_panic(what: &str, panic: &(dyn std::any::Any + Send)) -> Self {
         let message = panic
             .downcast_ref::<String>()
@@ -210,43 +237,50 @@ impl Halt {
 }
 
 impl Jobs {
-    /// Records that a snapshot replaced the state machine. If a job of the old state machine is still running, the
-    /// new one must wait for it: only one job runs at a time, so that a thread is left for consensus.
+    /// Records that a snapshot has replaced the state machine.
+    ///
+    /// If a job is still running on the old state machine, the new one has to wait for it. Running
+    /// only one job at a time keeps a thread free for consensus.
     pub(super) fn note_replacement(&mut self) {
         self.is_replaced = self.is_working;
-        // The placeholder machine would keep the old state in memory.
+        // Drop the placeholder, because it would keep the old state in memory.
         self.placeholder = None;
     }
 }
 
 impl Replica {
-    /// Returns the next work for the state machine, if there is any. The driver must run it, and
-    /// pass the result to [`Self::finish_job`].
+    /// Takes the next job for the state machine, if there is one. The caller must run it and pass
+    /// the result to [`Self::finish_job`].
     pub const fn take_job(&mut self) -> Option<Box<MachineJob>> {
         self.jobs.next.take()
     }
 
-    /// Returns `true` if this job is running, and no snapshot has replaced its state machine since it began.
+    /// Returns `true` if `job` is the running job and no snapshot has replaced its state machine
+    /// since it was created.
     #[must_use]
     pub fn is_working_on(&self, job: &MachineJob) -> bool {
         self.jobs.is_working && self.jobs.last_number == job.number && !self.jobs.is_replaced
     }
 
-    /// Returns `true` while a job runs, or while the database waits to be filled from a snapshot.
+    /// Returns `true` while a job is running, or while the database is waiting to be restored from
+    /// a snapshot.
     #[must_use]
     pub const fn is_machine_busy(&self) -> bool {
         self.jobs.is_working || self.machine.unloaded.is_some()
     }
 
-    /// Returns `true` if the database can be filled from a snapshot now. The reset of the log must be durable first,
-    /// because the database must never be ahead of the log on disk.
+    /// Returns `true` if the database can be restored from a pending snapshot now.
+    ///
+    /// The reset of the log to that snapshot must be durable first, because the database must never
+    /// be ahead of the log on disk.
     fn can_fill_database(&self) -> bool {
         self.machine.unloaded.is_some()
             && !self.jobs.is_working
             && !self.snapshots.is_resetting_log()
     }
 
-    /// Returns `true` if the state machine gets no more jobs, because it has failed or diverged.
+    /// Returns `true` if no more jobs are created, because the state machine has failed or this
+    /// member has diverged.
     pub(super) const fn has_stopped_applying(&self) -> bool {
         self.jobs.halted || self.diverged_at.is_some()
     }
@@ -256,16 +290,17 @@ impl Replica {
         (!self.is_machine_busy()).then_some(&self.machine)
     }
 
-    /// Returns `true` if the last step left committed entries or client reads for lack of budget.
-    /// The caller should then call [`Self::finish_step`] again soon.
+    /// Returns `true` if work for the state machine is left over from the last step, such as
+    /// committed entries or reads that exceeded the limits of one job. The caller should then call
+    /// [`Self::finish_step`] again soon.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
-        let waits = self.log.is_reading_ahead()
+        let is_apply_paused = self.log.is_reading_ahead()
             || self.snapshots.awaits_durable_log
             || self.is_last_database_commit_begun()
             || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
-            && (self.is_behind() && !waits
+            && (self.is_behind() && !is_apply_paused
                 || self.queries.has_backlog(&self.machine)
                 || self.has_verification_work()
                 || self.has_file_work()
@@ -293,7 +328,7 @@ impl Replica {
 
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
         let snapshot = self.prepare_hash(now).or_else(|| self.prepare_snapshot(now));
-        // The position of a snapshot is fixed by now, so its job must not apply anything.
+        // The position of the snapshot is already fixed, so the same job must not apply entries.
         let entries = match snapshot {
             Some(_) => Vec::new(),
             None => self.entries_to_apply(now),
@@ -301,14 +336,15 @@ impl Replica {
         let applied = entries.last().map_or(self.machine.applied(), |entry| entry.index);
         let answer_bytes_max = self.limits.answer_bytes_max;
         let reads = self.queries.take_ready(applied, answer_bytes_max);
-        let is_untidy = std::mem::take(&mut self.file_care.needs_refresh) || self.machine.is_untidy;
-        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !is_untidy {
+        let has_maintenance_work = std::mem::take(&mut self.file_scheduler.needs_refresh)
+            || self.machine.has_maintenance_work;
+        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !has_maintenance_work {
             return;
         }
         self.lend_machine(now, entries, reads, snapshot);
     }
 
-    /// Puts the state machine into a new job, with this work.
+    /// Moves the state machine into a new job with the given work.
     fn lend_machine(
         &mut self,
         now: Time,
@@ -317,9 +353,9 @@ impl Replica {
         snapshot: Option<Snapshot>,
     ) {
         // A second job would get the placeholder machine, which has no sessions.
-        assert!(!self.jobs.is_working, "the state machine is lent to two jobs");
+        assert!(!self.jobs.is_working, "another job already owns the state machine");
         if let Some(Snapshot { at, .. }) = &snapshot {
-            assert_eq!(at.index, self.machine.applied(), "a snapshot must name the applied index");
+            assert_eq!(at.index, self.machine.applied(), "a snapshot must be at the applied index");
         }
 
         if let Some(commits) = &mut self.database_commits {
@@ -329,7 +365,8 @@ impl Replica {
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
 
-        // While the job owns the state machine, an empty placeholder provides the applied position.
+        // While the job owns the state machine, an empty placeholder reports the applied index and
+        // other metadata.
         let mut placeholder =
             self.jobs.placeholder.take().unwrap_or_else(|| Box::new(self.machine.placeholder()));
         placeholder.copy_position(&self.machine);
@@ -354,32 +391,42 @@ impl Replica {
     /// Returns the next committed entries for the state machine.
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
         let applied = self.machine.applied();
-        let bound = self.apply_bound(now);
-        // Applying pauses at the index of a requested hash, because all members must hash their states there.
-        let bound = self.verifier.hash_request.map_or(bound, |(index, _)| index.min(bound));
+        let mut bound = self.apply_bound(now);
+        // Pause at the index of a requested hash, because all members must hash their state at
+        // exactly that index.
+        if let Some((index, _)) = self.verifier.hash_request {
+            bound = bound.min(index);
+        }
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
     }
 
-    /// Takes the state machine back after a job, and answers the clients that waited for it. Moves the
-    /// results of this call and of all others since the last step into `ready`, which must be empty.
+    /// Takes the state machine back from a finished job, and answers the clients that waited for
+    /// it.
+    ///
+    /// Moves all output since the last step, including that of this call, into `ready`, which must
+    /// be empty.
     ///
     /// # Panics
-    /// The result is not that of the last job of this replica.
+    /// Panics if `result` does not belong to this replica's running job.
     pub fn finish_job(&mut self, now: Time, result: MachineResult, ready: &mut Ready) {
         self.clock.advance(now);
         let MachineResult { number, machine, applied, lines, reads, frozen, halt } = result;
         assert!(
             self.jobs.is_working && self.jobs.last_number == number,
-            "job {number} returns a state machine that is not lent to it"
+            "received the result of job {number}, which is not the running job"
         );
         self.jobs.is_working = false;
 
         if std::mem::take(&mut self.jobs.is_replaced) {
-            // A leader's snapshot replaced the state machine during the job. The new one answers the reads.
+            // A leader's snapshot replaced the state machine during the job. Discard the results,
+            // and run the reads again on the new state.
             self.queries.put_back(reads);
-            // The new state machine uses the same database, in which a failed job may have left a partial change.
-            if let Some(why) = halt.filter(|_| self.persistence() == Persistence::Database) {
+            // The new state machine shares the database with the old one, and a failed job may have
+            // left a partial change in it.
+            if let Some(why) = halt
+                && self.persistence() == Persistence::Database
+            {
                 self.halt(why);
             }
             return self.take_ready(now, ready);
@@ -389,10 +436,11 @@ impl Replica {
         self.jobs.placeholder = Some(std::mem::replace(&mut self.machine, machine));
         self.finish_entries(now, applied);
         self.note_refusals(now, Asked::Write);
+        // Do not print the output of entries at or after a divergence.
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         if let Some(why) = halt {
-            self.heal_or_halt(now, why);
+            self.resync_or_halt(now, why);
         }
 
         self.clock.observe(self.machine.time);
@@ -409,13 +457,16 @@ impl Replica {
         self.take_ready(now, ready);
     }
 
-    /// Answers the proposals of the applied entries. Stops after an entry that shows that this member has diverged.
+    /// Answers the requests whose entries were applied. Stops early if an entry reveals that this
+    /// member has diverged.
     fn finish_entries(&mut self, now: Time, applied: Vec<AppliedEntry>) {
         for mut entry in applied {
-            let verified = entry.answer.take_if(|it| matches!(it, Answer::Verified(_)));
+            let verified = entry.answer.take_if(|answer| matches!(answer, Answer::Verified(_)));
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
-            if let (Some(Answer::Verified(result)), None) = (verified, self.diverged_at) {
+            if let Some(Answer::Verified(result)) = verified
+                && self.diverged_at.is_none()
+            {
                 self.apply_verification(now, &result);
             }
             if self.diverged_at.is_some() {
@@ -424,7 +475,7 @@ impl Replica {
         }
     }
 
-    /// Stops applying entries for good because a job has failed, and reports the reason.
+    /// Permanently stops applying entries after a failed job, and reports the reason to the driver.
     pub(super) fn halt(&mut self, why: Halt) {
         self.jobs.halted = true;
         self.ready.halt = Some(why);

@@ -1,21 +1,24 @@
-//! Limits of a replica's memory and of the work that its clients may have in progress.
+//! Limits on a replica's memory use, and on the work that its clients may have in progress.
 
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
 
 use super::SnapshotLimits;
 
-/// Limits of the work that clients may have in progress at one member. Work is counted in units:
-/// one for each request, one more for each 4 KiB that it carries, and the
-/// [cost](crate::Admission::cost) of its command.
+/// Limits on the work that clients may have in progress at one member.
+///
+/// Work is measured in units. A request costs one unit, plus one for each 4 KiB of its size, plus
+/// the [cost](crate::Admission::cost) of its command.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Units that a client gets in each turn, and that it may always have in progress. Must not be zero.
+    /// Units that a client receives in each round of fair queuing. A client may always have this
+    /// many units in progress. Must not be zero.
     pub quantum: u32,
-    /// Units that all clients together may have in progress beyond their quanta. The default is an eighth of the
-    /// default [`Limits::uncommitted_bytes_max`]. If a commit takes 100 ms, it allows 20,000 requests or 80 MiB a
-    /// second.
+    /// Units that all clients together may have in progress beyond their quanta.
+    ///
+    /// The default corresponds to one eighth of the default [`Limits::uncommitted_bytes_max`]. If a
+    /// commit takes 100 ms, it allows 20,000 requests/s or 80 MiB/s.
     pub shared_max: u32,
-    /// Bytes of answers that clients have not read yet, for all clients together.
+    /// Maximum total size of the responses that clients have not read yet, in bytes.
     pub unread_bytes_max: usize,
 }
 
@@ -25,44 +28,50 @@ impl Default for ClientLimits {
     }
 }
 
-/// Limits of a replica's memory, and of the work that it does in one step.
+/// Limits on a replica's memory use, and on the work that it does in one step.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Size of the largest command in bytes.
+    /// Maximum size of a command in bytes.
     pub command_bytes_max: u64,
-    /// Bytes of commands in the log that are not committed yet, or not durable here.
+    /// Maximum total size, in bytes, of the commands that are not committed yet or not yet durable
+    /// on this member. Above it, the leader rejects writes as busy.
     pub uncommitted_bytes_max: u64,
-    /// Number of committed entries that are not applied yet.
+    /// Maximum number of committed entries that are not applied yet. Above it, the leader rejects
+    /// writes as busy.
     pub unapplied_entries_max: u64,
-    /// Approximate bytes of entries that one call applies.
+    /// Approximate limit on the bytes of entries that one job of the state machine applies.
     pub apply_bytes_max: u64,
-    /// Size of the largest query in bytes.
+    /// Maximum size of a query in bytes.
     pub query_bytes_max: u64,
-    /// Bytes of queries that wait for an answer. One client may use an eighth of them for reads
-    /// that wait for changes.
+    /// Maximum total size of pending queries in bytes. One client may use an eighth of this for
+    /// reads that wait for changes.
     pub waiting_query_bytes_max: u64,
-    /// Number of waiting reads that one call checks for changes.
+    /// Maximum number of waiting reads that are checked for changes in one step.
     pub change_checks_max: usize,
-    /// Approximate bytes of answers to queries that one call produces.
+    /// Approximate limit on the bytes of query responses that one job of the state machine
+    /// produces.
     pub answer_bytes_max: u64,
-    /// Bytes of log reserved for entries that must always be written: votes, no-ops,
-    /// configurations.
+    /// Disk space in bytes that is reserved for log writes that must always succeed: votes, no-ops
+    /// and configurations.
     pub reserved_log_bytes: u64,
-    /// Bytes of log that must be free beyond the reserve to admit an entry, however small it is. So a full disk
-    /// refuses all entries up to this size alike. Otherwise the entry that expires a lease could fit after its
-    /// renewal was refused.
+    /// Minimum free space in bytes, beyond the reserve, that is required to admit an entry of any
+    /// size.
+    ///
+    /// A full disk thus rejects all entries up to this size equally. Otherwise a lease renewal
+    /// could be rejected while the smaller entry that expires the lease still fits.
     pub entry_room_min: u64,
-    /// Limits of the work that clients may have in progress.
+    /// Limits on the work that clients may have in progress.
     pub clients: ClientLimits,
     /// Limits for taking snapshots and compacting the log.
     pub snapshots: SnapshotLimits,
-    /// Milliseconds between two automatic comparisons of the members' states; `None` turns them off. Must not be
-    /// zero.
+    /// Interval between automatic comparisons of the members' state hashes, in milliseconds. `None`
+    /// disables them. Must not be zero.
     pub verify_interval: Option<u64>,
-    /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
+    /// Delay between a change to a state machine on disk and the commit of its database, in
+    /// milliseconds. The delay is longer if the session table is large.
     pub commit_interval: u64,
-    /// Bytes of applied entries after which a state machine on disk commits at once. Until the commit, their changes
-    /// may be held in memory.
+    /// Bytes of applied entries after which a state machine on disk commits immediately. This
+    /// bounds memory use, because a database may keep uncommitted changes in memory.
     pub commit_bytes: u64,
 }
 

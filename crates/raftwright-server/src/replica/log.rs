@@ -1,4 +1,9 @@
-//! The payloads of the log, which the core does not see: entries in memory, their next write, and reads from disk.
+//! Holds the payloads of log entries on behalf of the Raft core, which sees only their indexes,
+//! terms and sizes.
+//!
+//! Recent entries are kept in memory, where they are used for disk writes, replication and
+//! applying. Older entries are read back from disk when a lagging peer or the state machine needs
+//! them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,27 +15,28 @@ use raftwright_protocol::wire::{WireError, decode_membership};
 use super::persist::MergedPersist;
 use super::{Chunk, LogRead, Ready};
 
-/// The entries in memory, their next write, and reads of those that are only on disk.
+/// The in-memory tail of the log, its next disk write, and the pending reads of older entries.
 #[derive(Debug)]
 pub(super) struct ReplicaLog {
     pub(super) buffer: LogBuffer,
     pub(super) merged: MergedPersist,
-    /// Highest index that was handed to the log for writing.
+    /// Highest index that has been submitted for writing to disk.
     handed: Index,
     /// Index up to which entries are committed, and so may be applied.
     pub(super) bound: Index,
-    /// Committed entries that were read in advance.
+    /// Committed entries that were read ahead for the state machine.
     ahead: VecDeque<Entry>,
-    /// Number of the last read from disk.
+    /// Number assigned to the most recent disk read.
     last_read: u64,
-    /// Pending reads for replication: the core's request number by the number of the read.
+    /// Pending disk reads for replication. Maps the number of the read to the core's request
+    /// number.
     for_peers: BTreeMap<u64, u64>,
-    /// Number of the pending read for the state machine.
+    /// Number of the pending disk read for the state machine.
     for_machine: Option<u64>,
 }
 
-/// Log entries to which the outputs of the current call may refer: received from a leader, or read
-/// from disk.
+/// Entries outside the log buffer that the core's outputs may refer to during the current call.
+/// They were just received from the leader or just read from disk.
 #[derive(Debug, Default)]
 pub(super) struct ReferencedEntries {
     pub(super) received: Chunk,
@@ -38,7 +44,7 @@ pub(super) struct ReferencedEntries {
 }
 
 impl ReplicaLog {
-    /// Continues a recovered log that ends at `last`, and is committed up to `bound`.
+    /// Creates the state for a recovered log that ends at `last` and is committed up to `bound`.
     pub(super) fn new(last: Index, bound: Index) -> Self {
         Self {
             buffer: LogBuffer::new(last.next()),
@@ -52,11 +58,12 @@ impl ReplicaLog {
         }
     }
 
-    /// Puts a leader's entries into the log buffer, in place of all entries from `first` on.
+    /// Copies the entries `first..=last` from a leader's message into the log buffer, replacing any
+    /// entries from `first` onwards.
     pub(super) fn buffer_received_entries(&mut self, first: Index, last: Index, received: &Chunk) {
-        let taken = received.entries.iter().position(|entry| entry.index == first);
-        let (Some(start), Some(bytes)) = (taken, received.encoded_entries(first, last)) else {
-            panic!("entries {first} to {last} were taken from a message that has none such");
+        let offset = received.entries.iter().position(|entry| entry.index == first);
+        let (Some(start), Some(bytes)) = (offset, received.encoded_entries(first, last)) else {
+            panic!("the core accepted entries {first} to {last}, which are not in the message");
         };
         self.buffer.truncate_from(first);
         let count = (last.0 + 1 - first.0) as usize;
@@ -71,8 +78,8 @@ impl ReplicaLog {
     /// Returns the encoded log entries that a message to a peer must carry.
     ///
     /// # Panics
-    /// Panics if the log does not contain the entries that the core refers to. The two then
-    /// disagree about the log, and this member must not continue.
+    /// Panics if the entries that the message refers to are not available. That means that the core
+    /// and the log buffer are inconsistent, and this member must not continue.
     pub(super) fn encoded_entries_of_message(
         &mut self,
         message: &Message,
@@ -87,11 +94,11 @@ impl ReplicaLog {
         self.buffer
             .slice(first, last)
             .or_else(|| context.read.encoded_entries(first, last))
-            .unwrap_or_else(|| panic!("entries {first} to {last} are neither held nor just read"))
+            .unwrap_or_else(|| panic!("cannot send entries {first} to {last}: not in memory"))
     }
 
-    /// Skips all entries up to `index`, because an installed snapshot covers them. Later entries are dropped too,
-    /// unless `kept` is set.
+    /// Skips all entries up to `index`, because an installed snapshot covers them. Also drops the
+    /// later entries unless `kept` is `true`.
     pub(super) fn skip_to(&mut self, index: Index, kept: bool) {
         self.allow_apply(index);
         self.ahead.clear();
@@ -102,13 +109,13 @@ impl ReplicaLog {
         }
     }
 
-    /// Returns one write to disk for everything that this step changed in the log. Frees memory that
-    /// is no longer needed.
+    /// Returns a single disk write for all changes that this step made to the log. Also evicts the
+    /// entries that are no longer needed in memory.
     pub(super) fn take_write(&mut self, raft: &Raft) -> Option<(WriteId, Write)> {
         let slice = |first, last| {
             let slice = self.buffer.slice(first, last);
             slice.unwrap_or_else(|| {
-                panic!("entries {first} to {last} must be written but are not held")
+                panic!("cannot write entries {first} to {last}: not in the log buffer")
             })
         };
         let last = raft.last_log_id().index;
@@ -117,17 +124,22 @@ impl ReplicaLog {
         write
     }
 
-    /// Returns the number for a read from disk that the core wants for a peer.
+    /// Registers a disk read that the core requested for a peer, and returns the number of the
+    /// read.
     pub(super) fn begin_read_for_peer(&mut self, request: u64) -> u64 {
         self.last_read += 1;
         self.for_peers.insert(self.last_read, request);
         self.last_read
     }
 
-    /// Takes the result of a read from disk. Returns it with the core's number if it is for a peer.
+    /// Handles a finished disk read.
+    ///
+    /// If the read was for a peer, returns the core's request number and the entries. If it was for
+    /// the state machine, keeps the entries until they are applied.
     pub(super) fn end_read(&mut self, number: u64, chunk: Chunk) -> Option<(u64, Chunk)> {
         if self.for_machine != Some(number) {
-            // A read for the state machine is in neither place if a snapshot was installed meanwhile. It is dropped.
+            // An unknown number is a read for the state machine that an installed snapshot has made
+            // obsolete. Drop it.
             let request = self.for_peers.remove(&number)?;
             return Some((request, chunk));
         }
@@ -136,7 +148,7 @@ impl ReplicaLog {
         None
     }
 
-    /// Returns `true` while entries for the state machine are read from disk.
+    /// Returns `true` while entries for the state machine are being read from disk.
     pub(super) const fn is_reading_ahead(&self) -> bool {
         self.for_machine.is_some()
     }
@@ -145,8 +157,11 @@ impl ReplicaLog {
         self.bound = self.bound.max(through);
     }
 
-    /// Returns the committed entries after `applied` and up to `bound`, within about `bytes_max`. If they are no
-    /// longer in memory, requests a read from disk. Committed entries never change, so that read cannot become stale.
+    /// Returns the committed entries after `applied` and up to `bound`, limited to about
+    /// `bytes_max` bytes.
+    ///
+    /// If the next entry is no longer in memory, this requests a disk read and returns the entries
+    /// so far. The read cannot become stale, because committed entries never change.
     pub(super) fn entries_to_apply(
         &mut self,
         applied: Index,
@@ -177,8 +192,8 @@ impl ReplicaLog {
         entries
     }
 
-    /// Returns the next committed entry to apply. Committed entries never change, so a whole run of
-    /// them is read at once.
+    /// Returns the committed entry at `index` if it is in memory. Committed entries never change,
+    /// so they are read from the buffer in batches.
     fn next_to_apply(&mut self, index: Index, bound: Index) -> Option<Entry> {
         let ahead = &mut self.ahead;
         while ahead.pop_front_if(|entry| entry.index < index).is_some() {}
@@ -207,7 +222,7 @@ pub fn entry_metadata(entries: &[Entry]) -> Result<Vec<EntryMeta>, WireError> {
     entries.iter().map(meta).collect()
 }
 
-/// Returns how many of the first entries fit into this many bytes when they are encoded.
+/// Returns how many leading entries fit into `bytes` when encoded.
 fn count_entries_within(entries: &[Entry], bytes: usize) -> usize {
     let mut size = 0;
     for (count, entry) in entries.iter().enumerate() {

@@ -1,5 +1,18 @@
-//! The state built from the log: sessions decide if a command is new, and the state machine applies
-//! it. It can be restored from a snapshot.
+//! The complete replicated state, and the code that applies log entries to it.
+//!
+//! A [`Machine`] wraps the application's state machine together with everything else that is built
+//! from the log: client sessions, users, the configuration and the cluster time. All of it is saved
+//! in snapshots and restored from them.
+//!
+//! The session table makes each write take effect only once, even if a retry puts it into the log
+//! twice (Raft thesis, section 6.3). For example:
+//!
+//! ```text
+//! index  entry                           effect
+//! 17     register                        opens session 17
+//! 18     session 17, sequence 1, put a   applies the command and stores the response
+//! 19     session 17, sequence 1, put a   returns the stored response of entry 18
+//! ```
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -27,71 +40,82 @@ use crate::state_machine::{
 };
 use crate::users::Users;
 
-/// Revisions with which a new cluster continues.
+/// How a restored or recovered cluster continues the revision numbers of its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Revisions {
-    /// Much higher revisions than in the data, because clients may have seen writes that the data lacks.
+    /// Continue with much higher revisions, because clients may have seen writes that are missing
+    /// from the data.
     Bump,
-    /// The revisions in the data. This is correct only if the data has all writes of the old cluster.
+    /// Continue from the revision in the data. This is correct only if the data contains all writes
+    /// of the old cluster.
     Keep,
 }
 
-/// State machine together with the client sessions, and the index up to which both are applied.
+/// The application's state machine together with the rest of the replicated state, such as the
+/// client sessions and the applied index.
 pub struct Machine {
+    /// The application's state machine.
     pub(super) apply: Box<dyn DynStateMachine>,
     pub(super) sessions: Sessions,
     applied: Index,
-    /// No later entry can have changed the state machine or the users.
+    /// Index of the last entry that may have changed the state machine or the users.
     pub(super) changed_at: Index,
-    /// Output lines of entries up to this index were already shown.
+    /// Index up to which the output lines of entries have already been printed.
     pub(super) shown: Index,
-    /// Request id of the last membership change that ended.
+    /// Request ID of the last finished membership change.
     last_change: Option<RequestId>,
     /// Last applied configuration that is not joint, and its index.
     final_membership: (Index, Arc<Membership>),
-    /// Snapshot that this state was restored from, or the last commit of its database.
+    /// Position of the snapshot that this state was restored from, or of the last database commit.
     pub(super) base: Option<Snapshot>,
-    /// Size of that snapshot's file in bytes.
+    /// Size of the snapshot file of `base` in bytes.
     pub(crate) base_bytes: u64,
-    /// The database of a state machine on disk.
+    /// Metadata of the database, if the state machine is on disk.
     pub(crate) database: Option<Database>,
-    /// File of the snapshot `base`, until the database is filled from it.
+    /// Snapshot file of `base`, if the database has yet to be restored from it.
     pub(crate) unloaded: Option<SnapshotReader>,
-    /// Divergence that an earlier run has found. A replica that starts with one serves no requests.
+    /// A divergence that was detected before the last restart. If set, the replica starts without
+    /// serving requests.
     pub(crate) divergence: Option<super::Divergence>,
-    /// The last applied entry and its configuration, between two runs of a member in one process.
+    /// The last applied entry and its configuration. Set only while the machine is carried over a
+    /// restart of the member within the same process.
     pub(crate) position: Option<Snapshot>,
     /// The cluster's format version.
     format: u32,
-    /// Newest format version that this program understands.
+    /// Newest format version that this binary supports.
     pub(super) newest_format: u32,
     /// Digest of all applied entries.
     digest: u64,
-    /// Cluster time of the last applied entry that has one.
+    /// Highest cluster time of any applied entry, in milliseconds.
     pub(super) time: u64,
     /// Users and roles.
     pub(super) users: Arc<Users>,
-    /// Recorded data of the members in `final_membership`.
+    /// Replicated copy of the data, such as the name, that each member in `final_membership`
+    /// publishes.
     pub(super) member_data: Arc<DataByMember>,
-    /// The state was restored from another cluster, whose clients may have seen later writes. It answers no read
-    /// until the first leader's entry has bumped its revision: see [`crate::storage::recovery`].
+    /// Set if the state was restored from another cluster, whose clients may have seen later
+    /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
+    /// [`crate::storage::recovery`].
     pub(super) awaits_bump: bool,
-    /// With the id of the cluster, it names the backup.
+    /// Number that identifies the continuous backup together with the cluster ID.
     pub(super) backup_nonce: u64,
-    /// Last entry that has outvoted a member's state. Earlier checkpoints of the backup may have that state.
+    /// Index of the last entry that reported a state hash mismatch between a member and the
+    /// majority. Backup checkpoints from before this index may contain that member's wrong state.
     pub(super) outvoted_at: Index,
-    /// Version and revision of the state after the last job.
+    /// Version of the state as of the last job. Reads that wait for changes compare against it.
     pub(super) version: u64,
+    /// Revision of the state as of the last job.
     pub(super) revision: u64,
     /// Cluster time at which the state machine wants to be woken, as of the last job.
     pub(super) next_wake: Option<u64>,
-    /// The state machine was full after its last job, or when it last refused a command.
+    /// Whether the state machine was full after its last job, or when it last rejected a command.
     pub(super) was_full: bool,
-    /// [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left, so another job is due.
-    pub(super) is_untidy: bool,
-    /// Place for the files of the state machine; `None` if it has to do without.
+    /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
+    /// job is due.
+    pub(super) has_maintenance_work: bool,
+    /// Storage for the state machine's files, if any was provided.
     files: Option<StateFiles>,
-    /// What those files needed after the last job.
+    /// The checkpoints, background work and disk space that the files needed as of the last job.
     pub(super) file_needs: FileNeeds,
 }
 
@@ -102,8 +126,8 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// Creates a state machine that has applied nothing. Output lines of entries up to `shown` are
-    /// not shown again.
+    /// Creates a machine that has applied no entries. Output lines of entries up to `shown` are not
+    /// printed again.
     #[must_use]
     pub fn new(apply: Box<dyn DynStateMachine>, shown: Index, initial_members: Membership) -> Self {
         Self {
@@ -133,18 +157,19 @@ impl Machine {
             revision: 0,
             next_wake: None,
             was_full: false,
-            is_untidy: false,
+            has_maintenance_work: false,
             files: None,
             file_needs: FileNeeds::default(),
         }
     }
 
-    /// Sets the place for the files of the state machine.
+    /// Sets the storage for the state machine's files.
     pub fn set_files(&mut self, files: StateFiles) {
         self.files = Some(files);
         self.offer_files();
     }
 
+    /// Passes the file storage to the state machine, if it keeps its state in files.
     fn offer_files(&mut self) {
         if let Some(files) = &self.files
             && self.persistence() == Persistence::Files
@@ -153,13 +178,13 @@ impl Machine {
         }
     }
 
-    /// Describes the damage that was found in a file of the state machine, if there is any.
+    /// Returns a description of the corruption that was found in the state machine's files, if any.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
         self.files.as_ref()?.damage()
     }
 
-    /// Returns this state machine, restricted to format versions up to this one.
+    /// Limits this machine to format versions up to `newest_format`.
     #[must_use]
     pub fn with_newest_format(self, newest_format: u32) -> Self {
         Self { newest_format, ..self }
@@ -189,8 +214,7 @@ impl Machine {
         LogDigest { through: self.applied, value: self.digest, time: self.time }
     }
 
-    /// Returns this state machine with another table of client sessions. All replicas must use the
-    /// same one.
+    /// Replaces the table of client sessions. All replicas must use the same table.
     #[must_use]
     pub fn with_sessions(self, sessions: Sessions) -> Self {
         Self { sessions, ..self }
@@ -214,20 +238,28 @@ impl Machine {
         self.apply.begin_query(query).finish()
     }
 
-    /// Calls `edit` with the state, which no server may be using. Returns `None` if the state is not of type `M`.
+    /// Calls `edit` with mutable access to the state machine. No server may be using the state.
+    /// Returns `None` if the state machine is not of type `M`.
     pub fn edit<M: 'static, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
         let mut edit = Some(edit);
         let mut result = None;
         self.apply.edit(&mut |state| {
-            result = state.downcast_mut().zip(edit.take()).map(|(state, edit)| edit(state));
+            if let Some(state) = state.downcast_mut::<M>()
+                && let Some(edit) = edit.take()
+            {
+                result = Some(edit(state));
+            }
         });
         result
     }
 
-    /// Lets the state machine reclaim memory, and caches its version, its next wake-up time and whether it is full.
-    /// Must be called at the end of each job, on the job's thread, because it takes the lock of the state.
+    /// Lets the state machine reclaim memory, and caches the values that the replica reads between
+    /// jobs, such as the version and the next wake-up time.
+    ///
+    /// This takes the state's lock, so it must be called on the job's thread at the end of each
+    /// job.
     pub(crate) fn refresh(&mut self) {
-        self.is_untidy = self.apply.reclaim();
+        self.has_maintenance_work = self.apply.reclaim();
         self.version = self.apply.version(self.applied);
         self.revision = self.apply.revision();
         self.next_wake = self.apply.next_wake();
@@ -239,7 +271,9 @@ impl Machine {
         self.version > since && self.apply.has_changes(query, since)
     }
 
-    /// Asks the state machine to admit a command. Updates `was_full` if it is refused for lack of space.
+    /// Asks the state machine whether it admits a command. `ahead` is the size in bytes of the
+    /// entries that are admitted but not applied yet. Updates `was_full` if the command is rejected
+    /// for lack of space.
     pub(super) fn admit(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
         let version = commands_version(self.format);
         let Err(why) = self.apply.admits(command, version, ahead) else { return Ok(()) };
@@ -267,8 +301,9 @@ impl Machine {
         (self.final_membership.0, &self.final_membership.1)
     }
 
-    /// Returns the snapshot from which the state machine was restored, or the last commit of its database; `None`
-    /// if its state was built from the first entry.
+    /// Returns the position of the snapshot that this state was restored from, or of the last
+    /// database commit. Returns `None` if there is neither, and the state was built from the first
+    /// log entry.
     #[must_use]
     pub const fn restored_snapshot(&self) -> Option<&Snapshot> {
         self.base.as_ref()
@@ -279,26 +314,26 @@ impl Machine {
         self.shown = self.shown.max(shown);
     }
 
-    /// Makes this the state machine that the program reads, with its users.
+    /// Publishes this state and its users as the ones that the application reads.
     pub(super) fn make_current(&self) {
         self.apply.make_current(&self.users, self.awaits_bump);
     }
 
-    /// Returns an empty state machine of the same kind, to be restored from a snapshot. A state machine on disk is
-    /// not empty, but shares the database with `self`.
+    /// Returns an empty machine of the same type, to be restored from a snapshot. A state machine
+    /// on disk is the exception: the new machine shares the database with `self`.
     #[must_use]
     pub fn fresh(&self) -> Self {
-        let mut fresh = self.empty_around(self.apply.fresh());
+        let mut fresh = self.empty_with(self.apply.fresh());
         fresh.offer_files();
         fresh
     }
 
-    /// Returns the machine without sessions that the replica holds while a job owns `self`.
+    /// Returns the stand-in that the replica holds while a job owns `self`. It has no sessions.
     pub(super) fn placeholder(&self) -> Self {
-        self.empty_around(self.apply.share())
+        self.empty_with(self.apply.share())
     }
 
-    fn empty_around(&self, apply: Box<dyn DynStateMachine>) -> Self {
+    fn empty_with(&self, apply: Box<dyn DynStateMachine>) -> Self {
         Self {
             sessions: self.sessions.empty_with_same_limits(),
             final_membership: self.final_membership.clone(),
@@ -309,8 +344,8 @@ impl Machine {
         }
     }
 
-    /// Takes over the position of `other`: the last applied entry, and what is known about the
-    /// cluster at that entry, with its users. Its state and its sessions are not copied.
+    /// Copies the applied index and the metadata at that index, including the users, from `other`.
+    /// Does not copy the state machine's data or the sessions.
     pub(super) fn copy_position(&mut self, other: &Self) {
         self.applied = other.applied;
         self.changed_at = other.changed_at;
@@ -331,26 +366,26 @@ impl Machine {
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
     }
 
-    /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
-    /// entry and the configuration at it.
-    pub(crate) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
-        let frozen = self.freeze_with(is, self.apply.checkpoint()?);
+    /// Copies the current state for a snapshot. `position` is the last applied entry with the
+    /// configuration at that entry.
+    pub(crate) fn freeze(&self, position: Snapshot) -> io::Result<FrozenState> {
+        let frozen = self.freeze_with(position, self.apply.checkpoint()?);
         Ok(FrozenState { check: self.apply.snapshot_check(), ..frozen })
     }
 
-    /// Like [`Self::freeze`], for a state that is only hashed.
-    pub(super) fn freeze_for_hash(&self, is: Snapshot) -> io::Result<FrozenState> {
-        Ok(self.freeze_with(is, self.apply.snapshot()?))
+    /// Like [`Self::freeze`], but for a copy that is only hashed and never written.
+    pub(super) fn freeze_for_hash(&self, position: Snapshot) -> io::Result<FrozenState> {
+        Ok(self.freeze_with(position, self.apply.snapshot()?))
     }
 
-    /// Like [`Self::freeze`], but takes the state machine's own data from `state`.
+    /// Like [`Self::freeze`], but uses `state` as the state machine's data.
     pub(super) fn freeze_with(
         &self,
-        is: Snapshot,
+        position: Snapshot,
         state: Box<dyn state_machine::Snapshot>,
     ) -> FrozenState {
         FrozenState {
-            is,
+            position,
             state_machine: self.name(),
             state,
             check: None,
@@ -369,19 +404,21 @@ impl Machine {
         }
     }
 
-    /// Returns the revisions with which a new cluster continues from this state. A state that still awaits a bump is
-    /// always bumped, whatever is `wanted`.
+    /// Returns how a new cluster that starts from this state continues its revisions. This is
+    /// `wanted`, except that a state that still awaits an earlier bump is always bumped.
     #[must_use]
     pub const fn revisions_of_new_cluster(&self, wanted: Revisions) -> Revisions {
         if self.awaits_bump { Revisions::Bump } else { wanted }
     }
 
-    /// Copies the state machine's state as the start of a new cluster. The configuration at index 0
-    /// contains the initial members, and earlier membership changes are dropped. Sessions are kept,
-    /// so that a client that repeats a request gets the same answer as before.
+    /// Copies the state as the first snapshot of a new cluster.
+    ///
+    /// The old membership history is dropped, and `initial_members` becomes the configuration at
+    /// index 0. Sessions are kept, so a client that retries a request gets the same response as
+    /// before.
     ///
     /// # Errors
-    /// The state machine cannot be copied.
+    /// Returns an error if the state machine cannot be copied.
     pub fn freeze_for_new_cluster(
         &self,
         at: LogId,
@@ -389,31 +426,35 @@ impl Machine {
         revisions: Revisions,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
-        // The members of the old cluster know the key of the login tokens, and are not members of the new one.
+        // Revoke the authentication tokens. The members of the old cluster know the token key, but
+        // do not belong to the new cluster.
         let mut users = Arc::clone(&self.users);
         Arc::make_mut(&mut users).revoke_tokens(at.index);
-        let is = Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) };
+        let position =
+            Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) };
         Ok(FrozenState {
             last_change: None,
             final_membership: (Index(0), membership),
-            // No member of the new cluster runs an older program.
+            // No member of the new cluster runs an older version.
             format: self.newest_format,
             digest: 0,
             awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
             backup_nonce: AWAITED_NONCE,
             users,
-            // The new cluster gives the same ids to other members.
+            // The new cluster reuses the member IDs for different servers.
             member_data: Arc::default(),
-            ..self.freeze(is)?
+            ..self.freeze(position)?
         })
     }
 
-    /// Restores the state machine and the client sessions from a snapshot. `own` was written by
-    /// [`FrozenState::own`]; `state` contains the state machine's data, which may refer to `files`.
+    /// Restores the state machine and the rest of the replicated state from a snapshot.
+    ///
+    /// `own` is the output of [`FrozenState::own`]. `state` provides the state machine's data,
+    /// which may refer to `files`.
     ///
     /// # Errors
-    /// Returns an error if `state` cannot be read or either part is invalid. The machine is
-    /// unusable then.
+    /// Returns an error if `state` cannot be read or either part is invalid. The machine must not
+    /// be used after an error.
     pub fn restore(
         &mut self,
         at: LogId,
@@ -428,15 +469,15 @@ impl Machine {
         Ok(())
     }
 
-    /// Restores everything but the state machine's own data, and does not call the state machine.
+    /// Restores everything except the state machine's data. Does not call the state machine.
     pub(crate) fn restore_without_state(&mut self, at: LogId, own: &[u8]) -> io::Result<()> {
         let own = decode_replica_state(own)?;
         if own.format > self.newest_format {
             let theirs = own.format;
             let ours = self.newest_format;
             let what = format!(
-                "a snapshot of a cluster with format version {theirs}; this program understands \
-                 up to {ours}: start the newer program"
+                "the snapshot has format version {theirs}, but this binary supports only versions \
+                 up to {ours}; use a newer binary"
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
@@ -446,25 +487,32 @@ impl Machine {
         let membership_index = Index(own.membership_index);
         let final_membership_index = Index(own.final_membership_index);
         if final_membership_index > membership_index || membership_index > at.index {
-            return Err(invalid_data("configurations that are younger than their snapshot"));
+            return Err(invalid_data(format!(
+                "configuration indexes {final_membership_index} and {membership_index} are out \
+                 of order or beyond the snapshot's last entry {at}"
+            )));
         }
 
-        let request = |bytes: Bytes| <[u8; 16]>::try_from(&*bytes);
-        let last_change = own.last_change.map(request).transpose();
-        let last_change =
-            last_change.map_err(|_| invalid_data("a request's name of not 16 bytes"))?;
+        let last_change = match &own.last_change {
+            Some(bytes) => {
+                let id = <[u8; 16]>::try_from(&bytes[..])
+                    .map_err(|_| invalid_data("a membership request ID is not 16 bytes long"))?;
+                Some(RequestId(u128::from_be_bytes(id)))
+            }
+            None => None,
+        };
         let users =
-            decode_users(&own.users).ok_or_else(|| invalid_data("users of unknown form"))?;
+            decode_users(&own.users).ok_or_else(|| invalid_data("cannot decode the users"))?;
         let member_data = decode_member_data(&own.member_data)
-            .ok_or_else(|| invalid_data("data of members of unknown form"))?;
+            .ok_or_else(|| invalid_data("cannot decode the member data"))?;
         let sessions = own.sessions.unwrap_or_default();
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
 
         self.applied = at.index;
         self.changed_at = at.index;
-        // Lines of entries that the snapshot covers are not produced here.
+        // The entries that the snapshot covers are never applied here, so they print nothing.
         self.suppress_output_until(at.index);
-        self.last_change = last_change.map(|bytes| RequestId(u128::from_be_bytes(bytes)));
+        self.last_change = last_change;
         self.final_membership = (final_membership_index, Arc::new(final_membership));
         self.format = own.format;
         self.digest = own.digest;
@@ -478,7 +526,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Applies the next log entries. Adds the result of each one, and the lines to show.
+    /// Applies the next log entries. Appends the result of each entry to `applied`, and its output
+    /// to `lines`.
     pub(super) fn apply_entries(
         &mut self,
         entries: &[Entry],
@@ -499,10 +548,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Applies the next log entry. Returns the answer to the request that proposed it.
+    /// Applies the next log entry. Returns the response to the request that proposed it, if there
+    /// is one.
     ///
     /// # Errors
-    /// The reason why the entry cannot be applied. It must not be skipped.
+    /// Returns the reason why the entry cannot be applied. The caller must not skip the entry.
     pub fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -541,7 +591,8 @@ impl Machine {
                 };
                 let key = key.map(|key| (user, key));
                 match session {
-                    // Session 0 marks the leader's own command. No client waits for it or repeats it.
+                    // Session 0 marks a command that the leader proposed itself. No client waits
+                    // for it or retries it.
                     0 => apply(self).map(|_| None)?,
                     _ => Some(self.apply_once(at, request, lowest_unacknowledged, key, apply)?),
                 }
@@ -611,9 +662,10 @@ impl Machine {
         Ok(answer)
     }
 
+    /// Applies the result of a state hash comparison. The replica acts on the returned result after
+    /// the job.
     fn apply_verification(&mut self, index: Index, result: Box<Verification>) -> Answer {
-        let outvotes = result.members.iter().any(|member| member.verdict == Verdict::Outvoted);
-        if outvotes {
+        if result.members.iter().any(|member| member.verdict == Verdict::Outvoted) {
             self.outvoted_at = index;
         }
         Answer::Verified(result)
@@ -630,15 +682,17 @@ impl Machine {
         Ok(Answer::UpgradeFinished { format: self.format })
     }
 
-    /// Advances the cluster time to that of an entry, and removes the idempotency keys that have expired by then.
+    /// Advances the cluster time to that of an entry, and removes the idempotency keys that have
+    /// expired by then.
     pub(super) fn advance_time(&mut self, cluster_ms: u64) {
         self.time = self.time.max(cluster_ms);
         self.sessions.keys.expire(self.time);
     }
 
-    /// Applies an entry that has only a time.
+    /// Applies an entry that contains only a timestamp, and wakes the state machine.
     fn apply_time(&mut self, at: LogId, time: EntryTime, output: &mut Output) -> Result<(), Halt> {
-        // The date is in the entry, so all members of a restored cluster bump by the same amount.
+        // The bump uses the wall-clock time from the entry, so all members of a restored cluster
+        // bump by the same amount.
         if std::mem::take(&mut self.awaits_bump) {
             self.apply.bump_revision(time.date_ms);
         }
@@ -653,9 +707,12 @@ impl Machine {
         self.apply.wake(entry).map_err(|error| Halt::for_error(at, error))
     }
 
-    /// Calls `apply` if a client's request is new, and stores its response. Otherwise returns the
-    /// stored answer or a refusal. `apply` returns the reason if the user may not do it. A request
-    /// with an idempotency key is new only if its user has not used that key.
+    /// Calls `apply` if the client's request is new, and stores the response in the session. For
+    /// any other request, returns the stored response or a rejection.
+    ///
+    /// A request with an idempotency key is new only if its user has not used that key before.
+    /// `apply` can reject the request with its inner error, for example if the user lacks
+    /// permission.
     pub(super) fn apply_once(
         &mut self,
         at: LogId,
@@ -678,13 +735,15 @@ impl Machine {
                     Answer::Written { at, response }
                 }
                 Err(reason) => {
-                    // A later copy must not be applied, even if the user gets the permission.
+                    // Make the rejection final. A later copy of the request must not be applied,
+                    // even if the user has been granted the permission by then.
                     let _withdrawn = self.sessions.withdraw(at, request);
                     Refusal::not_applied(reason).into()
                 }
             },
             Admission::Duplicate { at, response } => Answer::Written { at, response },
-            // The session is gone, so it is unknown whether an earlier attempt was applied. This attempt is not.
+            // This attempt is not applied. Whether an earlier attempt was applied is unknown,
+            // because the session no longer exists.
             Admission::Expired => Refusal::not_applied(Reason::SessionExpired { session }).into(),
             Admission::Forgotten => {
                 Refusal::unknown(Reason::AnswerForgotten { session, sequence }).into()
@@ -696,10 +755,10 @@ impl Machine {
         })
     }
 
-    /// Records an applied configuration. Shows a line if it ends a membership change that added,
-    /// removed or replaced a member.
+    /// Records an applied configuration. Prints a line if the configuration completes a change that
+    /// added, removed or replaced a member.
     fn apply_membership(&mut self, index: Index, membership: Membership, output: &mut Output) {
-        // Later configurations repeat the outcome, which is shown only once.
+        // Later configurations repeat the last outcome, so make sure to print it only once.
         if let Some((request, outcome)) = membership.outcomes.last()
             && self.last_change != Some(*request)
         {
@@ -708,7 +767,8 @@ impl Machine {
         }
 
         if !membership.is_joint() {
-            // A removed member still knows the key of the login tokens, so its removal revokes them.
+            // Revoke the authentication tokens if a member was removed, because it still knows the
+            // token key.
             let mut before = self.final_membership.1.members.keys();
             if before.any(|id| !membership.members.contains_key(id)) {
                 self.change_users(|users| users.revoke_tokens(index));
@@ -720,7 +780,7 @@ impl Machine {
     }
 }
 
-/// Shows a line if a membership change has added, removed or replaced a member.
+/// Prints a line if a membership change has added, removed or replaced a member.
 fn show_change(outcome: &ChangeOutcome, output: &mut Output) {
     let text = match outcome {
         ChangeOutcome::Added { address, .. } | ChangeOutcome::Replaced { address, .. } => {

@@ -1,6 +1,10 @@
-//! The replicated copy of what members publish, so that a member that is down keeps its name at all others.
+//! Replicates the data that members publish about themselves, such as their names.
 //!
-//! Only the data of members with a name is recorded. A program that names no members gets no such entries.
+//! Members exchange this data when they connect. The leader also records it in the log, so that the
+//! cluster still knows a member's name while that member is down.
+//!
+//! Only the data of members that have a name is recorded. An application that does not name its
+//! members gets no such log entries.
 
 use std::sync::Arc;
 
@@ -13,14 +17,18 @@ use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Machine, Origin, Replica};
 
 impl Replica {
-    /// Proposes the data that differs from the recorded one, if this member leads. `running` must have only members
-    /// that run now: what an earlier start has published may be older than the record.
+    /// Proposes an entry with the member data that differs from the replicated copy. Does nothing
+    /// unless this member is the leader.
+    ///
+    /// `running` must contain only members that are running now. Data that a stopped member
+    /// published earlier may be older than the replicated copy.
     pub(crate) fn record_member_data<'a>(
         &mut self,
         now: Time,
         running: impl Iterator<Item = (NodeId, &'a MemberData)>,
     ) {
-        // Until then, an entry that changes the record may still be on its way.
+        // Wait for the leader's previous proposal to be applied, because it may change the
+        // replicated copy.
         let is_ready = self.raft.is_leader() && self.machine.applied() >= self.own_command_at;
         if !is_ready {
             return;
@@ -44,7 +52,7 @@ impl Replica {
 }
 
 impl Machine {
-    /// Returns the recorded data of the members.
+    /// Returns the replicated copy of the data that the members have published.
     #[must_use]
     pub const fn member_data(&self) -> &Arc<DataByMember> {
         &self.member_data
@@ -60,7 +68,8 @@ impl Machine {
         }
     }
 
-    /// Records the data of these members. One may have been removed since the entry was proposed.
+    /// Stores the given member data, skipping any member that was removed after the entry was
+    /// proposed.
     pub(super) fn apply_member_data(&mut self, mut members: DataByMember) {
         members.retain(|id, _| self.final_membership().1.members.contains_key(id));
         Arc::make_mut(&mut self.member_data).extend(members);

@@ -1,5 +1,16 @@
-//! Requests about members: listing them, membership changes, transfers of leadership, and the end
-//! of an upgrade.
+//! Handles client requests about the cluster's members: listing them, changing the membership,
+//! transferring leadership, and finishing an upgrade.
+//!
+//! Clients identify servers by address, but the Raft core also needs a server's *incarnation*, the
+//! number that identifies its data directory. Adding a server therefore takes an extra round trip.
+//! For example, to add `:9993`:
+//!
+//! 1. The leader validates the address, and asks the server for its identity through
+//!    [`Ready::identity_requests`].
+//! 2. The server's incarnation arrives in [`Replica::continue_change`], which passes the change to
+//!    the Raft core.
+//! 3. The core adds the server as a learner, and promotes it once it has caught up.
+//! 4. The core reports the outcome, and [`Replica::answer_change`] replies to the client.
 
 use std::collections::BTreeMap;
 
@@ -16,26 +27,28 @@ use raftwright_protocol::{
 };
 
 use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Machine, Origin, Ready, Replica};
+use super::{Origin, Ready, Replica};
 
-/// Maximum number of servers that are asked for their identity at the same time.
-const MEETINGS_MAX: usize = 16;
+/// Maximum number of concurrent identity requests to servers that are about to be added.
+const IDENTITY_REQUESTS_MAX: usize = 16;
 
-/// Maximum number of invited servers.
+/// Maximum number of servers that are invited but have not connected yet.
 const INVITATIONS_MAX: usize = 16;
 
-/// Membership changes and transfers of leadership that clients wait for at this leader.
+/// The membership changes and leadership transfers that clients are waiting for at this leader.
 #[derive(Debug, Default)]
 pub(super) struct MemberRequests {
-    /// Changes that wait for the new server to report its identity, by the number of the identity request.
-    meetings: BTreeMap<u64, ChangeRequest>,
-    /// Proposed changes by request id: the change, and the requests that wait for its result.
+    /// Changes that wait for the new server to report its identity, keyed by the number of the
+    /// identity request.
+    awaiting_identity: BTreeMap<u64, ChangeRequest>,
+    /// Proposed changes, keyed by request ID, each with the clients that wait for its result.
     changes: BTreeMap<RequestId, (MemberChange, Vec<Origin>)>,
-    /// Requests to transfer leadership, each with the target if the client named one.
+    /// Pending transfer requests, each with the target's address if the client specified one.
     transfers: Vec<(Origin, Option<String>)>,
-    /// Time of the last transfer of leadership from or to this member.
+    /// Time of the last leadership transfer from or to this member.
     transferred: Option<Time>,
-    /// Shortest time between two transfers, in milliseconds. Each stops all writes for a moment.
+    /// Minimum interval between two transfers, in milliseconds. Transfers are rate-limited because
+    /// each one briefly blocks all writes.
     transfer_pause: u64,
 }
 
@@ -47,13 +60,12 @@ pub(super) struct ChangeRequest {
     pub(super) change: MemberChange,
 }
 
-/// Next step of a membership change that a client requested: propose it, or ask the new server for its
-/// identity first.
+/// The next step of a requested membership change.
 enum ChangeStep {
-    /// Pass this change to the core.
+    /// Propose this change to the Raft core.
     Core(Change),
     /// Ask the server at this address for its identity first.
-    Meet(String),
+    RequestIdentity(String),
 }
 
 impl MemberRequests {
@@ -66,22 +78,26 @@ impl MemberRequests {
         self.transferred = Some(now);
     }
 
-    /// Refuses the changes that are not proposed yet, because this member no longer leads.
-    pub(super) fn fail_meetings(&mut self, ready: &mut Ready) {
-        for meeting in std::mem::take(&mut self.meetings).into_values() {
-            ready.refuse(meeting.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
+    /// Rejects the changes that still wait for a server's identity, because this member is no
+    /// longer the leader.
+    pub(super) fn fail_unproposed_changes(&mut self, ready: &mut Ready) {
+        for pending in std::mem::take(&mut self.awaiting_identity).into_values() {
+            ready.refuse(pending.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
         }
     }
 
-    /// Answers a membership change whose outcome is unknown, because this member no longer leads.
+    /// Fails a proposed change with an unknown outcome, because this member is no longer the
+    /// leader.
     pub(super) fn fail_change(&mut self, request: RequestId, ready: &mut Ready) {
         let Some((_, origins)) = self.changes.remove(&request) else { return };
         ready.reply_all(origins, &Refusal::unknown(Reason::LeaderLost).into());
     }
 
-    /// Answers the clients that asked for a leadership transfer. `to` is the address of the new
-    /// leader, or `None` if no member took over in time. `stays` is `true` if this member still
-    /// leads; `told` is `true` if a voter was told to take over and may still do it.
+    /// Answers the clients that requested a leadership transfer.
+    ///
+    /// - `to` is the address of the new leader, or `None` if no member took over in time.
+    /// - `stays` is `true` if this member is still the leader.
+    /// - `told` is `true` if a voter was sent `TimeoutNow` and may still take over.
     pub(super) fn answer_transfers(
         &mut self,
         to: Option<String>,
@@ -91,7 +107,8 @@ impl MemberRequests {
     ) {
         for (origin, wanted) in self.transfers.drain(..) {
             match &to {
-                // A concurrent transfer chose another target. The client can repeat its request at that leader.
+                // A concurrent transfer chose a different target. The client can retry at the new
+                // leader.
                 Some(to) if wanted.is_some_and(|wanted| wanted != *to) => {
                     let leader = Some(to.clone());
                     ready.refuse(origin, Outcome::NotApplied, Reason::NotLeader { leader });
@@ -99,19 +116,20 @@ impl MemberRequests {
                 Some(to) => ready.reply(origin, Answer::Transferred { to: to.clone() }),
                 None if !stays => ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost),
                 None if told => {
-                    let why = "a voter was told to take over, did not do it in time, and may do it \
-                               yet";
+                    let why = "the leadership transfer timed out, but the target may still become \
+                               the leader";
                     ready.refuse(origin, Outcome::Unknown, Reason::Invalid(why.into()));
                 }
                 None => {
-                    let why = "no other voter took over in time, so the leader stays the same";
+                    let why = "no other voter took over in time; the leader is unchanged";
                     ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why.into()));
                 }
             }
         }
     }
 
-    /// Forgets the transfers and proposed changes of a closed connection.
+    /// Drops a closed connection's requests for transfers and proposed changes. The operations
+    /// themselves continue.
     pub(super) fn drop_requests_of_connection(&mut self, connection: u64) {
         self.transfers.retain(|(origin, _)| origin.connection != connection);
         for (_, origins) in self.changes.values_mut() {
@@ -127,8 +145,10 @@ impl Replica {
         members.find(|(_, member)| member.address == address).map(|(id, member)| (*id, member))
     }
 
-    /// Finds the member with this name. Two members share an address while one replaces the other;
-    /// the address then means the old one, which has the lower id.
+    /// Finds a member by ID or by address.
+    ///
+    /// Two members can share an address while one replaces the other. The address then refers to
+    /// the old member, which has the lower ID.
     fn member_named(&self, name: &MemberName) -> Result<(NodeId, &Member), Reason> {
         let found = match name {
             MemberName::Id(id) => self.membership().members.get(id).map(|member| (*id, member)),
@@ -138,46 +158,51 @@ impl Replica {
     }
 
     /// Handles a client's request for a membership change.
-    pub(super) fn change_members(&mut self, now: Time, asked: ChangeRequest) {
-        match self.next_step(&asked) {
-            Ok(ChangeStep::Core(core)) => self.propose_change(now, asked, core),
-            Ok(ChangeStep::Meet(_)) if self.members.meetings.len() >= MEETINGS_MAX => {
-                let what = "many servers are being asked whether they can be added".into();
-                self.ready.refuse(asked.origin, Outcome::NotApplied, Reason::Busy { what });
+    pub(super) fn change_members(&mut self, now: Time, requested: ChangeRequest) {
+        match self.next_step(&requested) {
+            Ok(ChangeStep::Core(core)) => self.propose_change(now, requested, core),
+            Ok(ChangeStep::RequestIdentity(_))
+                if self.members.awaiting_identity.len() >= IDENTITY_REQUESTS_MAX =>
+            {
+                let what = "too many servers are being added at once".into();
+                self.ready.refuse(requested.origin, Outcome::NotApplied, Reason::Busy { what });
             }
-            Ok(ChangeStep::Meet(address)) => {
+            Ok(ChangeStep::RequestIdentity(address)) => {
                 let number = self.next_number();
-                self.members.meetings.insert(number, asked);
+                self.members.awaiting_identity.insert(number, requested);
                 self.ready.identity_requests.push((number, address));
             }
-            Err(reason) => self.ready.refuse(asked.origin, Outcome::NotApplied, reason),
+            Err(reason) => self.ready.refuse(requested.origin, Outcome::NotApplied, reason),
         }
     }
 
-    /// Returns the next step of a membership change, or the reason to refuse it.
-    fn next_step(&self, asked: &ChangeRequest) -> Result<ChangeStep, Reason> {
-        use ChangeStep::{Core, Meet};
-        Ok(match &asked.change {
-            // The core finds the request by its id and ignores the other fields.
-            _ if self.is_known_change(asked.request) => Core(Change::Remove(NodeId(0))),
+    /// Returns the next step of a membership change, or the reason for rejecting it.
+    fn next_step(&self, requested: &ChangeRequest) -> Result<ChangeStep, Reason> {
+        use ChangeStep::{Core, RequestIdentity};
+        Ok(match &requested.change {
+            // This is a retry. The core looks it up by request ID and ignores the change, so any
+            // placeholder will do.
+            _ if self.is_known_change(requested.request) => Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => match self.member_at(address) {
-                // The identity of a connected member is certain. A disconnected member may have a new data directory
-                // by now, so its address is asked first.
+                // The identity of a connected member is known. A disconnected member may have a new
+                // data directory by now, so ask for its identity first.
                 Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
                     Core(Change::Add(member.clone()))
                 }
-                Some(_) => Meet(address.clone()),
-                None => Meet(self.checked_address(address)?),
+                Some(_) => RequestIdentity(address.clone()),
+                None => RequestIdentity(self.checked_address(address)?),
             },
             MemberChange::AddLearner(address) if self.member_at(address).is_some() => {
                 return Err(Reason::AddressTaken { address: address.clone() });
             }
-            MemberChange::AddLearner(address) => Meet(self.checked_address(address)?),
+            MemberChange::AddLearner(address) => RequestIdentity(self.checked_address(address)?),
             MemberChange::Invite { address, is_learner } => {
-                let invited = self.membership().members.values().filter(|it| it.is_invited());
+                let invited =
+                    self.membership().members.values().filter(|member| member.is_invited());
                 if invited.count() >= INVITATIONS_MAX {
                     return Err(Reason::Invalid(format!(
-                        "{INVITATIONS_MAX} servers are invited already; start or remove one"
+                        "the limit of {INVITATIONS_MAX} invited servers is reached; start or \
+                         remove one of them first"
                     )));
                 }
                 Core(Change::Invite(Member::invited(self.checked_address(address)?, *is_learner)))
@@ -193,33 +218,36 @@ impl Replica {
         })
     }
 
-    /// Returns `true` if the change with this request id has begun already, or has ended.
+    /// Returns `true` if the change with this request ID is already in progress or finished.
     fn is_known_change(&self, request: RequestId) -> bool {
         let membership = self.membership();
         membership.outcomes.iter().any(|(id, _)| *id == request)
             || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
     }
 
-    /// Gives the invited member `id` the incarnation of the server that has connected, if this member leads. The
-    /// result is not reported: the server keeps connecting until it is a member.
+    /// Assigns the incarnation of a server that has just connected to the invited member `id`. Has
+    /// no effect unless this member is the leader.
+    ///
+    /// The result is not reported, because the server keeps reconnecting until it is a member.
     pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {
         self.begin_call(now);
         let membership = self.membership();
         let Some(invited) = membership.members.get(&id) else { return };
         let member = Member { address: invited.address.clone(), incarnation };
-        let change = match membership.stays_learner(id) {
-            true => Change::Update { id, member },
-            false => Change::Add(member),
+        let change = if membership.stays_learner(id) {
+            Change::Update { id, member }
+        } else {
+            Change::Add(member)
         };
         let request = RequestId(incarnation ^ (u128::from(id.0) << 64));
         self.step_core(now, Input::ChangeMembership { request, change });
     }
 
-    /// Returns the next step to replace a member by the server at the address `new`.
+    /// Returns the next step in replacing the member `old` with the server at the address `new`.
     fn step_to_replace(&self, old: &MemberName, new: &str) -> Result<ChangeStep, Reason> {
         let (old, _) = self.member_named(old)?;
         let membership = self.membership();
-        // A repeated request joins the change in progress.
+        // A retried request joins the change that is already in progress.
         if let Some(PendingChange { kind: ChangeKind::Replace { old: leaving, new: id }, .. }) =
             membership.pending_change
             && let Some(member) = membership.members.get(&id)
@@ -232,70 +260,79 @@ impl Replica {
             Some((id, learner)) if id != old && !learner.is_invited() => {
                 Ok(ChangeStep::Core(Change::Replace { old, new: learner.clone() }))
             }
-            _ => self.checked_address(new).map(ChangeStep::Meet),
+            _ => self.checked_address(new).map(ChangeStep::RequestIdentity),
         }
     }
 
-    /// Checks that an address is in canonical form, and usable in this cluster. Members whose addresses have no host
-    /// run on one machine, so a member on another machine could not reach them.
+    /// Checks that an address is in canonical form and usable in this cluster.
+    ///
+    /// If a member's address has no host, such as `:9990`, the cluster runs on one machine. A
+    /// server on another machine could not reach that member, so only loopback addresses are
+    /// accepted.
     fn checked_address(&self, address: &str) -> Result<String, Reason> {
         let hostless = |text: &str| text.parse::<Address>().is_ok_and(|a| a.is_hostless());
-        let cluster = self.membership().members.values().any(|member| hostless(&member.address));
+        let is_hostless_cluster =
+            self.membership().members.values().any(|member| hostless(&member.address));
         let joiner = address.parse::<Address>().map_err(|why| Reason::Invalid(why.to_string()))?;
         // Two spellings of one address would count as two members.
         if joiner.to_string() != address {
-            return Err(Reason::Invalid(format!("'{address}' is written {joiner}")));
+            return Err(Reason::Invalid(format!(
+                "address '{address}' is not in canonical form; write it as {joiner}"
+            )));
         }
-        if cluster && !joiner.is_loopback() {
+        if is_hostless_cluster && !joiner.is_loopback() {
             return Err(Reason::HostlessCluster { address: address.to_owned() });
         }
         Ok(address.to_owned())
     }
 
-    /// Continues a membership change after a server was asked for its identity: see
-    /// [`super::Ready::identity_requests`]. `result` is the incarnation of the server, or the reason
-    /// why it cannot be added.
+    /// Continues a membership change after the new server was asked for its identity.
+    ///
+    /// `number` is the number from [`super::Ready::identity_requests`]. `result` is the server's
+    /// incarnation, or the reason why the server cannot be added.
     pub fn continue_change(&mut self, now: Time, number: u64, result: Result<u128, Reason>) {
         self.begin_call(now);
-        let Some(asked) = self.members.meetings.remove(&number) else { return };
-        let origin = asked.origin;
+        let Some(requested) = self.members.awaiting_identity.remove(&number) else { return };
+        let origin = requested.origin;
         let core = if self.raft.is_leader() {
-            // The server may have taken seconds to answer, and the user may have lost the permission by now.
+            // Check the permission again. The server may have taken seconds to respond, and the
+            // user may have lost the permission since.
             let checked = self.machine.check_administrator(origin.user);
-            checked.and_then(|()| self.change_after_meeting(&asked.change, result))
+            checked.and_then(|()| self.change_with_identity(&requested.change, result))
         } else {
             Err(Reason::NotLeader { leader: None })
         };
         match core {
-            Ok(core) => self.propose_change(now, asked, core),
+            Ok(core) => self.propose_change(now, requested, core),
             Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
         self.note_refusals(now, Asked::Change);
     }
 
-    /// Returns the change for the core, after the server at the address was asked for its identity.
-    fn change_after_meeting(
+    /// Builds the change for the Raft core from the result of the identity request.
+    fn change_with_identity(
         &self,
         change: &MemberChange,
-        met: Result<u128, Reason>,
+        identity: Result<u128, Reason>,
     ) -> Result<Change, Reason> {
-        let at = |address: &String, incarnation| Member { address: address.clone(), incarnation };
+        let new_member =
+            |address: &String, incarnation| Member { address: address.clone(), incarnation };
         let started = |address| self.member_at(address).filter(|(_, member)| !member.is_invited());
         match change {
-            MemberChange::Add(address) => match (started(address), met) {
+            MemberChange::Add(address) => match (started(address), identity) {
                 (Some((_, member)), Ok(incarnation)) if incarnation != member.incarnation => {
                     Err(Reason::AddressTaken { address: address.clone() })
                 }
-                // A member can be added again even if it does not answer now.
+                // Adding an existing member again is allowed even if it does not respond now.
                 (Some((_, member)), _) => Ok(Change::Add(member.clone())),
-                (None, met) => Ok(Change::Add(at(address, met?))),
+                (None, identity) => Ok(Change::Add(new_member(address, identity?))),
             },
-            MemberChange::AddLearner(address) => Ok(Change::Invite(at(address, met?))),
+            MemberChange::AddLearner(address) => Ok(Change::Invite(new_member(address, identity?))),
             MemberChange::Replace { old, new } => {
                 let (id, _) = self.member_named(old)?;
-                Ok(Change::Replace { old: id, new: at(new, met?) })
+                Ok(Change::Replace { old: id, new: new_member(new, identity?) })
             }
-            // These changes make no identity request, so they never get here.
+            // Never reached, because these changes make no identity request.
             MemberChange::Invite { .. }
             | MemberChange::Remove(_)
             | MemberChange::Demote(_)
@@ -304,14 +341,15 @@ impl Replica {
     }
 
     /// Proposes a membership change to the Raft core.
-    fn propose_change(&mut self, now: Time, asked: ChangeRequest, change: Change) {
-        let ChangeRequest { origin, request, change: asked } = asked;
-        let record = (!self.is_known_change(request)).then(|| asked.to_string());
+    fn propose_change(&mut self, now: Time, requested: ChangeRequest, change: Change) {
+        let ChangeRequest { origin, request, change: requested } = requested;
+        let record = (!self.is_known_change(request)).then(|| requested.to_string());
         let (_, origins) =
-            self.members.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
+            self.members.changes.entry(request).or_insert_with(|| (requested, Vec::new()));
         origins.push(origin);
         self.step_core(now, Input::ChangeMembership { request, change });
-        // A change that the core has answered at once is no longer in `changes`, and gets no audit record.
+        // Audit only changes that are now in progress. If the core answered immediately, the change
+        // has already been removed from `changes`.
         if let Some(record) = record
             && self.members.changes.contains_key(&request)
         {
@@ -319,31 +357,33 @@ impl Replica {
         }
     }
 
-    /// Answers the client when its membership change has ended.
+    /// Answers the clients of a membership change that has finished or was rejected.
     pub(super) fn answer_change(
         &mut self,
         request: RequestId,
         result: Result<ChangeOutcome, ChangeRefused>,
     ) {
-        let Some((asked, origins)) = self.members.changes.remove(&request) else { return };
+        let Some((requested, origins)) = self.members.changes.remove(&request) else { return };
         let answer = match result {
             Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
-            Err(refused) => match self.success_if_already_done(&asked, &refused) {
+            Err(refused) => match self.success_if_already_done(&requested, &refused) {
                 Some(changed) => Answer::Changed(changed),
-                None => Refusal::not_applied(self.change_refusal_reason(refused, &asked)).into(),
+                None => {
+                    Refusal::not_applied(self.change_refusal_reason(refused, &requested)).into()
+                }
             },
         };
         self.ready.reply_all(origins, &answer);
     }
 
-    /// Returns success if the requested membership change is already in effect, so that a repeated
-    /// request succeeds.
+    /// Returns a successful result if the core rejected a change only because it is already in
+    /// effect. This makes such requests idempotent.
     fn success_if_already_done(
         &self,
-        asked: &MemberChange,
+        requested: &MemberChange,
         refused: &ChangeRefused,
     ) -> Option<Changed> {
-        match (asked, refused) {
+        match (requested, refused) {
             (MemberChange::Add(address), ChangeRefused::AlreadyMember { id })
             | (MemberChange::Update { address, .. }, ChangeRefused::AlreadyMember { id }) => {
                 Some(Changed::AlreadyMember { id: *id, address: address.clone() })
@@ -356,8 +396,8 @@ impl Replica {
         }
     }
 
-    /// Returns the reason for the client why the Raft core refused a membership change.
-    fn change_refusal_reason(&self, refused: ChangeRefused, asked: &MemberChange) -> Reason {
+    /// Translates the Raft core's rejection of a membership change into a reason for the client.
+    fn change_refusal_reason(&self, refused: ChangeRefused, requested: &MemberChange) -> Reason {
         let named = |id| self.address_of(id).map_or_else(|| format!("{id}"), str::to_owned);
         match refused {
             ChangeRefused::NotLeader { leader } => Reason::NotLeader { leader: leader.map(named) },
@@ -370,8 +410,10 @@ impl Replica {
             ChangeRefused::AlreadyMember { id }
             | ChangeRefused::AddressTaken { id }
             | ChangeRefused::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
-            ChangeRefused::NotMember => not_member_reason(&asked.subject()),
-            ChangeRefused::NotVoter => Reason::NotVoter { address: asked.subject().to_string() },
+            ChangeRefused::NotMember => not_member_reason(&requested.subject()),
+            ChangeRefused::NotVoter => {
+                Reason::NotVoter { address: requested.subject().to_string() }
+            }
             ChangeRefused::LastMember => Reason::LastMember,
         }
     }
@@ -391,18 +433,20 @@ impl Replica {
             target = Some(id);
         }
 
-        // A request during a transfer joins that transfer, so the pause between transfers does not apply.
+        // Rate-limit transfers. A request that arrives during a transfer joins that transfer, and
+        // is exempt.
         let pause = self.members.transfer_pause;
         self.members.transferred.take_if(|last| *last + pause <= now);
         if self.members.transferred.is_some() && self.raft.handing_over().is_none() {
-            let what = format!("leadership was handed over less than {pause} ms ago");
+            let what = format!("the last leadership transfer was less than {pause} ms ago");
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
 
         if self.raft.handing_over().is_none() {
             let to = wanted.as_deref().unwrap_or("another member");
             self.audit(origin, format!("transfer leadership to {to}"));
-            // The core appends nothing during a transfer, so the audit record is proposed first.
+            // Propose the audit record first, because the core appends no entries during a
+            // transfer.
             self.propose_queued_requests(now);
         }
         self.members.transfers.push((origin, wanted));
@@ -412,7 +456,7 @@ impl Replica {
         }
     }
 
-    /// Returns the members of the cluster as this member knows them, for clients.
+    /// Returns the member list as this member sees it, for clients.
     pub(super) fn members_view(&self) -> MembersView {
         let membership = self.membership();
         let status = self.raft.status();
@@ -447,7 +491,7 @@ impl Replica {
     }
 
     /// Handles a client's request to switch the cluster to the newest format version. Every member,
-    /// including learners, must understand it.
+    /// including learners, must be connected and support that version.
     pub(super) fn finish_upgrade(&mut self, origin: Origin) {
         let newest = self.machine.newest_format;
         if self.machine.format() >= newest {
@@ -474,20 +518,23 @@ impl Replica {
             });
         }
         let what = format!(
-            "the upgrade to format version {newest} needs every member: {}",
+            "cannot upgrade to format version {newest} until every member supports it: {}",
             behind.join(", ")
         );
         self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
     }
 
-    /// Returns the members because of which this leader refuses writes for lack of space: those with a
-    /// full disk, or itself if its state machine is full.
+    /// Returns the members whose lack of space makes this leader reject writes. These are the
+    /// members with a full disk, and the leader itself if its state machine is full.
     fn members_out_of_space(&self) -> Vec<NodeId> {
         let raft = &self.raft;
         let bytes = self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         let are_disks_full = !self.space.has_room(bytes, raft)
             && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
-        let is_state_full = self.idle_machine().map_or(self.machine.was_full, Machine::is_full);
+        let is_state_full = match self.idle_machine() {
+            Some(machine) => machine.is_full(),
+            None => self.machine.was_full,
+        };
         let is_full = |id: &NodeId| {
             *id == raft.id() && is_state_full
                 || are_disks_full && self.space.lacks(*id, bytes, raft)
@@ -496,7 +543,7 @@ impl Replica {
     }
 }
 
-/// Converts the outcome of a membership change to the answer for the client.
+/// Converts the outcome of a membership change into the response for the client.
 fn answer_of_outcome(outcome: ChangeOutcome) -> Changed {
     match outcome {
         ChangeOutcome::Added { id, address } => Changed::Added { id, address },
@@ -510,17 +557,17 @@ fn answer_of_outcome(outcome: ChangeOutcome) -> Changed {
     }
 }
 
-/// Returns the reason to refuse a change of a server that is not a member.
+/// Returns the rejection for a change that refers to a server that is not a member.
 fn not_member_reason(name: &MemberName) -> Reason {
     Reason::NotMember { address: name.to_string() }
 }
 
-/// Describes a change in progress, and returns the member that it is about.
+/// Returns a description of a change in progress, and the ID of the member that it affects.
 pub(super) fn describe_change(kind: ChangeKind) -> (String, NodeId) {
     match kind {
         ChangeKind::Promote(id) => (format!("adding {id}"), id),
         ChangeKind::Remove(id) => (format!("removing {id}"), id),
         ChangeKind::Demote(id) => (format!("demoting {id}"), id),
-        ChangeKind::Replace { old, new } => (format!("replacing {old} by {new}"), new),
+        ChangeKind::Replace { old, new } => (format!("replacing {old} with {new}"), new),
     }
 }

@@ -1,11 +1,37 @@
-//! Replica of one member: connects the Raft core, the log buffer, sessions and the state machine.
+//! The replica: connects one member's Raft core to its log, its client sessions and its state
+//! machine.
 //!
-//! **Invariant:** no clock, no socket, no file, no thread. The same calls at the same times give
-//! the same results.
+//! The Raft core only orders entries. It knows nothing about payloads, clients or state. The
+//! [`Replica`] adds those, but performs no I/O itself. Its caller, the *driver*, works in *steps*.
+//! In each step, the driver passes in any number of events, calls [`Replica::finish_step`], and
+//! performs the I/O that the resulting [`Ready`] describes. All writes of one step share one
+//! proposal and one disk write.
 //!
-//! **Invariant:** each step gives at most one [`Ready::write`], built from the final state. The
-//! core's outputs are translated to bytes before the next call, so a later truncation cannot
-//! change them.
+//! # Example
+//!
+//! Two writes arrive at the leader of three members:
+//!
+//! ```text
+//! the driver calls                  and receives
+//! handle_request(put a)
+//! handle_request(put b)
+//! finish_step()                     a disk write of entries 8 and 9, and
+//!                                   AppendEntries for both followers
+//! handle_persisted(write_id)
+//! receive_message(acknowledgment)
+//! finish_step(), take_job()         a job that applies entries 8 and 9
+//! finish_job(job.run())             the replies to both clients
+//! ```
+//!
+//! To follow a write through the code, read `clients.rs`, `proposals.rs`, `jobs.rs` and
+//! `machine.rs`. Reads are in `queries.rs`.
+//!
+//! **Invariant:** the replica is deterministic. It uses no clock, socket, file or thread, so the
+//! same calls with the same timestamps produce the same results.
+//!
+//! **Invariant:** each step produces at most one [`Ready::write`], built from the state at the end
+//! of the step. The core's outputs are encoded before the core is called again, so a later log
+//! truncation cannot change them.
 
 use raftwright_core::{
     Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Membership, Message, NodeId,
@@ -30,7 +56,7 @@ use postponed::PostponedRequests;
 use proposals::{EntryHeader, Proposals};
 use queries::Queries;
 use snapshots::ReplicaSnapshots;
-use state_files::FileCare;
+use state_files::FileScheduler;
 use verification::Verifier;
 
 use crate::state_machine::Persistence;
@@ -89,68 +115,73 @@ pub use snapshots::{Compaction, SnapshotLimits};
 pub(crate) use start::outvoted_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 
-/// The replica of one member, which connects the Raft core with the log, the client sessions and
-/// the state machine.
+/// One member's replica, which connects the Raft core to the log, the client sessions and the state
+/// machine.
 ///
-/// The caller passes in any number of events, calls [`Self::finish_step`], and carries out the [`Ready`].
-/// It then runs the job from [`Self::take_job`], if any, and passes the result to [`Self::finish_job`].
+/// The caller passes in any number of events, calls [`Self::finish_step`], and performs the I/O
+/// described by the [`Ready`]. It then runs the job from [`Self::take_job`], if there is one, and
+/// passes the result to [`Self::finish_job`].
 #[derive(Debug)]
 pub struct Replica {
     raft: Raft,
     /// Entries in memory, and pending writes and reads of the log.
     log: ReplicaLog,
-    /// The state machine. While a job owns it, this is an empty placeholder with the same position.
+    /// The state machine. While a job owns it, this is an empty placeholder with the same applied
+    /// index.
     machine: Box<Machine>,
     /// Lends the state machine to one job at a time.
     jobs: Jobs,
     clock: ClusterClock,
     /// Admitted writes, until their entries are applied.
     proposals: Proposals,
-    /// Requests that wait for the end of the running job.
+    /// Requests that wait for the running job to finish.
     postponed: PostponedRequests,
-    /// Requests that wait for the leader's reply.
+    /// Forwarded requests that wait for the leader's reply.
     forwards: Forwards,
     /// Reads in progress.
     queries: Queries,
-    /// Membership changes and transfers of leadership that clients wait for.
+    /// Membership changes and leadership transfers that clients wait for.
     members: MemberRequests,
     peers: Peers,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
-    /// Schedules the work on the files of the state machine.
-    file_care: FileCare,
-    /// Serves the uploader of the continuous backup.
+    /// Schedules checkpoints, background work and checksum scans of the state machine's files.
+    file_scheduler: FileScheduler,
+    /// Tracks the work done for the uploader of the continuous backup.
     backup: BackupService,
     /// Compares the hashes of the members' states.
     verifier: Verifier,
-    /// `None` if the state is in memory.
+    /// Commit schedule of the state machine's database. `None` if it has no database.
     database_commits: Option<DatabaseCommits>,
     limits: Limits,
-    /// Index of the no-op entry of this member's last leadership.
+    /// Index of the first entry of this member's most recent term as leader.
     leads_from: Index,
-    /// Index of that no-op, or of the last command of the state machine or data of members that it has proposed since.
+    /// Index of the last entry that the leader proposed on its own initiative: the first entry of
+    /// its term, a command from the state machine, member data or a backup nonce. The next such
+    /// proposal waits until this entry is applied.
     own_command_at: Index,
-    /// The last command that the state machine wanted to propose could not be encoded.
+    /// Whether the last command that the state machine wanted to propose could not be encoded.
     is_own_command_failing: bool,
-    /// This member is about to stop, and admits no new requests.
+    /// Whether this member is shutting down and admits no new requests.
     stopping: bool,
-    /// Number of the last forwarded request or identity request.
+    /// Last number returned by [`Self::next_number`].
     last_number: u64,
-    /// Refused client requests, and messages refused before they reached the core.
+    /// Recently rejected client requests, and messages that were rejected before they reached the
+    /// core. Kept for diagnostics.
     refusals: Refusals<report::ReplicaRefusal>,
     /// Buffer for the outputs of the core, empty between calls.
     outputs: Vec<Output>,
-    /// Results since the last step.
+    /// Output collected since the last step.
     ready: Ready,
-    /// Number of the replies in `ready` that `note_refusals` has already checked.
-    noted: usize,
-    /// There were calls since the last step.
+    /// Number of replies in `ready` that `note_refusals` has already checked.
+    replies_checked: usize,
+    /// Whether any event was passed in since the last step.
     needs_step: bool,
-    /// Deadline of the core's timer after the last step or job.
+    /// Deadline of the core's timer, as of the last step or job.
     core_due: Option<Time>,
     /// The leader's digest, kept until this member has applied the log up to its index.
-    expected: Option<LogDigest>,
-    /// Set if this member has stopped serving: see [`Self::stop_serving`].
+    leader_digest: Option<LogDigest>,
+    /// Index at which this member stopped serving, if it has. See [`Self::stop_serving`].
     diverged_at: Option<Index>,
 }
 
@@ -170,14 +201,14 @@ impl Replica {
         clock.observe(machine.time);
 
         let last = recovered.last_index;
-        // A machine kept from an earlier run may have applied more than the log's commit hint covers. Applied entries
-        // are committed, so they raise the commit index.
+        // A machine carried over from an earlier run may have applied entries beyond the commit
+        // index stored in the log. Applied entries are committed, so raise the commit index.
         let applied = machine.applied().min(last);
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
 
         let members = MemberRequests::new(config.election_timeout);
-        let file_care = FileCare::new(now, config.election_timeout);
+        let file_scheduler = FileScheduler::new(now, config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
@@ -196,7 +227,7 @@ impl Replica {
             peers: Peers::default(),
             space: DiskSpace::new(),
             snapshots,
-            file_care,
+            file_scheduler,
             backup: BackupService::default(),
             verifier: Verifier::new(now),
             limits,
@@ -208,9 +239,9 @@ impl Replica {
             refusals: Refusals::default(),
             outputs: Vec::new(),
             ready: Ready::default(),
-            noted: 0,
+            replies_checked: 0,
             needs_step: false,
-            expected: None,
+            leader_digest: None,
             diverged_at: None,
         };
 
@@ -222,14 +253,16 @@ impl Replica {
         replica
     }
 
-    /// Ends a step: proposes all queued writes of clients in one batch, confirms all their reads in
-    /// one round, and prepares the next work for the state machine (see [`Self::take_job`]). Then
-    /// moves the results of all calls since the last step into `ready`, which must be empty.
+    /// Finishes a step, and moves all output since the last step into `ready`, which must be empty.
+    ///
+    /// This proposes all queued writes as one batch, starts one confirmation round for all new
+    /// linearizable reads, and prepares the next job for the state machine (see
+    /// [`Self::take_job`]).
     pub fn finish_step(&mut self, now: Time, ready: &mut Ready) {
         self.begin_call(now);
         self.needs_step = false;
 
-        // These may queue entries, so they come before the batch is proposed.
+        // These calls may queue entries, so they run before the batch is proposed.
         self.continue_postponed_requests(now);
         self.wake_state_machine();
         self.continue_verification(now);
@@ -247,17 +280,18 @@ impl Replica {
 
         self.transfer_for_space(now);
         self.expire_files(now);
-        self.care_for_files(now);
+        self.schedule_file_work(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
     }
 
-    /// Moves all results into `ready`, with one write for everything that changed in the log. Frees
-    /// memory that is no longer needed.
+    /// Moves all collected output into `ready`, including a single write for all changes to the
+    /// log. Also evicts log entries that are no longer needed in memory.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
         if self.diverged_at.is_some() {
-            // A diverged member must send nothing, although its core still runs: see `stop_serving`.
+            // A diverged member must not send Raft messages or snapshots, although its core still
+            // runs. See `stop_serving`.
             self.ready.messages.clear();
             self.ready.snapshot_receivers.clear();
         }
@@ -272,35 +306,38 @@ impl Replica {
             self.clock.pace(&self.raft, self.machine.applied(), serves, !self.postponed.is_empty());
         }
 
-        // Cached because the deadline is read several times between steps, and a leader counts
+        // Cache the deadline. It is read several times between steps, and a leader has to count
         // quorums to compute it.
         self.core_due = self.raft.next_deadline();
         std::mem::swap(&mut self.ready, ready);
-        self.noted = 0;
+        self.replies_checked = 0;
     }
 
-    /// Returns `true` if [`Self::finish_step`] should be called at once: there were calls since the
-    /// last step, or that step left work for lack of budget. Reports of sent bytes can wait.
+    /// Returns `true` if [`Self::finish_step`] should be called immediately, because events were
+    /// passed in since the last step or that step left work unfinished. [`Input::Sent`] alone does
+    /// not require a step.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.needs_step || self.has_backlog()
     }
 
-    /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must be called.
+    /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must next be
+    /// called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         if self.has_stopped_applying() {
             return self.core_due;
         }
-        // A read that waits for changes is answered by the state machine, so not during a job.
+        // Answering a read that timed out needs the state machine, so ignore read deadlines during
+        // a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
         let own = [self.next_database_deadline(), self.verification_deadline()];
         [self.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 
-    /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
-    /// for a read.
+    /// Returns `true` if any client is still waiting for a write to be applied, for the leader's
+    /// reply, or for a read.
     #[must_use]
     pub fn has_unanswered_requests(&self) -> bool {
         self.proposals.has_pending()
@@ -328,26 +365,30 @@ impl Replica {
         self.machine.applied()
     }
 
-    /// Returns the state machine with its sessions. During a job this is a placeholder that has only the position:
-    /// see [`Self::is_machine_busy`].
+    /// Returns the state machine with its sessions. During a job, this is a placeholder that has
+    /// the applied index but no sessions. See [`Self::is_machine_busy`].
     #[must_use]
     pub const fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// Returns the state machine with its sessions, for reuse when this member starts again.
+    /// Consumes the replica and returns its state machine, for reuse when the member restarts
+    /// within the same process.
     #[must_use]
     pub fn into_machine(mut self) -> Machine {
-        if self.file_care.has_partial_state() {
-            // It must neither serve again, nor become a snapshot.
+        if self.file_scheduler.has_partial_state() {
+            // A state with a partially applied command must never be served or written as a
+            // snapshot.
             return self.machine.fresh();
         }
         self.machine.position = self.applied_position();
         *self.machine
     }
 
-    /// Returns the last applied configuration that is not joint, and its index. Only this configuration tells
-    /// reliably which members were removed: a later one may still be rolled back.
+    /// Returns the last applied configuration that is not joint, and its index.
+    ///
+    /// Use this configuration to find out which members were removed. A later one may still be
+    /// rolled back.
     #[must_use]
     pub fn final_membership(&self) -> (Index, &Membership) {
         self.machine.final_membership()
@@ -359,8 +400,8 @@ impl Replica {
         self.raft.membership().members.get(&id).map(|member| member.address.as_str())
     }
 
-    /// Passes an input to the Raft core that concerns nothing else in the replica, such as
-    /// [`Input::Writable`].
+    /// Passes an input directly to the Raft core. Use this only for inputs that affect nothing else
+    /// in the replica, such as [`Input::Writable`].
     pub fn handle_input(&mut self, now: Time, input: Input) {
         let needs_step = self.needs_step || !matches!(input, Input::Sent { .. });
         self.begin_call(now);
@@ -368,7 +409,7 @@ impl Replica {
         self.needs_step = needs_step;
     }
 
-    /// Handles the time returned by [`Self::next_deadline`].
+    /// Handles the expiry of the deadline returned by [`Self::next_deadline`].
     pub fn handle_timer(&mut self, now: Time) {
         // Only the core's timer is handled here. `finish_step` handles the other deadlines.
         if self.raft.next_deadline().is_some_and(|deadline| deadline <= now) {
@@ -376,7 +417,7 @@ impl Replica {
         }
     }
 
-    /// Handles a connection between members that came up or went down.
+    /// Handles a connection to or from `peer` being established (`up` is `true`) or closed.
     pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
         self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
@@ -391,9 +432,11 @@ impl Replica {
         }
     }
 
-    /// Handles a message from another member, as authenticated when the connection was opened. An
-    /// `AppendEntries` must describe exactly the entries of `chunk`. `free_log_bytes` is what the
-    /// sender's disk can still take.
+    /// Handles a Raft message from the member `from`, whose identity was authenticated when the
+    /// connection was opened.
+    ///
+    /// For an `AppendEntries`, `chunk` must contain exactly the entries that the message describes.
+    /// `free_log_bytes` is the free space for the log on the sender's disk.
     pub fn receive_message(
         &mut self,
         now: Time,
@@ -415,7 +458,8 @@ impl Replica {
     }
 
     /// Handles log entries that were read back from disk, for replication or for the state machine.
-    /// `request` is the number in [`LogRead`]; `chunk` is `None` if they could not be read.
+    ///
+    /// `request` is [`LogRead::request`]. `chunk` is `None` if the entries could not be read.
     pub fn handle_log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
         self.begin_call(now);
         let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
@@ -427,7 +471,7 @@ impl Replica {
         self.step_core_with(now, Input::LogRead { request, entries }, &context);
     }
 
-    /// Handles the end of log writes: all up to this write id are durable.
+    /// Records that all log writes up to `write_id` are durable.
     pub fn handle_persisted(&mut self, now: Time, write_id: WriteId) {
         self.begin_call(now);
         self.space.remove_durable_writes(write_id);
@@ -435,37 +479,41 @@ impl Replica {
         self.handle_reset_persisted(write_id);
     }
 
-    /// Records the newest format version that both a peer and this program understand, known from a
-    /// new connection.
+    /// Records the newest format version that both `peer` and this binary support, as negotiated on
+    /// a new connection.
     pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
         self.peers.formats.insert(peer, format);
     }
 
-    /// Records the disk space of this member's log: the bytes that it can still take, and those
-    /// that it occupies.
+    /// Records the free disk space for this member's log and the current size of the log, both in
+    /// bytes.
     pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
         self.begin_call(now);
-        // The needs of the files depend on the free space, and a member that refuses commands has no other cause to ask.
-        self.file_care.needs_refresh |= self.persistence() == Persistence::Files
+        // What the state machine's files need depends on the free space, and is normally refreshed
+        // after each job. A member that rejects commands for lack of space may run no jobs, so
+        // request a refresh here.
+        self.file_scheduler.needs_refresh |= self.persistence() == Persistence::Files
             && free_log_bytes != self.space.own_free
             && free_log_bytes < self.log_bytes_to_admit(0) + self.bytes_reserved_for_files();
         self.space.own_free = free_log_bytes;
         self.snapshots.set_log_disk_bytes(log_bytes);
     }
 
-    /// Returns the bytes of log that this member's disk can still take.
+    /// Returns the free disk space for this member's log, in bytes.
     #[must_use]
     pub const fn free_log_bytes(&self) -> u64 {
         self.space.own_free
     }
 
-    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
-    /// revision of a restored state.
+    /// Sets the wall-clock time in milliseconds since the Unix epoch.
+    ///
+    /// The leader writes this time into log entries, where it is used for display and for bumping
+    /// the revision of a restored state.
     pub const fn set_date(&mut self, date: u64) {
         self.clock.date_ms = date;
     }
 
-    /// Prepares this member's stop: transfers leadership, and refuses new requests.
+    /// Begins a graceful shutdown: transfers leadership and rejects new requests.
     pub fn begin_stop(&mut self, now: Time) {
         self.begin_call(now);
         self.stopping = true;
@@ -478,7 +526,7 @@ impl Replica {
         self.stopping
     }
 
-    /// Transfers leadership to the most suitable voter, if this member leads.
+    /// Transfers leadership to the most suitable voter, if this member is the leader.
     pub fn give_up_leadership(&mut self, now: Time) {
         self.begin_call(now);
         if self.raft.is_leader() {
@@ -486,7 +534,8 @@ impl Replica {
         }
     }
 
-    /// Begins a call that may change this replica.
+    /// Does the bookkeeping at the start of each call that may change the replica: advances the
+    /// clock, marks a step as needed, and records earlier rejections.
     fn begin_call(&mut self, now: Time) {
         self.clock.advance(now);
         self.needs_step = true;
@@ -596,18 +645,19 @@ impl Replica {
         Reason::HandingOver { to: self.address_of(to).unwrap_or_default().to_owned() }
     }
 
-    /// Returns `true` if this member has applied the first entry of its last term as leader. It then knows all
-    /// sessions and users that earlier leaders have committed.
+    /// Returns `true` if this member has applied the first entry of its most recent term as leader.
+    /// It then knows all sessions and users that earlier leaders committed.
     fn is_current(&self) -> bool {
         self.machine.applied() >= self.leads_from
     }
 
-    /// Returns the cluster configuration in force.
+    /// Returns the current cluster configuration, which may not be committed yet.
     fn membership(&self) -> &Membership {
         self.raft.membership()
     }
 
-    /// Appends an entry that the Raft core created to the log buffer: a configuration or a no-op.
+    /// Appends an entry created by the Raft core, either a configuration or a no-op, to the log
+    /// buffer.
     fn append_core_entry(&mut self, at: LogId, entry: &EntryMeta) {
         self.log.buffer.truncate_from(at.index);
         let index = match &entry.kind {
@@ -617,10 +667,10 @@ impl Replica {
             }
             EntryKind::Noop | EntryKind::Command => self.append_first_entry_of_term(at),
         };
-        assert_eq!(index, at.index, "log buffer and core disagree");
+        assert_eq!(index, at.index, "the log buffer and the core disagree on the index");
     }
 
-    /// Appends the entry with which this member begins to lead, and returns its index.
+    /// Appends the first entry of this member's term as leader, and returns its index.
     fn append_first_entry_of_term(&mut self, at: LogId) -> Index {
         self.leads_from = at.index;
         self.own_command_at = at.index;
@@ -628,7 +678,7 @@ impl Replica {
             return self.append_bump_entry(at);
         }
 
-        // The first entry of a cluster states the format version that the cluster starts with.
+        // The very first entry of a cluster records its initial format version.
         let payload = if at.index == Index(1) {
             FormatChange::to(self.peers.first_format(self.machine.newest_format)).encode()
         } else {
@@ -637,9 +687,11 @@ impl Replica {
         self.log.buffer.append(at.term, Kind::NOOP, &[&payload])
     }
 
-    /// Begins a term of a restored cluster with a time entry instead of a no-op. The first such entry that is
-    /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
-    /// it, because they all follow the first entry of a term.
+    /// Starts a term of a restored cluster with a timestamp entry instead of a no-op.
+    ///
+    /// The first such entry to be committed bumps the revision, based on the leader's wall-clock
+    /// time. No command or linearizable read can see the old revision, because they all come after
+    /// the first entry of a term.
     fn append_bump_entry(&mut self, at: LogId) -> Index {
         let header = EntryHeader::new(None, &[self.machine.time, self.clock.date_ms]);
         self.log.buffer.append(at.term, Kind::TIME, &[&header])

@@ -1,15 +1,15 @@
-//! What a replica knows of its peers from their connections.
+//! Tracks which peers are connected, and which format versions they support.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::NodeId;
 
-/// The peers that this member reaches, and the format versions of their programs.
+/// The connection state and supported format versions of this member's peers.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// Peers with an outbound connection.
+    /// Peers to which this member has an outbound connection.
     pub(super) linked: BTreeSet<NodeId>,
-    /// Newest format version that each peer understands, from its last connection.
+    /// Newest format version that each peer supports, as of its last connection.
     pub(super) formats: BTreeMap<NodeId, u32>,
 }
 
@@ -18,24 +18,25 @@ impl Peers {
         self.linked.contains(&peer)
     }
 
-    /// Returns `true` if a peer is known to understand this format version.
+    /// Returns `true` if `peer` is known to support this format version.
     pub(super) fn understands(&self, peer: NodeId, format: u32) -> bool {
         self.formats.get(&peer).is_some_and(|newest| *newest >= format)
     }
 
-    /// Returns the reason why a member cannot use a format version yet, or `None` if it can.
+    /// Returns why member `id` blocks an upgrade to the format version `newest`, or `None` if it
+    /// does not. The text is meant to follow the member's address.
     pub(super) fn reason_against_upgrade(&self, id: NodeId, newest: u32) -> Option<String> {
         match self.formats.get(&id).filter(|_| self.is_linked(id)) {
             None => Some("is not connected".into()),
             Some(format) if *format < newest => {
-                Some(format!("runs a program that understands only version {format}"))
+                Some(format!("supports only format versions up to {format}"))
             }
             Some(_) => None,
         }
     }
 
-    /// Returns the format version that a new cluster starts with: the newest one that all members
-    /// are known to understand. `own` is that of this program.
+    /// Returns the initial format version of a new cluster: the newest version that this member and
+    /// all peers seen so far support. `own` is the newest version that this binary supports.
     pub(super) fn first_format(&self, own: u32) -> u32 {
         self.formats.values().copied().fold(own, u32::min)
     }

@@ -1,4 +1,4 @@
-//! Authorization of requests, and the commands that administer users and roles.
+//! Authorizes client requests, and applies the commands that manage users and roles.
 
 use std::sync::Arc;
 
@@ -14,8 +14,11 @@ use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
 
 impl Replica {
-    /// Checks that the user may make this request, unless the leader is going to check it. Reads are
-    /// checked with the state from which they are answered, and writes again when they are applied.
+    /// Checks that the user is allowed to make this request. Skips the check if the request will be
+    /// forwarded, because the leader checks it then.
+    ///
+    /// A read is checked later, against the state that answers it. A write is checked here and
+    /// again when it is applied.
     pub(super) fn check_user(&self, origin: &Origin, request: &Request) -> Result<(), Reason> {
         let rules = request.rules();
         if origin.user.is_root() || !(rules.is_local || self.raft.is_leader()) {
@@ -29,29 +32,32 @@ impl Replica {
         match rules.allowed {
             Allowed::Administrators => self.machine.check_administrator(origin.user),
             Allowed::Users => users.check(origin.user, |_| true),
-            Allowed::Writers => users.check(origin.user, |has| has.0.iter().any(|one| one.write)),
+            Allowed::Writers => users
+                .check(origin.user, |granted| granted.0.iter().any(|permission| permission.write)),
             Allowed::Command(command) => {
-                users.check(origin.user, |has| apply.permits(has, command))
+                users.check(origin.user, |granted| apply.permits(granted, command))
             }
             Allowed::Query => Ok(()),
         }
     }
 
-    /// Queues an audit record of an administrative change, in the name of the request's user.
+    /// Queues an audit record for an administrative change, attributed to the user of the request.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
         self.queue_admin(origin, SessionPosition::NONE, &AdminCommand::Note(what));
     }
 
-    /// Lists the users and roles, and the last audit records.
+    /// Replies with the users, the roles and up to `audit_records` of the most recent audit
+    /// records.
     pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) {
         let view = self.machine.users().view(audit_records as usize);
         let size = encode_users(&view).len();
         if size > RESPONSE_BYTES_MAX {
-            // The receiver would close the connection on an oversized frame, even a connection between members.
+            // An oversized frame would make the receiver close the connection, even if the receiver
+            // is another member.
             let what = format!(
-                "the users and roles have {size} bytes, and an answer at most \
-                 {RESPONSE_BYTES_MAX}: remove some roles"
+                "the list of users and roles is {size} bytes, above the response limit of \
+                 {RESPONSE_BYTES_MAX} bytes; remove some roles"
             );
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
         }
@@ -66,38 +72,39 @@ impl Machine {
         &self.users
     }
 
-    /// Returns this state machine with these users and roles, as the beginning of a new cluster.
+    /// Sets the initial users and roles of a new cluster.
     #[must_use]
     pub fn with_users(mut self, users: Users) -> Self {
         self.users = Arc::new(users);
         self
     }
 
-    /// Checks that a user may apply a command to the current state. Takes the read lock of the state.
+    /// Checks that a user may apply a command to the current state. Acquires the state's read lock.
     pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
         self.users.check(user, |permissions| self.apply.permits_now(permissions, command))
     }
 
-    /// Checks that a user may ask a query.
+    /// Checks that a user may run a query.
     pub(super) fn permits_query(&self, user: UserId, query: &[u8]) -> Result<(), Reason> {
         self.users.check(user, |permissions| self.apply.permits_query(permissions, query))
     }
 
     /// Checks that a user may administer the cluster.
     pub(super) fn check_administrator(&self, user: UserId) -> Result<(), Reason> {
-        // No permission suffices: only root and users with the role `root` pass.
+        // No individual permission is enough. Only root and users with the role `root` pass.
         self.users.check(user, |_| false)
     }
 
-    /// Changes the users and publishes them at once, so that the program never reads newer data with older
-    /// permissions.
+    /// Modifies the users and publishes the change immediately, so that the application never reads
+    /// newer data with older permissions.
     pub(super) fn change_users<T>(&mut self, change: impl FnOnce(&mut Users) -> T) -> T {
         let result = change(Arc::make_mut(&mut self.users));
         self.apply.set_users(&self.users);
         result
     }
 
-    /// Changes the users and roles, or adds a note of the leader to the audit records.
+    /// Applies an administrative entry, which either changes the users and roles or only adds an
+    /// audit record.
     pub(super) fn apply_admin_command(
         &mut self,
         at: LogId,
@@ -112,7 +119,8 @@ impl Machine {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
         if request.session == 0 {
-            // Session 0 marks an audit record of the leader. No client waits for an answer.
+            // Session 0 marks an audit record that the leader proposed itself. No client waits for
+            // a response.
             let _noted = change(self);
             return Ok(None);
         }
@@ -120,7 +128,7 @@ impl Machine {
             if let Err(reason) = machine.check_administrator(user) {
                 return Ok(Err(reason));
             }
-            // The response is empty on success, and otherwise the text of the error.
+            // The response is empty on success, and contains the error message on failure.
             let response = change(machine).err().unwrap_or_default();
             Ok(Ok(response.into()))
         });

@@ -1,17 +1,28 @@
-//! Merges everything that the core wants to persist in one step into a single write, built from the
-//! final state.
+//! Merges all `Persist` outputs that the Raft core emits in one step into a single log write.
+//!
+//! The write is built from the state of the log at the end of the step, so entries that are
+//! appended and truncated within one step never reach the disk. For example, a follower whose log
+//! on disk ends at index 10 handles messages from two successive leaders:
+//!
+//! ```text
+//! Persist 7:     append 11..=12
+//! Persist 8:     new term, truncate from 9, append 9..=10
+//! merged write:  new term, truncate from 9, append 9..=10   (write ID 8)
+//! ```
 
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Persist, WriteId};
 use raftwright_log::Write;
 
-/// Merges the Raft core's `Persist` outputs of one step into a single write to the log.
+/// The accumulated `Persist` outputs of the current step.
 #[derive(Debug, Default)]
 pub(super) struct MergedPersist {
     write_id: Option<WriteId>,
     hard_state: Option<HardState>,
+    /// If set, the whole log is discarded and restarts after this entry, because a snapshot was
+    /// installed.
     reset: Option<LogId>,
-    /// Lowest index that was written or truncated.
+    /// Lowest index that was written or truncated in this step.
     first: Option<Index>,
 }
 
@@ -21,7 +32,7 @@ impl MergedPersist {
         self.write_id = self.write_id.max(Some(persist.write_id));
         self.hard_state = persist.hard_state.or(self.hard_state);
         if persist.reset.is_some() {
-            // A reset drops the whole log, including what this step has written so far.
+            // A reset discards the whole log, including the entries of this step so far.
             self.reset = persist.reset;
             self.first = None;
         }
@@ -31,8 +42,11 @@ impl MergedPersist {
         }
     }
 
-    /// Returns the merged write, or `None` if nothing durable changed. `last` is the current last
-    /// index of the log. `handed` is the highest index handed to the log before, and is updated.
+    /// Returns the merged write, or `None` if there is nothing to persist.
+    ///
+    /// - `last` is the current last index of the log.
+    /// - `handed` is the highest index submitted to the disk so far. This call updates it.
+    /// - `slice` returns the encoded entries of an inclusive index range.
     pub(super) fn take(
         &mut self,
         last: Index,
@@ -44,7 +58,7 @@ impl MergedPersist {
         let write_id = write_id?;
         let start = first.unwrap_or_else(|| last.next());
         let entries = if start <= last { slice(start, last) } else { Vec::new() };
-        // The disk has something to truncate only if an earlier write gave it an entry at `first`.
+        // The disk needs a truncation only if an earlier write stored an entry at `first`.
         let truncate_from = first.filter(|first| reset.is_none() && *first <= *handed);
         if first.is_some() {
             *handed = last;
@@ -56,7 +70,8 @@ impl MergedPersist {
             first: start,
             count: (last.0 + 1).saturating_sub(start.0),
             entries,
-            // The hint is a lower bound, and never beyond the entries of this write (rule R10).
+            // The hint is a lower bound of the commit index, and never exceeds the last entry of
+            // this write (rule R10 in `docs/learn/paper-to-code.md`).
             commit_hint: commit_hint.min(last),
             ..Write::default()
         };

@@ -1,18 +1,22 @@
-//! Client requests that wait for the end of the running job. They need the session table, which the job owns.
+//! A queue for client requests that arrive while the state machine is busy.
+//!
+//! Requests such as writes need the session table. While the state machine runs a job (see
+//! `jobs.rs`), the job owns that table, so these requests wait here until it finishes.
 
 use raftwright_protocol::Request;
 
 use super::Origin;
 
-/// Approximate memory that a postponed request takes besides its command, in bytes.
+/// Approximate memory overhead of a postponed request in bytes, not counting its command.
 const REQUEST_BYTES: u64 = 256;
 
-/// Client requests that wait for the state machine, in order of their arrival.
+/// Client requests that wait for the state machine, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct PostponedRequests {
     requests: Vec<PostponedRequest>,
     bytes: u64,
-    /// Cluster time of arrival of the request that was taken from the list and is being handled.
+    /// Arrival time, in cluster time, of the request that was removed from the queue and is being
+    /// dispatched right now.
     pub(super) continued: Option<u64>,
 }
 
@@ -21,7 +25,7 @@ pub(super) struct PostponedRequests {
 pub(super) struct PostponedRequest {
     pub(super) origin: Origin,
     pub(super) request: Request,
-    /// Cluster time of its arrival.
+    /// Cluster time at which the request arrived.
     pub(super) arrival: u64,
 }
 
@@ -30,7 +34,7 @@ impl PostponedRequests {
         self.requests.is_empty()
     }
 
-    /// Returns the cluster time at which the oldest request arrived that is not handled yet.
+    /// Returns the cluster time at which the oldest unfinished request arrived.
     pub(super) fn first_arrival(&self) -> Option<u64> {
         self.continued.or_else(|| self.requests.first().map(|first| first.arrival))
     }
@@ -41,8 +45,8 @@ impl PostponedRequests {
         self.bytes = self.requests.iter().map(|postponed| bytes(&postponed.request)).sum();
     }
 
-    /// Keeps a request that arrived at this cluster time. Returns `false` if that would exceed `max` bytes. An urgent
-    /// request is always kept.
+    /// Queues a request that arrived at the cluster time `arrival`. Returns `false`, without
+    /// queuing it, if the queue would exceed `max` bytes. An urgent request is always queued.
     pub(super) fn add(&mut self, origin: Origin, request: Request, arrival: u64, max: u64) -> bool {
         let has_room = self.bytes + bytes(&request) <= max || origin.is_urgent();
         if has_room {
@@ -52,13 +56,13 @@ impl PostponedRequests {
         has_room
     }
 
-    /// Removes all requests, to handle them in order.
+    /// Removes and returns all requests, in order of arrival.
     pub(super) fn take_all(&mut self) -> Vec<PostponedRequest> {
         std::mem::take(self).requests
     }
 }
 
-/// Returns the memory that a postponed request takes, in bytes.
+/// Returns the approximate memory that a postponed request uses, in bytes.
 const fn bytes(request: &Request) -> u64 {
     let command = if let Request::Write { command, .. } = request { command.len() } else { 0 };
     command as u64 + REQUEST_BYTES

@@ -1,5 +1,8 @@
-//! Client requests on their way into the log: the batch of one step, and those that wait for their
-//! entries to be applied.
+//! Tracks client requests at the leader from their admission until their log entries are applied.
+//!
+//! Admitted requests collect in a batch, which is proposed to the Raft core at the end of the step.
+//! Each request then waits under the index and term of its entry. It is answered when that entry is
+//! applied, or fails with an unknown outcome if this member loses leadership first.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -16,10 +19,11 @@ use super::{Origin, Ready};
 /// Client requests that this leader has admitted and not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Admitted requests, proposed at the end of the step.
+    /// Admitted requests that will be proposed at the end of the step.
     batch: Vec<QueuedRequest>,
-    /// Proposed requests in order of their index; answered when applied.
+    /// Proposed requests that wait for their entries to be applied, in index order.
     pending: VecDeque<PendingProposal>,
+    /// Encoded size of all requests in `batch` and `pending`, in bytes.
     pending_bytes: u64,
 }
 
@@ -32,21 +36,23 @@ pub(super) struct QueuedRequest {
     pub(super) command: Bytes,
 }
 
-/// Position of a write in its client's session, by which repeated writes are detected.
+/// The position of a write in its client's session, used to detect retries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SessionPosition {
     pub(super) session: u64,
     pub(super) sequence: u64,
-    /// Lowest sequence number whose answer the client has not received.
+    /// Lowest sequence number for which the client has not received a response.
     pub(super) lowest_unacknowledged: u64,
 }
 
 impl SessionPosition {
-    /// Position of the leader's own commands. They have no session, because no client waits for them or repeats them.
+    /// Position for commands that the leader proposes itself. They need no session, because no
+    /// client waits for them or retries them.
     pub(super) const NONE: Self = Self { session: 0, sequence: 0, lowest_unacknowledged: 0 };
 }
 
-/// First byte of a session entry. The values are part of the log's format.
+/// The operation of a session entry, stored as its first byte. The values are part of the log
+/// format.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SessionChange {
     Register = 0,
@@ -66,7 +72,8 @@ struct PendingProposal {
     bytes: u64,
 }
 
-/// Bytes that precede a client's own bytes in a log entry, stored inline.
+/// The bytes that precede the client's command in a log entry. Stored inline to avoid an
+/// allocation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryHeader {
     bytes: [u8; KEYED_COMMAND_HEADER_BYTES],
@@ -74,7 +81,7 @@ pub(super) struct EntryHeader {
 }
 
 impl Proposals {
-    /// Returns the bytes of the log entries of all queued and pending requests.
+    /// Returns the total encoded size of all queued and pending requests, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.pending_bytes
     }
@@ -90,20 +97,24 @@ impl Proposals {
         self.batch.push(queued);
     }
 
-    /// Returns the size of each entry of the batch.
+    /// Returns the encoded size of each entry in the batch.
     pub(super) fn batch_sizes(&self) -> impl Iterator<Item = u32> {
         self.batch.iter().map(|queued| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
     }
 
-    /// Appends the proposed batch of client requests to the log. The requests then wait for
-    /// their entries to be applied.
+    /// Appends the batch to the log buffer after the Raft core has accepted it, starting at
+    /// `first`. The requests then wait for their entries to be applied.
     pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {
         assert_eq!(count, self.batch.len() as u64, "the core must append the whole batch");
         log.buffer.truncate_from(first.index);
         for (offset, queued) in self.batch.drain(..).enumerate() {
             let index =
                 log.buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
-            assert_eq!(index.0, first.index.0 + offset as u64, "log buffer and core disagree");
+            assert_eq!(
+                index.0,
+                first.index.0 + offset as u64,
+                "the log buffer and the core disagree on the index"
+            );
             let term = first.term;
             let origin = queued.origin;
             let bytes = queued.encoded_bytes() as u64;
@@ -111,7 +122,7 @@ impl Proposals {
         }
     }
 
-    /// Refuses all client requests of a batch that the Raft core did not accept.
+    /// Rejects all requests in a batch that the Raft core did not accept.
     pub(super) fn refuse_batch(&mut self, reason: &Reason, ready: &mut Ready) {
         for queued in self.batch.drain(..) {
             self.pending_bytes -= queued.encoded_bytes() as u64;
@@ -119,7 +130,7 @@ impl Proposals {
         }
     }
 
-    /// Answers the client request whose entry at this index and term was applied.
+    /// Answers the request that waits for the applied entry at `index` and `term`, if there is one.
     pub(super) fn answer(
         &mut self,
         index: Index,
@@ -135,7 +146,8 @@ impl Proposals {
             return;
         }
         match answer {
-            // Only index and term together identify an entry.
+            // Compare the term as well, because another leader may have written a different entry
+            // at this index.
             Some(answer) if waiting.index == index && waiting.term == term => {
                 ready.reply(waiting.origin, answer);
             }
@@ -143,8 +155,8 @@ impl Proposals {
         }
     }
 
-    /// Answers all pending client requests when this member loses leadership. Their entries may
-    /// still commit, so their outcome is unknown.
+    /// Fails all pending requests when this member loses leadership. Their outcome is unknown,
+    /// because their entries may still be committed.
     pub(super) fn fail_pending_requests(&mut self, ready: &mut Ready) {
         for pending in self.pending.drain(..) {
             self.pending_bytes -= pending.bytes;
@@ -165,20 +177,20 @@ impl QueuedRequest {
         encoded_len(self.header.len() + self.command.len())
     }
 
-    /// Returns `true` if the request has a command for the state machine.
+    /// Returns `true` if the request contains a command for the state machine.
     pub(super) const fn has_command(&self) -> bool {
         matches!(self.kind, Kind::COMMAND | Kind::USER_COMMAND | Kind::KEYED_COMMAND)
     }
 
-    /// Returns `true` if the request ends a client session.
+    /// Returns `true` if the request closes a client session.
     pub(super) fn ends_session(&self) -> bool {
         self.kind == Kind::SESSION && self.header.first() == Some(&(SessionChange::End as u8))
     }
 }
 
 impl EntryHeader {
-    /// Encodes the header of a log entry: an optional first byte and numbers, at most
-    /// [`KEYED_COMMAND_HEADER_BYTES`] together.
+    /// Encodes an entry header as an optional first byte followed by little-endian numbers. The
+    /// total must not exceed [`KEYED_COMMAND_HEADER_BYTES`].
     pub(super) fn new(first: Option<u8>, numbers: &[u64]) -> Self {
         let mut header = Self { bytes: [0; KEYED_COMMAND_HEADER_BYTES], length: 0 };
         if let Some(first) = first {
@@ -190,13 +202,14 @@ impl EntryHeader {
         header
     }
 
-    /// Appends the user to the header of a command.
+    /// Appends the user ID to the header of a command.
     pub(super) fn with_user(mut self, UserId(user): UserId) -> Self {
         self.put(&user.to_le_bytes());
         self
     }
 
-    /// Appends the idempotency key to the header of a command, after the user.
+    /// Appends the idempotency key to the header of a command. Must be called after
+    /// [`Self::with_user`].
     pub(super) fn with_key(mut self, key: CommandKey) -> Self {
         self.put(&key.encode());
         self

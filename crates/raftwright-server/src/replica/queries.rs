@@ -1,8 +1,21 @@
-//! Reads: queries that the state machine answers without a log entry. The core determines the index
-//! that must be applied before a linearizable read is answered. A read for changes then also waits
-//! until there are some.
+//! Serves reads, which the state machine answers without a log entry.
 //!
-//! **Invariant:** a read leaves no trace in the state, so every refusal here is definite.
+//! Any member can answer a read, but its state may be stale. For a linearizable read, the Raft core
+//! first *confirms* the read: it obtains the leader's commit index, which this member must apply
+//! before answering (ReadIndex, Raft thesis section 6.4). A local read skips the confirmation. A
+//! read can also be a long poll that waits until the queried data changes.
+//!
+//! # Example
+//!
+//! 1. A follower that has applied up to index 40 receives a linearizable read.
+//! 2. The core confirms the read with index 42.
+//! 3. Once entries 41 and 42 are committed here, one job (see `jobs.rs`) applies them and then runs
+//!    the query.
+//! 4. If the client asked to wait for changes and there are none, the read is parked. It runs again
+//!    when the data changes or its timeout expires.
+//!
+//! **Invariant:** a read never modifies the state, so every rejection here has the definite outcome
+//! "not applied".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -20,70 +33,82 @@ use super::{LOCAL, Limits, Machine, Origin, Ready, SlowAnswer, SlowQuery};
 use crate::state_machine::Answering;
 use crate::storage::snapshots::SnapshotJob;
 
-/// Approximate memory that a pending read takes besides its query, in bytes.
+/// Approximate memory overhead of a pending read in bytes, not counting its query.
 const READ_BYTES: u64 = 256;
 
-/// Bytes that a slow read takes from the budget of a job, for its view and for the part that it has read in vain.
+/// Bytes that a slow read is charged against the response budget of a job. This accounts for its
+/// view of the state, and for the work that was wasted before the read turned out to need the disk.
 const SLOW_READ_BYTES: u64 = 64 * 1024;
 
-/// Divisor of the memory for pending reads: one client may use at most this part of it for reads
-/// that wait for changes.
+/// One connection may use at most `1 / WAITING_SHARE` of the memory for pending reads on reads that
+/// wait for changes.
 const WAITING_SHARE: u64 = 8;
 
-/// Longest time that a read waits for changes, in milliseconds. A client that wants to wait longer asks again,
-/// and its permission is checked again.
+/// Maximum time that a read waits for changes, in milliseconds. To wait longer, the client repeats
+/// the request, which also checks its permission again.
 const WAIT_MS_MAX: u32 = 60_000;
 
-/// Number of slow queries that run at the same time. Each takes a thread, a view and the memory of an answer.
+/// Maximum number of slow queries that run concurrently. Each needs a thread, a view of the state,
+/// and memory for its response.
 const SLOW_QUERIES_MAX: usize = 8;
 
-/// Index for a confirmed read that needs no further entry to be applied.
+/// Key index for a confirmed read that can run without waiting for any entry to be applied.
 const AT_ONCE: Index = Index(0);
 
 /// Identifies a read at this member. Numbers increase in order of arrival.
 pub(super) type ReadNumber = u64;
 
-/// Client reads in progress at this member.
+/// The client reads that are in progress at this member.
 ///
-/// A linearizable read begins in `unconfirmed`, a local one in `confirmed`. [`Self::take_ready`] moves
-/// confirmed reads into a job of the state machine, and [`Self::finish_reads`] answers them. A read
-/// that finds no changes goes to `waiting`, and later back to `confirmed`. One that needs the disk goes to `slow`. If
-/// there is no room, it waits in `deferred` without its view, and is then confirmed and asked again.
+/// A read moves between the collections below:
+///
+/// - A linearizable read starts in `unconfirmed`, and a local read starts in `confirmed`.
+/// - [`Self::take_ready`] moves confirmed reads into a job of the state machine, and
+///   [`Self::finish_reads`] answers them after the job.
+/// - A read that waits for changes and finds none moves to `waiting`, and later back to
+///   `confirmed`.
+/// - A read that needs the disk moves to `slow`. If `slow` is full, the read drops its view of the
+///   state and waits in `deferred`. It later returns to `confirmed` and runs again.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
     last_number: ReadNumber,
-    /// Reads of the current step; one round of the core confirms them all.
+    /// New linearizable reads of the current step. The core confirms them all in one round.
     batch: Vec<ReadNumber>,
-    /// Reads that the core has to confirm.
+    /// Reads that the core has not confirmed yet.
     unconfirmed: BTreeMap<ReadNumber, PendingRead>,
-    /// Confirmed reads, by the index that must be applied before the answer, and their number.
+    /// Confirmed reads, keyed by the index that must be applied before they run, and then by
+    /// number.
     confirmed: BTreeMap<(Index, ReadNumber), PendingRead>,
-    /// Reads that wait for changes, by the time at which they are answered in any case.
+    /// Reads that wait for changes, keyed by the deadline at which they are answered even without
+    /// changes.
     waiting: BTreeMap<(Time, ReadNumber), PendingRead>,
     /// Version of the state machine up to which all waiting reads were checked for changes.
     version: u64,
-    /// Unfinished check of the waiting reads.
+    /// The check of the waiting reads that is in progress, if any.
     check: Option<ChangeCheck>,
-    /// Reads whose [`SlowQuery`] runs; `None` if nobody waits for its answer any more.
+    /// Reads whose [`SlowQuery`] is running. The value is `None` if no client waits for the
+    /// response any more.
     slow: BTreeMap<ReadNumber, Option<PendingRead>>,
-    /// Reads that wait for room in `slow`.
+    /// Reads that wait for a free slot in `slow`.
     deferred: BTreeMap<ReadNumber, PendingRead>,
-    /// Connections whose clients do not read the answers already sent to them.
+    /// Connections whose clients are not reading the responses that were already sent.
     slow_connections: BTreeSet<u64>,
-    /// Reads held back for these connections.
+    /// Reads of `slow_connections`, paused as backpressure.
     held_back: BTreeMap<HeldBackKey, PendingRead>,
-    /// Connections that were closed during the running job. The job may still hold some of their reads.
+    /// Connections that were closed during the running job. The job may still hold some of their
+    /// reads.
     closed_connections: BTreeSet<u64>,
-    /// Bytes of all reads, including those in a job.
+    /// Memory used by all reads in bytes, including the reads in a job.
     bytes: u64,
-    /// Bytes of reads for changes, by connection and all together.
+    /// Memory used by reads that wait for changes, in bytes per connection.
     waiting_bytes: BTreeMap<u64, u64>,
+    /// Sum of `waiting_bytes` over all connections.
     all_waiting_bytes: u64,
-    /// Set by [`Self::stop`]: reads are refused instead of waiting for changes.
+    /// Set by [`Self::stop`]. Reads are then rejected instead of waiting for changes.
     is_stopping: bool,
 }
 
-/// Orders the reads that are held back by connection, and then by arrival.
+/// Key that sorts paused reads by connection, and then by arrival.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct HeldBackKey {
     connection: u64,
@@ -97,7 +122,8 @@ impl HeldBackKey {
     }
 }
 
-/// A check of all waiting reads for changes, which may take several steps.
+/// Progress of one pass over all waiting reads that checks them for changes. A pass may take
+/// several steps.
 #[derive(Debug)]
 struct ChangeCheck {
     /// Version of the state machine when the check began.
@@ -106,16 +132,16 @@ struct ChangeCheck {
     last: Option<(Time, ReadNumber)>,
 }
 
-/// Result of a client's read at the state machine.
+/// The result of running a read on the state machine.
 #[derive(Debug)]
 pub(super) enum ReadResult {
     Answer(ReadAnswer),
     Refused(Reason),
-    /// The answer needs the disk.
+    /// The query needs disk I/O, and must be finished on another thread.
     Slow(SlowQuery),
     /// The read waits for changes, and there are none yet.
     NoChanges,
-    /// The job has used up its budget of answer bytes. The next job answers the read.
+    /// The job has used up its budget of response bytes. The next job runs the read.
     Postponed,
 }
 
@@ -132,9 +158,9 @@ pub(super) struct QueryRequest {
 pub(super) struct PendingRead {
     origin: Origin,
     request: QueryRequest,
-    /// Latest time of the answer, with or without changes.
+    /// Deadline at which the read is answered even without changes.
     until: Time,
-    /// The connection was closed while the read was unconfirmed.
+    /// Whether the connection was closed while the read was unconfirmed.
     is_abandoned: bool,
 }
 
@@ -144,7 +170,8 @@ impl PendingRead {
         self.request.query.len() as u64 + READ_BYTES
     }
 
-    /// Answers the read from the current state. `bytes_left` is the budget for further answers.
+    /// Runs the read on the current state. `bytes_left` is the job's remaining budget of response
+    /// bytes, and is reduced by the size of this response.
     pub(super) fn result(
         &self,
         number: ReadNumber,
@@ -155,11 +182,13 @@ impl PendingRead {
         if *bytes_left == 0 {
             return ReadResult::Postponed;
         }
+        // A restored state must not be read until the first leader has bumped its revision.
         if machine.awaits_bump {
             return ReadResult::Refused(Reason::NoLeader);
         }
-        // An empty query of this process is a read barrier: the caller reads the state directly
-        // after the answer. The answer has no data, so it needs no permission.
+        // An empty query from an in-process client is a read barrier: the caller reads the state
+        // directly once it has the response. The response contains no data, so no permission is
+        // needed.
         let is_barrier = self.origin.connection == LOCAL && self.request.query.is_empty();
         if !is_barrier
             && let Err(reason) = machine.permits_query(self.origin.user, &self.request.query)
@@ -171,10 +200,10 @@ impl PendingRead {
             if self.must_wait(now, machine, 0) {
                 return None;
             }
-            Some(match is_barrier {
-                true => Answering::Done(Bytes::new()),
-                false => machine.apply.begin_query(&self.request.query),
-            })
+            if is_barrier {
+                return Some(Answering::Done(Bytes::new()));
+            }
+            Some(machine.apply.begin_query(&self.request.query))
         };
         let Ok(answering) = catch_unwind(AssertUnwindSafe(query)) else {
             return ReadResult::Refused(panic_reason());
@@ -188,8 +217,10 @@ impl PendingRead {
         match answering {
             Answering::Done(response) => {
                 *bytes_left = bytes_left.saturating_sub(response.len() as u64 + READ_BYTES);
-                checked_answer(answer, response)
-                    .map_or_else(ReadResult::Refused, ReadResult::Answer)
+                match checked_answer(answer, response) {
+                    Ok(answer) => ReadResult::Answer(answer),
+                    Err(reason) => ReadResult::Refused(reason),
+                }
             }
             Answering::Slow(work) => {
                 *bytes_left = bytes_left.saturating_sub(SLOW_READ_BYTES);
@@ -198,27 +229,31 @@ impl PendingRead {
         }
     }
 
-    /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there
-    /// are no changes since the version `since` or the one that the client knows, whichever is later.
+    /// Returns `true` if the read should keep waiting for changes: its deadline has not passed, and
+    /// its data has not changed.
+    ///
+    /// Only changes after the version `since` and after the version that the client already knows
+    /// are considered.
     fn must_wait(&self, now: Time, machine: &Machine, since: u64) -> bool {
-        self.request.wait.is_some_and(|wait| {
-            now < self.until && !machine.has_changes(&self.request.query, since.max(wait.after))
-        })
+        let Some(wait) = self.request.wait else { return false };
+        now < self.until && !machine.has_changes(&self.request.query, since.max(wait.after))
     }
 }
 
+/// Returns the rejection for a query that made the state machine panic.
 pub(super) fn panic_reason() -> Reason {
-    Reason::Invalid("the state machine panicked; the server's error output says why".into())
+    Reason::Invalid("the state machine panicked; see the server's standard error".into())
 }
 
-/// Adds the response to an answer, unless it is too large for a frame.
+/// Puts `response` into `answer`, or returns a rejection if it is too large for a frame.
 pub(super) fn checked_answer(
     mut answer: ReadAnswer,
     response: Bytes,
 ) -> Result<ReadAnswer, Reason> {
     let size = response.len();
     if size > RESPONSE_BYTES_MAX {
-        let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
+        let what =
+            format!("the response is {size} bytes, above the limit of {RESPONSE_BYTES_MAX} bytes");
         return Err(Reason::Invalid(what));
     }
     answer.response = response;
@@ -226,7 +261,8 @@ pub(super) fn checked_answer(
 }
 
 impl Queries {
-    /// Accepts a client's read. Every member answers reads itself; they are not forwarded.
+    /// Accepts a client's read, or rejects it if it exceeds a limit. Reads are never forwarded,
+    /// because every member can answer them.
     pub(super) fn add(
         &mut self,
         now: Time,
@@ -253,7 +289,7 @@ impl Queries {
         }
     }
 
-    /// Checks that there is memory for one more read.
+    /// Checks a new read against the size and memory limits.
     fn check_limits(&self, read: &PendingRead, limits: &Limits) -> Result<(), Reason> {
         let size = read.request.query.len() as u64;
         if size > limits.query_bytes_max {
@@ -263,14 +299,15 @@ impl Queries {
         let busy = |what: &str| Err(Reason::Busy { what: what.into() });
         let bytes_max = limits.waiting_query_bytes_max;
         if self.bytes + read.bytes() > bytes_max {
-            return busy("too many reads wait for their answers");
+            return busy("too many reads are pending");
         }
         if self.waiting_bytes_with(read) > bytes_max / WAITING_SHARE {
-            return busy("too many reads of this client wait for changes");
+            return busy("too many reads from this client are waiting for changes");
         }
-        // Reads that wait for changes get at most half of the memory, so that ordinary reads stay possible.
+        // Reads that wait for changes get at most half of the memory, so that ordinary reads remain
+        // possible.
         if read.request.wait.is_some() && self.all_waiting_bytes + read.bytes() > bytes_max / 2 {
-            return busy("too many reads wait for changes");
+            return busy("too many reads are waiting for changes");
         }
         Ok(())
     }
@@ -280,7 +317,8 @@ impl Queries {
         std::mem::take(&mut self.batch)
     }
 
-    /// Answers the client reads of a job that the state machine has finished.
+    /// Handles the read results of a finished job. Each read is either answered or moved to its
+    /// next queue.
     pub(super) fn finish_reads(
         &mut self,
         reads: Vec<(ReadNumber, PendingRead, ReadResult)>,
@@ -320,7 +358,10 @@ impl Queries {
         }
     }
 
-    /// Lets another thread finish a read, or defers it. It must not overtake a deferred one, which could starve.
+    /// Hands a read that needs the disk to another thread, or defers it if no slot is free.
+    ///
+    /// The read is also deferred if an older read is already deferred, because overtaking could
+    /// starve the older read.
     fn begin_slow_read(&mut self, read: PendingRead, query: SlowQuery, ready: &mut Ready) {
         let is_next =
             self.deferred.first_key_value().is_none_or(|(first, _)| query.number < *first);
@@ -338,7 +379,8 @@ impl Queries {
         let Some(read) = self.slow.remove(&number).flatten() else { return };
         let connection = read.origin.connection;
         if self.slow_connections.contains(&connection) {
-            // The answer would wait in memory, so the read is repeated later.
+            // The client is not reading, so the response would only occupy memory. Drop it, and run
+            // the read again later.
             self.held_back.insert(HeldBackKey { connection, number }, read);
             return;
         }
@@ -349,7 +391,7 @@ impl Queries {
         }
     }
 
-    /// Stops or resumes answering the reads of a client.
+    /// Pauses (`hold` is `true`) or resumes answering the reads of a connection.
     pub(super) fn hold_answers(&mut self, connection: u64, hold: bool) {
         if hold {
             self.slow_connections.insert(connection);
@@ -359,10 +401,14 @@ impl Queries {
         }
     }
 
-    /// Returns the bytes of a client's reads for changes, including this read if it is one.
+    /// Returns the memory that the connection would use for reads that wait for changes if `read`
+    /// were added. Returns 0 if `read` does not wait for changes.
     fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
-        let before = || self.waiting_bytes.get(&read.origin.connection).copied();
-        read.request.wait.map_or(0, |_| before().unwrap_or_default() + read.bytes())
+        if read.request.wait.is_none() {
+            return 0;
+        }
+        let used = self.waiting_bytes.get(&read.origin.connection).copied().unwrap_or_default();
+        used + read.bytes()
     }
 
     /// Counts a read towards the memory limits of its client and of this member.
@@ -399,7 +445,7 @@ impl Queries {
         }
     }
 
-    /// Refuses a client's read that the Raft core did not confirm.
+    /// Rejects a read that the Raft core could not confirm.
     pub(super) fn handle_refusal(&mut self, number: ReadNumber, reason: Reason, ready: &mut Ready) {
         if let Some(read) = self.unconfirmed.remove(&number) {
             self.subtract_read_bytes(&read);
@@ -407,8 +453,8 @@ impl Queries {
         }
     }
 
-    /// Moves client reads that have changes, or whose time is over, to the confirmed reads. Each
-    /// call checks at most `checks_max` waiting reads for changes.
+    /// Moves waiting reads back to `confirmed` if their deadline has passed or their data has
+    /// changed. Checks at most `checks_max` reads for changes per call.
     pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, checks_max: usize) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, number), read) = first.remove_entry();
@@ -417,7 +463,8 @@ impl Queries {
         self.wake_changed_reads(now, machine, checks_max);
     }
 
-    /// Continues the check of the waiting reads, or begins one if the state has changed.
+    /// Continues checking the waiting reads for changes, or starts a new pass if the state has
+    /// changed.
     fn wake_changed_reads(&mut self, now: Time, machine: &Machine, checks_max: usize) {
         let version = machine.version;
         let mut check = match self.check.take() {
@@ -432,8 +479,8 @@ impl Queries {
         for (key, read) in self.waiting.range((from, Bound::Unbounded)).take(checks_max) {
             count += 1;
             check.last = Some(*key);
-            // A panic counts as a change. The next job repeats the check, and refuses the read if
-            // it panics again.
+            // Treat a panic as a change. The next job repeats the check, and rejects the read if
+            // the state machine panics again.
             let must_wait = AssertUnwindSafe(|| read.must_wait(now, machine, self.version));
             if !catch_unwind(must_wait).unwrap_or(false) {
                 woken.push(*key);
@@ -450,19 +497,21 @@ impl Queries {
             return;
         }
         self.version = check.version;
-        // The reads that were checked first have not seen the changes since the check began.
+        // If the state changed during the pass, the reads that were checked first may have missed
+        // that change. Start another pass.
         if version != check.version {
             self.check = Some(ChangeCheck { version, last: None });
         }
     }
 
-    /// Removes and returns the client reads that can be answered once `applied` is applied, as many
-    /// as fit into `answer_bytes_max` if their answers are short.
+    /// Removes and returns the reads that can run once the index `applied` is applied. Returns only
+    /// as many as would fit into `answer_bytes_max` with minimal responses.
     pub(super) fn take_ready(
         &mut self,
         applied: Index,
         answer_bytes_max: u64,
     ) -> Vec<(ReadNumber, PendingRead)> {
+        // Resume as many deferred reads as there are free slots for slow queries.
         let resumed =
             iter::from_fn(|| self.deferred.pop_first()).take(SLOW_QUERIES_MAX - self.slow.len());
         self.confirmed.extend(resumed.map(|(number, read)| ((AT_ONCE, number), read)));
@@ -483,7 +532,8 @@ impl Queries {
         taken
     }
 
-    /// Requeues the reads of a job whose state machine was replaced by a snapshot. Their results are discarded.
+    /// Requeues the reads of a job whose state machine was replaced by a snapshot. Their results
+    /// are discarded.
     pub(super) fn put_back(&mut self, reads: Vec<(ReadNumber, PendingRead, ReadResult)>) {
         let closed_connections = std::mem::take(&mut self.closed_connections);
         for (number, read, _) in reads {
@@ -507,7 +557,8 @@ impl Queries {
             || self.confirmed.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
 
-    /// Returns `true` if clients are owed answers. Reads that wait for changes do not count.
+    /// Returns `true` if any read is still unanswered, not counting reads that are waiting for
+    /// changes or paused.
     pub(super) fn has_unanswered_requests(&self) -> bool {
         !self.unconfirmed.is_empty()
             || !self.confirmed.is_empty()
@@ -515,8 +566,8 @@ impl Queries {
             || self.slow.values().any(Option::is_some)
     }
 
-    /// Drops the client reads of a closed connection. Reads that the core has to confirm remain,
-    /// and count towards the limits, until they are confirmed.
+    /// Drops the reads of a closed connection. Unconfirmed reads remain, and count towards the
+    /// limits, until the core has confirmed or rejected them.
     pub(super) fn drop_reads_of_connection(&mut self, connection: u64, is_machine_busy: bool) {
         self.slow_connections.remove(&connection);
         if is_machine_busy {
@@ -542,7 +593,7 @@ impl Queries {
         }
     }
 
-    /// Refuses all client reads, because this member no longer serves any.
+    /// Rejects all reads, because this member has stopped serving.
     pub(super) fn refuse_all(&mut self, reason: &Reason, ready: &mut Ready) {
         let waiting = std::mem::take(&mut self.waiting).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
@@ -558,7 +609,8 @@ impl Queries {
         }
     }
 
-    /// Refuses all client reads that wait for changes, now or later, because this member stops.
+    /// Rejects all current and future reads that wait for changes, because this member is shutting
+    /// down.
     pub(super) fn stop(&mut self, ready: &mut Ready) {
         self.is_stopping = true;
         for read in std::mem::take(&mut self.waiting).into_values() {

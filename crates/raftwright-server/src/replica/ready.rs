@@ -1,4 +1,8 @@
-//! Results of a replica's steps, and the data that its callers pass to it. All of it is plain data.
+//! The plain data types that a replica exchanges with its caller, the *driver*.
+//!
+//! The replica performs no I/O. After each step, it returns a [`Ready`] that lists the messages,
+//! disk writes and replies for the driver to carry out. An [`Origin`] identifies the sender of a
+//! request, so that the reply can be routed back.
 
 use std::sync::Arc;
 
@@ -14,37 +18,44 @@ use super::jobs::Halt;
 use super::snapshots::Compaction;
 use crate::state_machine::Show;
 
-/// Client number for the urgent requests of a member's own program, such as lease renewals. They bypass the fair
-/// queue. The session window of that client limits how many are in progress.
+/// Value of [`Origin::client`] for urgent requests from the application that embeds a member, such
+/// as lease renewals.
+///
+/// Urgent requests bypass fair queuing. Their number is limited only by how many requests the
+/// client's session may have in progress.
 pub const URGENT: u64 = u64::MAX;
 
-/// Client number for the requests that the other end of a connection makes for itself.
+/// Value of [`Origin::client`] for requests that the remote end of a connection makes for itself,
+/// rather than on behalf of another client.
 pub const DIRECT: u64 = 0;
 
-/// Connection number of all clients inside the process of the server.
+/// Value of [`Origin::connection`] for all clients inside the server's process.
 pub const LOCAL: u64 = 0;
 
-/// Source of a client's request, and so the destination of its reply.
+/// Identifies where a request came from, and therefore where its reply must be sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
     /// Connection that the request arrived on.
     pub connection: u64,
     /// Number of the request on that connection.
     pub request: u64,
-    /// `true` if another member forwarded the request. It is not forwarded again.
+    /// Whether another member forwarded the request. A request is forwarded at most once.
     pub forwarded: bool,
-    /// Number of the client behind the connection, if that is a member or this process, or [`URGENT`]; else
-    /// [`DIRECT`].
+    /// Distinguishes the clients that share a connection, which is the case for forwarded and
+    /// in-process requests. It is [`URGENT`] for urgent requests, and [`DIRECT`] if the connection
+    /// has only one client.
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,
-    /// Number of further reads of the client that this read also answers. Each counts as a request, and costs a unit.
+    /// Number of additional reads from the same client that share the response to this read. Each
+    /// counts as a request and costs one unit.
     pub sharers: u32,
-    /// Time of arrival in microseconds, for measurements. The replica only passes it back.
+    /// Arrival time in microseconds, for latency measurements. The replica only passes it back with
+    /// the reply.
     pub since_us: u64,
-    /// Id of the client, derived from the secret of its connection. Sessions belong to this id.
+    /// ID of the client, derived from the secret of its connection. Sessions are owned by this ID.
     pub owner: ClientId,
-    /// User that the contacted member has authenticated.
+    /// The user, as authenticated by the member that the client connected to.
     pub user: UserId,
 }
 
@@ -62,81 +73,87 @@ impl Origin {
         user: UserId::ROOT,
     };
 
-    /// Returns `true` for a request of the client [`URGENT`].
+    /// Returns `true` if this is an [`URGENT`] request.
     pub(crate) const fn is_urgent(&self) -> bool {
         self.client == URGENT
     }
 }
 
-/// Results of a step: the work that the driver must do for the replica.
+/// The output of one step: the I/O that the replica's caller (the driver) must perform.
 ///
-/// The driver must carry out the fields in the order in which they stand here, and each list in its
-/// order. Nothing here has to wait until `write` is durable, so messages may be sent while the log is
-/// written: the Raft core returns what must wait only after [`super::Replica::handle_persisted`].
+/// The driver must process the fields in declaration order, and each list from front to back.
+/// Nothing here has to wait for `write` to become durable, so messages may be sent while the log is
+/// being written. Output that depends on the write appears in a later `Ready`, after
+/// [`super::Replica::handle_persisted`].
 #[derive(Debug, Default)]
 pub struct Ready {
     /// Changes of this member's role, term or leader.
     pub role_changes: Vec<RoleChange>,
-    /// New configurations; the last one is in force.
+    /// New configurations, oldest first. The last is the current configuration.
     pub memberships: Vec<Arc<Membership>>,
-    /// A leader's snapshot replaced this member's state. The output lines of the entries that it
-    /// covers are not shown.
+    /// Set if a leader's snapshot replaced this member's state. The entries that the snapshot
+    /// covers produce no output lines.
     pub installed: Option<InstalledSnapshot>,
-    /// Messages to other members: requests for the outbound connection, responses for the inbound
-    /// one.
+    /// Raft messages to other members. Send requests on the outbound connection and responses on
+    /// the inbound connection.
     pub messages: Vec<OutgoingMessage>,
-    /// Removal of the part of the log that is no longer needed. Stands before `write`, which can use
-    /// the space. Answered by [`super::Replica::handle_compacted`].
+    /// A log compaction to perform. It comes before `write` so that the write can use the freed
+    /// space. Report the result with [`super::Replica::handle_compacted`].
     pub compaction: Option<Compaction>,
-    /// Write to the log. There is at most one, built from the final state of the step. Answered by
-    /// [`super::Replica::handle_persisted`] with the write id.
+    /// The step's single write to the log, built from the state at the end of the step. When it is
+    /// durable, call [`super::Replica::handle_persisted`] with the write ID.
     pub write: Option<(WriteId, Write)>,
-    /// Reads of old entries from the log. Answered by [`super::Replica::handle_log_read`].
+    /// Older entries to read from the log on disk. Report each result with
+    /// [`super::Replica::handle_log_read`].
     pub log_reads: Vec<LogRead>,
-    /// State to write as a snapshot. Answered by [`super::Replica::handle_snapshot_written`].
+    /// State to write as a snapshot. Report the result with
+    /// [`super::Replica::handle_snapshot_written`].
     pub frozen: Option<Box<FrozenState>>,
-    /// State to hash. Answered by [`super::Replica::handle_state_hashed`].
+    /// State to hash. Report the result with [`super::Replica::handle_state_hashed`].
     pub to_hash: Option<Box<FrozenState>>,
-    /// Background work on the files of the state machine, steps of their scrub, and queries that read them. Answered by
-    /// [`super::Replica::handle_files_maintained`], [`super::Replica::handle_files_scrubbed`] and
-    /// [`super::Replica::handle_slow_answer`].
+    /// Jobs that access the state machine's files. Report the results as follows:
+    ///
+    /// - background work with [`super::Replica::handle_files_maintained`]
+    /// - a step of the scrub (the scan for corruption) with
+    ///   [`super::Replica::handle_files_scrubbed`]
+    /// - a query with [`super::Replica::handle_slow_answer`]
     pub file_jobs: Vec<crate::storage::snapshots::SnapshotJob>,
-    /// Damage that was found in one of those files.
+    /// Description of corruption that was found in one of the state machine's files.
     pub damage: Option<String>,
-    /// The log now durably continues from this snapshot. The driver removes all older snapshots but one.
+    /// The log now durably continues from this snapshot. Delete all older snapshots except one.
     pub pruned: Option<LogId>,
-    /// The state that a leader's snapshot replaced. Freeing a large state takes seconds, so another thread must drop
-    /// it.
+    /// The state that a leader's snapshot replaced. Drop it on another thread, because freeing a
+    /// large state takes seconds.
     pub replaced: Option<Box<super::Machine>>,
-    /// Index up to which snapshot files can be removed: the database has these entries, and no peer or backup needs
-    /// the files.
+    /// Index up to which snapshot files can be deleted, because the database contains these entries
+    /// and no peer or backup needs the files.
     pub discarded: Option<Index>,
-    /// Answer to the leader that sent a snapshot.
+    /// Response to the leader that sent a snapshot.
     pub snapshot_answer: Option<SnapshotAnswer>,
-    /// Peers that need compacted entries, so that the newest snapshot must be sent to them, and the
-    /// term in which this member sends it as leader. Answered by
+    /// Peers to send the newest snapshot to, because they need compacted entries or a resync. Each
+    /// comes with this leader's term. Report the result with
     /// [`super::Replica::handle_snapshot_answer`] or [`super::Replica::handle_snapshot_failed`].
     pub snapshot_receivers: Vec<(NodeId, Term)>,
     /// Replies to requests.
     pub replies: Vec<(Origin, Reply)>,
-    /// Client requests to forward to the leader. Answered by
-    /// [`super::Replica::handle_forwarded_reply`].
+    /// Requests to send to other members, mostly client requests for the leader. Report each reply
+    /// with [`super::Replica::handle_forwarded_reply`].
     pub forwards: Vec<Forward>,
-    /// Numbers and addresses of servers that must be asked for their identity. Answered by
-    /// [`super::Replica::continue_change`] with the number.
+    /// Servers to ask for their identity, as pairs of request number and address. Report each
+    /// result with [`super::Replica::continue_change`].
     pub identity_requests: Vec<(u64, String)>,
-    /// Output lines for the users of this server, by the index of the entry that produced them.
+    /// Output lines of the state machine to print, with the index of the entry that produced them.
     pub lines: Vec<(Index, Vec<Show>)>,
-    /// Peers that sent a message that no correct member sends, with a description. Their connections
-    /// must be closed, after the messages above were sent.
+    /// Peers that violated the protocol, each with a description. Close their connections after
+    /// sending `messages`.
     pub alarms: Vec<(NodeId, &'static str)>,
-    /// A warning for the log of this server.
+    /// A warning to write to the server's diagnostic log.
     pub warning: Option<String>,
     /// Index of the configuration that removed this member from the cluster.
     pub removed: Option<Index>,
-    /// This member has found that its log or state differs from that of other members.
+    /// Set if this member has detected that its log or state differs from that of other members.
     pub divergence: Option<Divergence>,
-    /// This member cannot apply a committed entry: stop, and report the reason.
+    /// Set if this member cannot apply a committed entry. Stop the member and report the reason.
     pub halt: Option<Halt>,
 }
 
@@ -145,7 +162,7 @@ pub struct Ready {
 pub struct RoleChange {
     /// This member's role.
     pub role: RoleKind,
-    /// Its term.
+    /// This member's term.
     pub term: Term,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
@@ -156,7 +173,7 @@ pub struct RoleChange {
 pub struct InstalledSnapshot {
     /// Last entry that the snapshot covers.
     pub at: LogId,
-    /// Number of entries that this member skipped by it.
+    /// Number of entries that this member skipped by installing the snapshot.
     pub skipped: u64,
 }
 
@@ -174,26 +191,28 @@ pub struct OutgoingMessage {
 /// A read of entries from the log on disk.
 #[derive(Clone, Copy, Debug)]
 pub struct LogRead {
-    /// Identifies the answer.
+    /// Number to pass back with the result.
     pub request: u64,
     /// Index of the first entry.
     pub first: Index,
-    /// Index of the last entry that is wanted.
+    /// Index of the last entry to read.
     pub last: Index,
-    /// Approximate limit in bytes; at least one entry is read.
+    /// Approximate limit in bytes. At least one entry is read regardless of the limit.
     pub bytes_max: u64,
 }
 
-/// A request to send to a peer: a client's request for the leader, or the leader's request for a state hash.
+/// A request to send to a peer. This is a client's request for the leader, the leader's request for
+/// a state hash, or a member's request for a resync.
 #[derive(Debug)]
 pub struct Forward {
     /// The receiver.
     pub to: NodeId,
-    /// Identifies the answer.
+    /// Number to pass back with the reply.
     pub number: u64,
-    /// Number that tells this member's clients apart, or [`URGENT`]. It becomes [`Origin::client`] at the receiver.
+    /// Number that distinguishes this member's clients, or [`URGENT`]. It becomes
+    /// [`Origin::client`] at the receiver.
     pub client: u64,
-    /// Id of the client, derived from its secret.
+    /// ID of the client, derived from its secret.
     pub owner: ClientId,
     /// User that this member has authenticated.
     pub user: UserId,
@@ -202,19 +221,19 @@ pub struct Forward {
 }
 
 impl Ready {
-    /// Adds the answer to a request.
+    /// Queues the response to a request.
     pub(super) fn reply(&mut self, origin: Origin, answer: Answer) {
         self.replies.push((origin, Reply { answer, forwarded_to: None }));
     }
 
-    /// Adds the same answer to several requests.
+    /// Queues the same response to several requests.
     pub(super) fn reply_all(&mut self, origins: Vec<Origin>, answer: &Answer) {
         for origin in origins {
             self.reply(origin, answer.clone());
         }
     }
 
-    /// Refuses a request.
+    /// Queues the rejection of a request.
     pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
         self.reply(origin, Answer::Refused(Refusal { outcome, reason }));
     }

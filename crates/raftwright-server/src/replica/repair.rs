@@ -1,6 +1,14 @@
-//! The leader's steps in the repair of a damaged member. [`crate::storage::repair`] describes the whole procedure.
+//! The leader's part in repairing a member whose data directory is corrupt.
 //!
-//! The progress of a repair follows from the configuration alone, so a new leader continues it.
+//! Such a member may have lost entries and votes, so it must never vote again under its old ID. Its
+//! server rejoins under a new ID instead. For example, the leader adds the server of voter n2 as
+//! learner n4, waits until n4 has caught up, and then replaces n2 with n4.
+//! [`crate::storage::repair`] describes the whole procedure.
+//!
+//! The progress of a repair can be derived from the configuration alone, so a new leader can
+//! continue it.
+//!
+//! This file also handles a milder case, in which a member has lost only its last write.
 
 use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
 use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
@@ -8,13 +16,15 @@ use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
 use super::{Origin, Replica};
 
 impl Replica {
-    /// Gives the server of a damaged member a new id, if this member leads.
+    /// Proposes a new ID for the server of the corrupt member `id`. Has no effect unless this
+    /// member is the leader.
     pub(crate) fn begin_repair(&mut self, now: Time, id: NodeId) {
         self.begin_call(now);
         self.propose_repair_step(now, Change::Readmit(id));
     }
 
-    /// Removes the learner `new` that a repair has added, because the server runs as `old` again with intact files.
+    /// Cancels a repair by removing the learner `new` that it added. Called when the server is
+    /// running as `old` again, with intact files.
     pub(crate) fn cancel_repair(&mut self, now: Time, old: NodeId, new: NodeId) {
         if self.membership().readmitted_as(old) == Some(new) {
             self.begin_call(now);
@@ -22,8 +32,8 @@ impl Replica {
         }
     }
 
-    /// Finishes a repair once the new id has caught up: the new id replaces a voter's old id, and a learner's old id
-    /// is removed.
+    /// Finishes a repair once the new ID has caught up. If the old ID is a voter, the new ID
+    /// replaces it. If the old ID is a learner, it is removed.
     pub(super) fn continue_repair(&mut self, now: Time) {
         let membership = self.membership();
         let has_learners = membership.members.len() > membership.voters.len();
@@ -31,30 +41,32 @@ impl Replica {
             return;
         }
         let step = membership.members.keys().find_map(|&old| {
-            // A pending change blocks all other changes, so this one begins only once the new id has caught up.
+            // Wait until the new ID has caught up, because a pending change would block all other
+            // membership changes in the meantime.
             let new = membership.readmitted_as(old).filter(|new| self.has_configuration(*new))?;
-            Some(match membership.is_voter(old) {
-                true => Change::Replace { old, new: membership.members.get(&new)?.clone() },
-                false => Change::Remove(old),
-            })
+            if membership.is_voter(old) {
+                Some(Change::Replace { old, new: membership.members.get(&new)?.clone() })
+            } else {
+                Some(Change::Remove(old))
+            }
         });
         if let Some(change) = step {
             self.propose_repair_step(now, change);
         }
     }
 
-    /// Returns `true` if a peer has confirmed the log up to the configuration in force.
+    /// Returns `true` if member `id` has acknowledged the log up to the current configuration.
     fn has_configuration(&self, id: NodeId) -> bool {
         let status = self.raft.status();
         id == status.id
             || status
                 .peers
                 .iter()
-                .any(|it| it.id == id && it.match_index >= status.membership_index)
+                .any(|peer| peer.id == id && peer.match_index >= status.membership_index)
     }
 
-    /// Proposes a membership change for a repair. A refusal is ignored: the event that caused the step recurs, and
-    /// the step is then proposed again.
+    /// Proposes a membership change for a repair. A rejection is ignored, because the event that
+    /// triggered this step recurs and the step is then proposed again.
     fn propose_repair_step(&mut self, now: Time, change: Change) {
         let last = self.raft.last_log_id();
         let request = RequestId(u128::from(last.term.0) << 64 | u128::from(last.index.0));
@@ -63,20 +75,21 @@ impl Replica {
         }
     }
 
-    /// Returns the entries that this member may have acknowledged, and lacks.
+    /// Returns the range of entries that this member may have acknowledged but has lost, if any.
     pub(crate) fn lost_entries(&self) -> Option<LostEntries> {
         let lost = self.raft.lost_through()?;
         let own = self.raft.last_log_id();
-        // Lost entries of a later term may have replaced every uncommitted entry of this log.
+        // If the lost entries are from a later term, they may have replaced any uncommitted entry
+        // of this log.
         let certain = if own.term == lost.term { own.index } else { self.raft.commit_index() };
         let last = Some(lost.index).filter(|index| *index != Index::MAX);
         Some(fill!(LostEntries { first: certain.next().min(lost.index), last, term: lost.term }))
     }
 
-    /// Handles an operator's request to go on without the lost entries.
+    /// Handles an operator's request to continue without the lost entries.
     pub(super) fn accept_loss(&mut self, now: Time, origin: Origin) {
         if self.raft.leader().is_some() && self.raft.lost_through().is_some() {
-            let why = "this member has a leader, which sends it the lost entries".into();
+            let why = "no need to accept the loss: the leader will resend the lost entries".into();
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
         }
         self.step_core(now, Input::AcceptLoss);

@@ -1,4 +1,5 @@
-//! A state that is built from a snapshot and the entries after it, without a server and without a data directory.
+//! Rebuilds a state offline from a snapshot and the log entries after it, for example from a
+//! backup. Needs neither a server nor a data directory.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -12,20 +13,24 @@ use super::frozen_state::{decode_state_machine_name, invalid_data};
 use super::{Halt, Machine};
 use crate::state_machine::{Output, Persistence};
 
-/// A machine that applies committed entries of a cluster that it is no member of.
+/// Applies a cluster's committed entries to a [`Machine`] without being a member of that cluster.
 #[derive(Debug)]
 pub struct Replay {
     machine: Machine,
-    /// The last applied entry, and the configuration at it.
+    /// The last applied entry, and the configuration at that entry.
     position: Snapshot,
 }
 
 impl Replay {
-    /// Restores an empty machine from the parts of a snapshot of this cluster: see [`Machine::restore`]. A database is
-    /// committed as by a recovery.
+    /// Starts a replay by restoring the empty `machine` from a snapshot that `cluster` took at the
+    /// entry `at`.
+    ///
+    /// See [`Machine::restore`] for `own`, `state` and `files`. If the state machine has a
+    /// database, the database is committed and marked as recovered.
     ///
     /// # Errors
-    /// The snapshot is invalid, too new, or of another state machine; any error of the state machine.
+    /// Returns an error if the snapshot is invalid, is too new, or belongs to another state
+    /// machine. Also returns any error from the state machine.
     pub fn begin(
         mut machine: Machine,
         (cluster, at): (u128, LogId),
@@ -37,7 +42,8 @@ impl Replay {
         OtherStateMachine::check("the checkpoint".into(), name.as_deref(), machine.name())
             .map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
         machine.restore(at, own, state, files)?;
-        let position = machine.base.clone().ok_or_else(|| invalid_data("it has no position"))?;
+        let position =
+            machine.base.clone().ok_or_else(|| invalid_data("the snapshot has no log position"))?;
         if machine.persistence() == Persistence::Database {
             machine.database = Some(Database { cluster, at, record_bytes: 0 });
             machine.commit_as_recovered(at)?;
@@ -51,7 +57,7 @@ impl Replay {
         self.position.at
     }
 
-    /// Returns the digest of the log up to that entry.
+    /// Returns the digest of the log up to the last applied entry.
     #[must_use]
     pub const fn digest(&self) -> u64 {
         self.machine.digest().value
@@ -66,10 +72,11 @@ impl Replay {
     /// Applies the next entry.
     ///
     /// # Errors
-    /// The reason why it cannot be applied. The state must not be used then.
+    /// Returns the reason why the entry cannot be applied. The state must not be used after an
+    /// error.
     ///
     /// # Panics
-    /// It is not the next entry.
+    /// Panics if `entry` does not directly follow the last applied entry.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), Halt> {
         assert_eq!(entry.index, self.at().index.next(), "entries must be applied without a gap");
         self.machine.apply_entry(entry, &mut Output::default())?;
@@ -83,10 +90,11 @@ impl Replay {
         Ok(())
     }
 
-    /// Frees memory, and does the background work on the files, as a server does between its batches.
+    /// Frees memory and runs the pending background work on the state machine's files, as a server
+    /// does between batches of entries.
     ///
     /// # Errors
-    /// Any error of the files.
+    /// Returns any error from the background work.
     pub fn tidy(&mut self) -> io::Result<()> {
         loop {
             self.machine.refresh();
@@ -97,16 +105,16 @@ impl Replay {
         }
     }
 
-    /// Returns the hash that a member's state has at this entry.
+    /// Returns the state hash at the last applied entry, as a member would compute it.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         self.machine.commit_as_recovered(self.at())?;
         self.machine.freeze_for_hash(self.position.clone())?.hash()
     }
 
-    /// Returns the machine.
+    /// Finishes the replay and returns the machine.
     #[must_use]
     pub fn into_machine(self) -> Machine {
         self.machine

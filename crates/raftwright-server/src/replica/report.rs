@@ -1,7 +1,8 @@
-//! The report of a replica: its status, its last log entries, and its refusals.
+//! Builds a replica's diagnostic report: its status, its last log entries, and the requests that it
+//! recently rejected.
 //!
-//! Client requests are refused in many places. The refusals are recorded in one place, where the
-//! replies leave the replica.
+//! Requests are rejected in many places. Instead of recording each rejection at its source,
+//! [`Replica::note_refusals`] finds them among the outgoing replies.
 
 use bytes::Bytes;
 use raftwright_core::{
@@ -25,20 +26,20 @@ use super::disk_space::byte_count;
 use super::members::describe_change;
 use super::{Chunk, Replica};
 
-/// Maximum number of log entries that are shown.
+/// Maximum number of log entries in a report.
 const TAIL_MAX: u32 = 64;
 
-/// Refusal by the replica itself, which the core has no record of.
+/// A rejection by the replica itself. The Raft core keeps a separate record of its own rejections.
 #[derive(Clone, Debug)]
 pub(super) struct ReplicaRefusal {
-    thing: RefusedItem,
-    knew: StateAtRefusal,
+    item: RefusedItem,
+    state: StateAtRefusal,
 }
 
 impl SameKind for ReplicaRefusal {
-    /// Returns `true` if both refusals have the same cause, so that they are counted as one.
+    /// Returns `true` if both rejections have the same cause and should be counted together.
     fn is_same_kind(&self, other: &Self) -> bool {
-        self.thing.is_same_kind(&other.thing)
+        self.item.is_same_kind(&other.item)
     }
 }
 
@@ -50,8 +51,8 @@ impl Replica {
         // During a job, `self.machine` is an empty placeholder, so the usage is unknown.
         let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.apply.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
-        // The core of a diverged member still campaigns, or leads for a moment, but its messages are dropped. So the
-        // status shows a follower without a leader.
+        // The core of a diverged member still campaigns, or briefly remains the leader, but its
+        // messages are dropped. Report a follower without a leader instead.
         let (role, leader) = match self.diverged_at {
             Some(_) => (RoleKind::Follower, None),
             None => (status.role, status.leader),
@@ -90,11 +91,11 @@ impl Replica {
         })
     }
 
-    /// Records the refusals among the replies since the last call, for diagnosis. They concern
-    /// requests of the kind `asked`.
+    /// Records the rejections among the replies that were queued since the last call, for
+    /// diagnostics. They are attributed to requests of the kind `asked`.
     pub(super) fn note_refusals(&mut self, now: Time, asked: Asked) {
-        for at in self.noted..self.ready.replies.len() {
-            // The leader itself records that it refused a forwarded request.
+        for at in self.replies_checked..self.ready.replies.len() {
+            // Skip replies to forwarded requests, because the leader records those rejections.
             let (_, reply) = &self.ready.replies[at];
             if reply.forwarded_to.is_none()
                 && let Answer::Refused(refusal) = &reply.answer
@@ -103,32 +104,33 @@ impl Replica {
                 self.note_refusal(now, RefusedItem::Client { asked, refusal });
             }
         }
-        self.noted = self.ready.replies.len();
+        self.replies_checked = self.ready.replies.len();
     }
 
-    /// Returns `true` if there is disk space for a leader's entries. If not, the refusal is
-    /// recorded; the caller drops the message without a response.
+    /// Returns `true` if there is disk space for the entries that the leader sent. Otherwise
+    /// records the rejection, and the caller drops the message without responding.
     pub(super) fn admit_entries(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
         let bytes = byte_count(&received.bytes);
         let free = self.space.own_free;
-        let takes = self.space.has_space_for_entries(bytes);
-        if !takes {
+        let has_space = self.space.has_space_for_entries(bytes);
+        if !has_space {
             self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
         }
-        takes
+        has_space
     }
 
-    /// Records a refusal by this member, for diagnosis.
-    pub(crate) fn note_refusal(&mut self, now: Time, thing: RefusedItem) {
-        let knew = fill!(StateAtRefusal {
+    /// Records a rejection for diagnostics, together with this member's current Raft state.
+    pub(crate) fn note_refusal(&mut self, now: Time, item: RefusedItem) {
+        let state = fill!(StateAtRefusal {
             term: self.raft.term(),
             last_log_id: self.raft.last_log_id(),
             leader: self.raft.leader(),
         });
-        self.refusals.note(now, ReplicaRefusal { thing, knew });
+        self.refusals.note(now, ReplicaRefusal { item, state });
     }
 
-    /// Returns the report of this member. The server and the runtime add what only they know.
+    /// Returns this member's report. The server and the runtime later add the fields that only they
+    /// know.
     pub(super) fn report(&self, now: Time, sections: Sections) -> ServerReport {
         let tail = self.last_entries(sections.tail);
         let report = fill!(ServerReport { tail, ..ServerReport::of(self.status(), sections) });
@@ -165,28 +167,28 @@ impl Replica {
         entries.map(|entry| tail_entry(&entry)).collect()
     }
 
-    /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
+    /// Returns the rejections by the core and by the replica, with the most recent occurrence last.
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
-        let past = |what, knew, count, first: Time, last: Time| {
+        let past = |what, state, count, first: Time, last: Time| {
             let first_ms = now - first;
             let last_ms = now - last;
-            fill!(PastRefusal { count, first_ms, last_ms, ..PastRefusal::of(what, knew) })
+            fill!(PastRefusal { count, first_ms, last_ms, ..PastRefusal::of(what, state) })
         };
         let core = self.raft.refusals().iter().map(|kept| {
             let Refused { from, what: request, term, last_log_id, leader, .. } = kept.what;
-            let knew = fill!(StateAtRefusal { term, last_log_id, leader });
-            past(RefusedItem::Peer { from, request }, knew, kept.count, kept.first, kept.last)
+            let state = fill!(StateAtRefusal { term, last_log_id, leader });
+            past(RefusedItem::Peer { from, request }, state, kept.count, kept.first, kept.last)
         });
         let own = self.refusals.iter().map(|kept| {
-            let ReplicaRefusal { thing, knew } = kept.what.clone();
-            past(thing, knew, kept.count, kept.first, kept.last)
+            let ReplicaRefusal { item, state } = kept.what.clone();
+            past(item, state, kept.count, kept.first, kept.last)
         });
         let mut all: Vec<PastRefusal> = core.chain(own).collect();
         all.sort_by_key(|refusal| std::cmp::Reverse(refusal.last_ms));
         all
     }
 
-    /// Returns the state of the membership change in progress, for diagnosis.
+    /// Returns the progress of the pending membership change, for diagnostics.
     fn change_view(&self, stuck_ms: Option<u64>) -> Option<ChangeView> {
         let membership = self.membership();
         let pending = membership.pending_change.as_ref()?;
@@ -237,7 +239,7 @@ fn tail_entry(entry: &Entry) -> TailEntry {
     })
 }
 
-/// Describes a session entry, after the word "session".
+/// Describes a session entry. The text is displayed after the word "session".
 fn session_text(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
@@ -250,7 +252,7 @@ fn session_text(entry: &Entry) -> String {
     }
 }
 
-/// Names the step of a membership change that an entry is.
+/// Returns a label for the phase of a membership change that a configuration entry represents.
 fn membership_text(entry: &Entry) -> &'static str {
     match decode_membership(&entry.payload) {
         Ok(membership) if membership.is_joint() => "joint",
@@ -259,7 +261,7 @@ fn membership_text(entry: &Entry) -> &'static str {
     }
 }
 
-/// Describes the administrative change.
+/// Describes the command in an administrative entry.
 fn admin_text(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Admin { command, .. }) => command.to_string(),
@@ -267,7 +269,7 @@ fn admin_text(entry: &Entry) -> String {
     }
 }
 
-/// Returns the client's own bytes of a command entry.
+/// Returns the client's command from an entry, without the header.
 fn command_text(entry: &Entry, header_bytes: usize) -> Bytes {
     entry.payload.slice(header_bytes.min(entry.payload.len())..)
 }

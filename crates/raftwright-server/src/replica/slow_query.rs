@@ -1,4 +1,8 @@
-//! A query that has to wait for the disk. It is finished from a view, on another thread, while the state machine goes on.
+//! Queries that need disk I/O.
+//!
+//! Waiting for the disk would block the state machine. Such a query is finished on another thread
+//! instead, from a point-in-time view of the state, while the state machine continues to apply
+//! entries.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -10,13 +14,14 @@ use raftwright_protocol::{ReadAnswer, Reason};
 use super::Replica;
 use super::queries::{ReadNumber, checked_answer, panic_reason};
 
-/// The rest of the work for a query. The driver runs it on a thread that may wait, and passes the result to
-/// [`Replica::handle_slow_answer`].
+/// The remaining work of a query that needs disk I/O. The caller runs it on a thread that may
+/// block, and passes the result to [`Replica::handle_slow_answer`].
 #[derive(derive_more::Debug)]
 #[debug("SlowQuery({number})")]
 pub struct SlowQuery {
     pub(super) number: ReadNumber,
-    /// The answer without its response. It names the state that the view shows.
+    /// The answer with an empty `response`. Its applied index and version are those of the view
+    /// that the query reads.
     pub(super) answer: ReadAnswer,
     pub(super) work: Box<dyn FnOnce() -> Bytes + Send>,
 }
@@ -29,7 +34,7 @@ pub struct SlowAnswer {
 }
 
 impl SlowQuery {
-    /// Does the work. May wait for the disk.
+    /// Runs the query. May block on disk I/O.
     #[must_use]
     pub fn run(self) -> SlowAnswer {
         let Self { number, answer, work } = self;
@@ -42,7 +47,7 @@ impl SlowQuery {
 }
 
 impl Replica {
-    /// Answers the client of a slow query, if it still waits.
+    /// Sends the result of a slow query to its client, if the client is still waiting.
     pub fn handle_slow_answer(&mut self, now: Time, answer: SlowAnswer) {
         self.begin_call(now);
         self.queries.finish_slow_read(answer, &mut self.ready);

@@ -1,5 +1,24 @@
-//! Snapshots that replace a part of the log (thesis, chapter 5): when this member takes one, which
-//! entries are removed afterwards, and installation of a leader's snapshot.
+//! Snapshots and log compaction (Raft thesis, chapter 5).
+//!
+//! The log cannot grow forever, so each member periodically writes a snapshot of its state and
+//! deletes the entries that the snapshot covers. This module decides when to take a snapshot and
+//! how much of the log to delete. It also installs snapshots received from the leader.
+//!
+//! A snapshot contains only entries that are durable in this member's log, and the log is compacted
+//! only after the snapshot is durable.
+//!
+//! # Example
+//!
+//! With the default [`SnapshotLimits`] and plenty of disk space:
+//!
+//! 1. The last snapshot was 100 MiB, so the next is due after four times as much new log, which is
+//!    400 MiB.
+//! 2. The leader reaches that size at applied index 9000. Once entry 9000 is durable, a job copies
+//!    the state, and another thread writes the copy to disk.
+//! 3. A connected follower has received entries only up to 8500. The leader therefore compacts up
+//!    to 8500 instead of 9000, and keeps another 64 MiB before that index.
+//! 4. If the log is still larger than 2 GiB, the leader ignores the follower and compacts up to
+//!    9000, again keeping 64 MiB. A follower that needs deleted entries receives the snapshot.
 
 use std::collections::BTreeMap;
 
@@ -16,60 +35,71 @@ use super::machine::Machine;
 use super::{InstalledSnapshot, Origin, Replica};
 use crate::state_machine::Persistence;
 
-/// Milliseconds from a failed snapshot to the next attempt.
+/// Delay before retrying a failed snapshot, in milliseconds.
 const RETRY_MS: u64 = 10_000;
 
-/// The log grows by this multiple of the last snapshot's size before the next snapshot, so that large snapshots are
-/// taken less often.
+/// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
+/// Large snapshots are thus taken less often.
 const LOG_PER_SNAPSHOT: u64 = 4;
-/// Upper bound of that growth, as a multiple of [`SnapshotLimits::bytes`].
+/// Upper bound on the log growth between two snapshots, as a multiple of [`SnapshotLimits::bytes`].
 const STRETCH_MAX: u64 = 4;
-/// Size of a snapshot in bytes above which that upper bound grows with the snapshot. Otherwise a state of 10 GB would
-/// cause ten bytes of snapshot for each byte of log.
-const LARGE: u64 = 1024 * 1024 * 1024;
-/// On a full disk, that growth is up to this many times smaller than [`SnapshotLimits::bytes`].
+/// Snapshot size in bytes above which the bound of [`STRETCH_MAX`] grows with the snapshot. With a
+/// fixed bound, a 10 GB state would write ten bytes of snapshot for each byte of log.
+const LARGE_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
+/// On a nearly full disk, the log growth between two snapshots can shrink to
+/// [`SnapshotLimits::bytes`] divided by this number.
 const SHRINK_MAX: u64 = 16;
 
 /// Limits for taking snapshots and compacting the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotLimits {
-    /// Bytes of new log after which a snapshot is taken. After a large snapshot, the threshold is up to four times as
-    /// high, plus half of that snapshot's size above 1 GiB. It is lower if the disk is nearly full.
+    /// Bytes of new log after which a snapshot is taken.
+    ///
+    /// After a large snapshot, the threshold rises to at most four times this value, plus half of
+    /// the amount by which that snapshot exceeds 1 GiB. The threshold is lowered if the disk is
+    /// nearly full.
     pub bytes: u64,
-    /// Number of new entries after which a snapshot is taken in any case.
+    /// Number of new entries after which a snapshot is taken, regardless of their size.
     pub entries: u64,
-    /// Bytes of log kept below a snapshot, for members that lag a little. It is lower on a small or full disk.
+    /// Bytes of log that are kept before a snapshot, so that a slightly lagging member can catch up
+    /// without the snapshot. Less is kept on a small or full disk.
     pub keep_bytes: u64,
-    /// Size of the log in bytes above which entries are removed even if a peer still needs them. If the last snapshot
-    /// exceeds 1 GiB, the excess is added to this limit. It is lower on a small or full disk.
+    /// Log size in bytes above which entries are deleted even if a peer still needs them.
+    ///
+    /// If the last snapshot exceeds 1 GiB, the excess is added to this limit. The limit is lowered
+    /// on a small or full disk.
     pub log_bytes_max: u64,
-    /// Approximate limit for sending snapshots, in bytes per second. There is none by default.
+    /// Approximate rate limit for sending snapshots, in bytes per second. Unlimited by default.
     pub rate: u64,
 }
 
 impl SnapshotLimits {
-    /// Returns limits that take a snapshot after this many bytes of log.
+    /// Returns limits that take a snapshot after `bytes` of new log.
     #[must_use]
     pub fn every(bytes: u64) -> Self {
         Self {
             bytes,
             entries: 4_000_000,
             keep_bytes: (bytes / 4).min(64 * 1024 * 1024),
-            // Twice the most log between two snapshots, as room for entries that arrive while one
-            // is written and sent.
+            // Twice the maximum growth between two snapshots. This leaves room for the entries that
+            // arrive while a snapshot is written and sent.
             log_bytes_max: bytes.saturating_mul(2 * STRETCH_MAX).max(1024 * 1024 * 1024),
             rate: u64::MAX,
         }
     }
 
     /// Returns the bytes of new log after which the next snapshot is due. `last` is the size of the
-    /// last snapshot, `free` the space left for the log. On a disk that fills up, the snapshot is
-    /// taken earlier, while there is still room for one as large as the last; without it, the disk
-    /// would soon be full.
+    /// last snapshot, and `free` is the free space for the log.
+    ///
+    /// If the disk is filling up, the snapshot is taken early, while there is still room for a
+    /// snapshot of the last size. Waiting longer would leave no room to write it, and the log could
+    /// not be compacted.
     fn bytes_after(&self, last: u64, free: u64) -> u64 {
-        let most =
-            self.bytes.saturating_mul(STRETCH_MAX).saturating_add(last.saturating_sub(LARGE) / 2);
+        let most = self
+            .bytes
+            .saturating_mul(STRETCH_MAX)
+            .saturating_add(last.saturating_sub(LARGE_SNAPSHOT_BYTES) / 2);
         let usual = last.saturating_mul(LOG_PER_SNAPSHOT).clamp(self.bytes, most);
         usual.min(free.saturating_sub(last).max(self.bytes / SHRINK_MAX))
     }
@@ -81,69 +111,72 @@ impl Default for SnapshotLimits {
     }
 }
 
-/// Instruction to remove entries from the beginning of the log.
+/// An instruction to delete entries from the beginning of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     /// Last entry covered by a durable snapshot.
     pub through: LogId,
     /// Last entry that no connected peer still needs from the log.
     pub unneeded: LogId,
-    /// Bytes of log that are kept below the last removable entry.
+    /// Bytes of log to keep although their entries could be deleted.
     pub keep_bytes: u64,
-    /// Size of the log in bytes above which entries up to `through` are removed even if peers need
-    /// them.
+    /// Log size in bytes above which entries up to `through` are deleted even if peers need them.
     pub log_bytes_max: u64,
-    /// Bytes of the freed segments that are kept, because the log fills them before the next snapshot.
+    /// Bytes of freed WAL segments to keep for reuse, because the log will fill them again before
+    /// the next snapshot.
     pub spare_bytes: u64,
 }
 
-/// State of a replica's snapshots: the newest one, the one that is being written, and those that
-/// are being sent or installed.
+/// Tracks the newest snapshot, and the snapshots that are being written, sent or installed.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaSnapshots {
-    /// Last entry of the newest durable snapshot, or of the last commit of a database.
+    /// Last entry of the newest durable snapshot, or of the last database commit.
     pub(super) newest: LogId,
-    /// Bytes of the newest snapshot, without the files that it shares with others.
+    /// Size of the newest snapshot in bytes, excluding files that it shares with other snapshots.
     size: u64,
+    /// Last entry of the snapshot that is being written.
     writing: Option<LogId>,
-    /// Commit index at the start. A snapshot before it would slow down the replay, and free little of the log.
+    /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
+    /// because the snapshot would slow down the replay and free little of the log.
     replay_end: Index,
-    /// Bytes that the log occupies.
+    /// Disk space that the log occupies, in bytes.
     pub(super) log_bytes: u64,
-    /// Size of the log that does not count towards the next snapshot: its size when the last one
-    /// was begun, or less if the log has shrunk since.
-    log_bytes_then: u64,
-    /// A new snapshot is needed although the last one is recent: a peer could not use the newest
-    /// one, or writing one failed.
+    /// Log size from which growth towards the next snapshot is measured. This is the size when the
+    /// last snapshot was started, or less if the log has shrunk since.
+    log_bytes_baseline: u64,
+    /// Whether a new snapshot file is needed regardless of log growth, for example because a peer
+    /// could not use the newest file or the last attempt failed.
     is_file_needed: bool,
-    /// Last snapshot that was written because of `is_file_needed`. If a peer cannot use it either, it is not written
-    /// again.
-    anew: LogId,
+    /// The last snapshot that was written because of `is_file_needed`. If a peer cannot use this
+    /// snapshot either, it is not rewritten a second time.
+    last_rewritten: LogId,
     /// Client requests for a snapshot that has not been started.
     requesters: Vec<Origin>,
     /// Client requests for the snapshot that is being written.
     waiting: Vec<Origin>,
     /// Earliest time for the next attempt after a failed snapshot.
     not_before: Time,
-    /// Why the state machine could not take a snapshot, until one is written.
+    /// Why the state machine could not take the last snapshot. Cleared when a snapshot succeeds.
     pub(super) error: Option<String>,
-    /// A snapshot is due, but applied entries are not durable here yet.
+    /// Whether a due snapshot is waiting for the applied entries to become durable on this member.
     pub(super) awaits_durable_log: bool,
-    /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
-    /// log after that index.
+    /// Peers that are being sent a snapshot, each with an index that the snapshot is known to
+    /// cover. The peer will need the log after that index.
     sent: BTreeMap<NodeId, Index>,
-    /// Installed snapshot of a leader whose log reset is not durable yet: the last
-    /// entry, and the write id of the write.
+    /// Set while a leader's snapshot is installed but the reset of the log is not durable yet.
+    /// Holds the snapshot's last entry and the ID of the write that resets the log.
     installing: Option<(LogId, WriteId)>,
-    /// Machine restored from a leader's snapshot. Set only while the core decides whether to install it.
+    /// The machine restored from a leader's snapshot. Set only while the core decides whether to
+    /// install the snapshot.
     arrived: Option<Machine>,
-    /// State that an installed snapshot has replaced. It is freed with the older snapshots.
+    /// The state that an installed snapshot has replaced. It is freed when the older snapshots are
+    /// pruned.
     replaced: Option<Box<Machine>>,
 }
 
 impl Compaction {
-    /// Removes entries from the beginning of the log. Returns the last entry before its new
-    /// beginning.
+    /// Deletes entries from the beginning of the log. Returns the ID of the entry just before the
+    /// first remaining entry.
     pub fn carry_out(&self, writer: &mut LogWriter) -> LogId {
         writer.expect_growth(self.spare_bytes);
         let start = writer.compact(self.unneeded, self.keep_bytes);
@@ -155,60 +188,62 @@ impl Compaction {
 }
 
 impl ReplicaSnapshots {
-    /// Creates the state for a member that starts with this machine. Log that is kept below
-    /// its snapshot does not count as new.
+    /// Creates the state for a member that starts with `machine`. The log that was kept before the
+    /// machine's snapshot does not count as growth.
     pub(super) fn new(machine: &Machine, replay_end: Index, limits: &SnapshotLimits) -> Self {
         let newest = machine.restored_snapshot().map(|base| base.at);
-        let log_bytes_then = if newest.is_some() { limits.keep_bytes } else { 0 };
+        let log_bytes_baseline = if newest.is_some() { limits.keep_bytes } else { 0 };
         let newest = newest.unwrap_or_default();
-        Self { newest, size: machine.base_bytes, replay_end, log_bytes_then, ..Self::default() }
+        Self { newest, size: machine.base_bytes, replay_end, log_bytes_baseline, ..Self::default() }
     }
 
-    /// Records the disk space that the log occupies. This is what a snapshot can free; the sum of
-    /// the entries would be too low, because a few short entries occupy a whole page.
+    /// Records the disk space that the log occupies, which is what a snapshot can free. The sum of
+    /// the entry sizes would be too low, because even a few short entries occupy a whole page.
     pub(super) fn set_log_disk_bytes(&mut self, bytes: u64) {
         self.log_bytes = bytes;
-        self.log_bytes_then = self.log_bytes_then.min(bytes);
+        self.log_bytes_baseline = self.log_bytes_baseline.min(bytes);
     }
 
-    /// Records that a snapshot is being sent to a peer, which then needs the log after it.
+    /// Records that the snapshot at `at` is being sent to `peer`. The log after that snapshot is
+    /// then kept for the peer.
     pub(super) fn note_transfer_start(&mut self, peer: NodeId, at: LogId) {
         self.sent.insert(peer, at.index);
     }
 
-    /// Records that a database has committed the entries up to this one.
+    /// Records that the database has committed all entries up to `at`.
     pub(super) fn note_database_commit(&mut self, at: LogId) {
         self.newest = self.newest.max(at);
     }
 
-    /// Orders a snapshot file for a peer, unless one is being written.
+    /// Requests a new snapshot file for a peer or a backup, unless one is already being written.
     pub(super) const fn request_file(&mut self) {
         self.is_file_needed |= self.writing.is_none();
     }
 
-    /// Returns the time from which a snapshot file of a database must be written, if a peer or a client needs one.
+    /// Returns when a snapshot file of the database is due, or `None` if no file is needed or one
+    /// is being written.
     pub(super) fn file_due_at(&self) -> Option<Time> {
         if self.writing.is_some() {
             return None;
         }
         if !self.requesters.is_empty() {
-            // A client's request is due at once.
+            // A client's request is due immediately.
             return Some(Time(0));
         }
         self.is_file_needed.then_some(self.not_before)
     }
 
-    /// Returns `true` while a snapshot is written or sent.
+    /// Returns `true` while a snapshot is being written or sent.
     pub(super) fn uses_files(&self) -> bool {
         self.writing.is_some() || !self.sent.is_empty()
     }
 
-    /// Returns `true` until the log has durably been reset to a leader's snapshot.
+    /// Returns `true` while the reset of the log to a leader's snapshot is not durable yet.
     pub(super) const fn is_resetting_log(&self) -> bool {
         self.installing.is_some()
     }
 
-    /// Records the write that resets the log to an installed snapshot.
+    /// Records the ID of the write that resets the log to an installed snapshot.
     pub(super) const fn note_log_reset(&mut self, write_id: WriteId) {
         if let Some((_, wait)) = &mut self.installing {
             *wait = write_id;
@@ -224,7 +259,7 @@ impl Replica {
         self.snapshots.requesters.push(origin);
     }
 
-    /// Refuses the requests for a snapshot that has not begun.
+    /// Rejects the client requests for a snapshot that has not been started.
     pub(super) fn refuse_snapshot_requests(&mut self, reason: &Reason) {
         for origin in self.snapshots.requesters.drain(..) {
             self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
@@ -240,7 +275,7 @@ impl Replica {
             &self.snapshots;
         let is_needed =
             self.has_log_outgrown_snapshot() || *is_file_needed || self.is_checkpoint_wanted(now);
-        // A client's request does not wait for the pause after a failure.
+        // A client's request ignores the retry delay after a failure.
         writing.is_none() && (!requesters.is_empty() || is_needed && now >= *not_before)
     }
 
@@ -252,12 +287,15 @@ impl Replica {
         if entries == 0 || applied < snapshots.replay_end {
             return false;
         }
-        let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_then);
+        let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_baseline);
         bytes >= self.log_bytes_between_snapshots() || entries >= self.limits.snapshots.entries
     }
 
-    /// Returns the bytes of new log after which a snapshot is due. A checkpoint is cheap, so it comes before the log
-    /// can take the room of the files, even if the entries change nothing.
+    /// Returns the bytes of new log after which a snapshot is due.
+    ///
+    /// If the state is kept in files, a snapshot is a cheap checkpoint that only lists those files.
+    /// It is taken before the log can use up the disk space that the files need, even if the
+    /// entries changed nothing.
     fn log_bytes_between_snapshots(&self) -> u64 {
         let free = self.space.own_free;
         let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
@@ -270,8 +308,10 @@ impl Replica {
         }
     }
 
-    /// Returns the index up to which entries may be applied now. A snapshot contains only entries
-    /// that are durable here. If one is due, applying pauses until the disk has caught up.
+    /// Returns the index up to which entries may be applied now.
+    ///
+    /// A snapshot may contain only entries that are durable on this member. While a snapshot is
+    /// due, applying therefore does not run ahead of the disk.
     pub(super) fn apply_bound(&self, now: Time) -> Index {
         if self.is_last_database_commit_begun() {
             return self.machine.applied();
@@ -284,7 +324,9 @@ impl Replica {
     }
 
     /// Returns the position of the snapshot that the state machine must take now, if one is due.
-    /// If the newest snapshot is up to date, answers the clients that requested one instead.
+    ///
+    /// If the newest snapshot is already up to date, this instead answers the waiting clients with
+    /// that snapshot.
     pub(super) fn prepare_snapshot(&mut self, now: Time) -> Option<Snapshot> {
         let applied = self.machine.applied();
         let is_due = self.snapshot_is_due(now);
@@ -292,7 +334,7 @@ impl Replica {
         if !is_due || self.snapshots.awaits_durable_log {
             return None;
         }
-        // With a database, `newest` is its last commit, for which there may be no snapshot file.
+        // With a database, `newest` is the last commit, which may have no snapshot file.
         let is_file = self.persistence() != Persistence::Database || applied == Index(0);
         let is_outdated = self.snapshots.is_file_needed || self.is_checkpoint_wanted(now);
         if is_file && applied == self.snapshots.newest.index && !is_outdated {
@@ -304,7 +346,7 @@ impl Replica {
         self.applied_position()
     }
 
-    /// Returns the last applied entry, and the configuration at it.
+    /// Returns the last applied entry, and the configuration at that entry.
     pub(super) fn applied_position(&self) -> Option<Snapshot> {
         let applied = self.machine.applied();
         let term = self.raft.term_at(applied).ok()?;
@@ -314,23 +356,23 @@ impl Replica {
         Some(Snapshot { at, membership_index, membership })
     }
 
-    /// Orders the disk to write a snapshot that the state machine has taken.
+    /// Asks the driver to write a copy of the state to disk as a snapshot.
     pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
-        // When the earlier write ended, the log would be compacted up to this snapshot, which is not durable yet.
-        assert!(self.snapshots.writing.is_none(), "two snapshots are written at the same time");
+        // Otherwise, finishing the earlier write would compact the log up to this snapshot, which
+        // is not durable yet.
+        assert!(self.snapshots.writing.is_none(), "another snapshot is already being written");
 
         let at = frozen.at();
         self.snapshots.writing = Some(at);
         self.snapshots.waiting.append(&mut self.snapshots.requesters);
-        self.snapshots.log_bytes_then = self.snapshots.log_bytes;
+        self.snapshots.log_bytes_baseline = self.snapshots.log_bytes;
         if std::mem::take(&mut self.snapshots.is_file_needed) {
-            self.snapshots.anew = at;
+            self.snapshots.last_rewritten = at;
         }
         self.ready.frozen = Some(Box::new(frozen));
     }
 
-    /// Handles the result of writing a snapshot: the snapshot on disk, or the reason why there was
-    /// no room for it.
+    /// Handles the result of writing a snapshot. An error means that the disk had no room for it.
     pub fn handle_snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
         self.begin_call(now);
         let Some(at) = self.snapshots.writing.take() else { return };
@@ -340,14 +382,15 @@ impl Replica {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
                 self.snapshots.error = None;
-                self.file_care.note_checkpoint(now, file_bytes);
+                self.file_scheduler.note_checkpoint(now, file_bytes);
                 let until = self.keep_file_until(now);
                 if let Some(commits) = &mut self.database_commits {
                     commits.file = Some(at);
                     commits.has_snapshot_files = true;
-                    match waiting.is_empty() {
-                        true => commits.peer_until = until,
-                        false => commits.backup_until = until,
+                    if waiting.is_empty() {
+                        commits.peer_until = until;
+                    } else {
+                        commits.backup_until = until;
                     }
                 }
                 self.ready.reply_all(waiting, &Answer::Snapshot { at, bytes });
@@ -357,8 +400,11 @@ impl Replica {
         }
     }
 
-    /// Handles a snapshot that was not written because the state machine cannot encode its state or restore it. The log
-    /// still has all entries after the last good snapshot, so this member goes on serving.
+    /// Handles a snapshot that was not written because the state machine cannot encode its state,
+    /// or cannot restore what it encoded.
+    ///
+    /// The member keeps serving, because the log still contains all entries after the last good
+    /// snapshot.
     pub fn handle_snapshot_unencodable(&mut self, now: Time, error: String) {
         self.begin_call(now);
         if self.snapshots.writing.take().is_none() {
@@ -369,10 +415,11 @@ impl Replica {
         self.snapshots.error = Some(error);
     }
 
-    /// Refuses the requests that wait for a failed snapshot, and schedules the next attempt.
+    /// Rejects the requests that waited for a failed snapshot, and schedules the next attempt.
     fn postpone_snapshot(&mut self, now: Time, waiting: Vec<Origin>, reason: Reason) {
-        // With a database, compaction needs no file, so there is no automatic retry. A peer that needs a file
-        // has no older one to use, so the pause is shorter, and the core asks again.
+        // With a database, log compaction does not need a snapshot file, so there is no automatic
+        // retry. If a peer needs the file, the core asks again. The delay is shorter in that case,
+        // because there is no older file to send.
         let has_database = self.persistence() == Persistence::Database;
         let pause =
             if has_database { RETRY_INTERVALS * self.limits.commit_interval } else { RETRY_MS };
@@ -392,7 +439,8 @@ impl Replica {
         }
         let unneeded = self.last_unneeded_entry(through.index);
         let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
-        let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
+        let log_bytes_max =
+            log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE_SNAPSHOT_BYTES));
         let budget = self.disk_budget();
         self.ready.compaction = Some(Compaction {
             through,
@@ -400,39 +448,46 @@ impl Replica {
             keep_bytes: keep_bytes.min(budget.log_below_snapshot),
             log_bytes_max: log_bytes_max.min(budget.log_for_peers),
             spare_bytes: match self.persistence() {
-                // Such a state asks for its checkpoints much earlier, so the log would not fill the spares.
+                // A state in files requests checkpoints much earlier than the threshold, so the log
+                // would never fill the spare segments.
                 Persistence::Files => 0,
                 Persistence::Snapshot | Persistence::Database => self.log_bytes_between_snapshots(),
             },
         });
     }
 
-    /// Returns the last entry up to `through` that no peer, no snapshot file and no backup needs from the log.
+    /// Returns the last entry, at most `through`, that can be deleted without affecting a peer, a
+    /// snapshot file or the backup.
     fn last_unneeded_entry(&self, through: Index) -> LogId {
-        // A connected peer needs the log from its next entry on. A peer that is sent a snapshot
-        // needs the log after that snapshot.
+        // A connected peer needs the log from its next index onwards. A peer that is receiving a
+        // snapshot needs the log after that snapshot.
         let peers = self.raft.status().peers;
-        let needed = peers.iter().filter_map(|peer| match peer.installing {
-            true => self.snapshots.sent.get(&peer.id).copied(),
-            false if peer.connected => Some(peer.match_index.max(peer.next_index.previous())),
-            false => None,
+        let for_peers = peers.iter().filter_map(|peer| {
+            if peer.installing {
+                self.snapshots.sent.get(&peer.id).copied()
+            } else if peer.connected {
+                Some(peer.match_index.max(peer.next_index.previous()))
+            } else {
+                None
+            }
         });
-        // A database is ahead of its snapshot file, which is useless without the log after it.
+        // A database can be ahead of its snapshot file, and the file is useless without the log
+        // after it.
         let file = self
             .database_commits
             .as_ref()
             .and_then(|commits| commits.file.or(self.snapshots.writing));
-        let needed =
-            needed.chain(file.map(|file| file.index)).chain(self.log_held_for_backup()).min();
+        let for_file = file.map(|file| file.index);
+        let needed_after = for_peers.chain(for_file).chain(self.log_held_for_backup()).min();
 
-        let index = needed.unwrap_or(through).min(through);
+        let index = needed_after.unwrap_or(through).min(through);
         match self.raft.term_at(index) {
             Ok(term) => LogId { term, index },
             Err(_) => self.raft.log_start(),
         }
     }
 
-    /// Handles a finished compaction: the log on disk now begins after `start`.
+    /// Handles a finished log compaction. The log on disk now begins after `start`.
     pub fn handle_compacted(&mut self, now: Time, start: LogId) {
         self.begin_call(now);
         if start.index > self.raft.log_start().index {
@@ -454,7 +509,7 @@ impl Replica {
         self.step_core(now, Input::SnapshotFailed { peer });
     }
 
-    /// Handles a peer's final answer to the snapshot that this member sent. `through` is the last
+    /// Handles a peer's final response to the snapshot that this member sent. `through` is the last
     /// entry that the snapshot covers.
     pub fn handle_snapshot_answer(
         &mut self,
@@ -476,11 +531,13 @@ impl Replica {
                 Input::SnapshotFailed { peer }
             }
             SnapshotAnswer::Useless(_) => {
-                // The file on this disk may be damaged, and may be newer than the snapshot that
-                // this process was started from. So the next attempt uses a newly written one.
+                // The file on this disk may be corrupt. Startup would not have noticed that if the
+                // file was written later. Write a new file for the next attempt.
                 match &mut self.database_commits {
                     Some(commits) => commits.file = None,
-                    None => self.snapshots.is_file_needed |= through != self.snapshots.anew,
+                    None => {
+                        self.snapshots.is_file_needed |= through != self.snapshots.last_rewritten
+                    }
                 }
                 Input::SnapshotFailed { peer }
             }
@@ -494,14 +551,19 @@ impl Replica {
 
     // ---- snapshots received from a leader -------------------------------------------------------
 
-    /// Handles a snapshot that is verified and durable, from a member that claims to lead in `term`.
-    /// `machine` was restored from it. A database is filled later, when the log continues from the snapshot.
+    /// Handles a received snapshot that is verified and durable. The sender `from` claims to be the
+    /// leader of `term`.
+    ///
+    /// `machine` was restored from the snapshot. If the state machine has a database, the database
+    /// is restored later, once the log durably continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        let awaits_resync = self.verifier.differs_at.is_some() || self.file_care.is_healing();
+        let awaits_resync =
+            self.verifier.differs_at.is_some() || self.file_scheduler.is_awaiting_resync();
         if self.diverged_at.is_some() && !awaits_resync {
-            // The logs have diverged. Installing the snapshot would discard a history that the operator may need.
-            let answer = SnapshotAnswer::Useless("its log has another history".into());
+            // The logs have diverged. Installing the snapshot would discard entries that exist only
+            // here, and the operator may need them.
+            let answer = SnapshotAnswer::Useless("its log has diverged from the leader's".into());
             self.ready.snapshot_answer = Some(answer);
             return;
         }
@@ -511,7 +573,8 @@ impl Replica {
         self.snapshots.arrived = None;
     }
 
-    /// Replaces the state machine by the one restored from a leader's snapshot.
+    /// Replaces the state machine with the one restored from a leader's snapshot. `kept` is `true`
+    /// if the log is kept, and `false` if it is reset to the snapshot.
     pub(super) fn install_snapshot(&mut self, at: LogId, kept: bool) {
         let Some(mut machine) = self.snapshots.arrived.take() else {
             return;
@@ -522,15 +585,16 @@ impl Replica {
         self.diverged_at = None;
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
-        self.file_care.note_replacement();
-        // A database still has the old state. `fill_database` shows the new state to the program later.
+        self.file_scheduler.note_replacement();
+        // A database still contains the old state at this point. `fill_database` publishes the new
+        // state to the application later.
         if self.machine.unloaded.is_none() {
             self.machine.make_current();
         }
         self.clock.observe(self.machine.time);
 
         self.log.skip_to(at.index, kept);
-        self.snapshots.log_bytes_then = self.snapshots.log_bytes;
+        self.snapshots.log_bytes_baseline = self.snapshots.log_bytes;
         self.snapshots.newest = at;
         self.snapshots.size = self.machine.base_bytes;
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
@@ -538,32 +602,36 @@ impl Replica {
         if kept {
             self.report_installed(at);
         } else {
-            // The answer waits for the write that resets the log. `note_log_reset` fills in its id.
+            // Respond to the leader only after the log reset is durable. `note_log_reset` fills in
+            // the real write ID.
             self.snapshots.installing = Some((at, WriteId(u64::MAX)));
         }
     }
 
-    /// Answers the leader once the log's new beginning after an installed snapshot is durable, and
-    /// prunes older snapshots (rule R9).
+    /// Finishes installing a snapshot once the reset of the log is durable (rule R9 in
+    /// `docs/learn/paper-to-code.md`).
     pub(super) fn handle_reset_persisted(&mut self, through: WriteId) {
         if let Some((at, _)) = self.snapshots.installing.take_if(|(_, write)| *write <= through) {
             self.report_installed(at);
         }
     }
 
-    /// Removes the snapshots before an installed one, and answers the leader.
+    /// Prunes the snapshots that are older than the installed one, and acknowledges the
+    /// installation to the leader.
     fn report_installed(&mut self, at: LogId) {
         self.ready.pruned = Some(at);
         self.ready.replaced = self.snapshots.replaced.take();
         self.ready.snapshot_answer = Some(SnapshotAnswer::Installed);
     }
 
-    /// Answers the leader whose snapshot the Raft core of this member refused to install.
+    /// Tells the leader why this member's Raft core rejected its snapshot.
     pub(super) fn handle_snapshot_refusal(&mut self, why: SnapshotRefused) {
         self.ready.snapshot_answer = Some(match why {
             SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
             SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
-            SnapshotRefused::Senseless => SnapshotAnswer::Useless("no leader sends that".into()),
+            SnapshotRefused::Senseless => {
+                SnapshotAnswer::Useless("no correct leader could have sent it".into())
+            }
         });
     }
 }

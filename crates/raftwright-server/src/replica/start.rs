@@ -1,4 +1,4 @@
-//! Starting state of a replica, derived from the contents of the data directory.
+//! Derives a replica's initial state at startup from the contents of the data directory.
 
 use std::io;
 use std::sync::Arc;
@@ -17,31 +17,34 @@ pub enum Unusable {
     /// A configuration cannot be decoded, because a newer version wrote it.
     #[error("the configuration at index {at} cannot be read: {error}")]
     Membership {
-        /// Index of its entry.
+        /// Log index of the configuration entry.
         at: Index,
-        /// Error of the decoder.
+        /// The decoding error.
         error: WireError,
     },
-    /// The log contains an entry of a later term than the recorded one. A correct member records a
-    /// term before it stores entries of it.
+    /// The log contains an entry from a later term than the member's stored term. This indicates
+    /// data loss, because a member always persists a term before it stores entries from that term.
     #[error(
-        "the log has entries of term {newest} and knows no term above {known}: the vote of that \
-         term is lost"
+        "the log has entries from term {newest}, but the stored term is only {known}: this \
+         member's vote in term {newest} is lost"
     )]
     LostTerm {
         /// Term of the last entry.
         newest: Term,
-        /// Recorded term of this member.
+        /// The member's stored term.
         known: Term,
     },
 }
 
-/// Returns the state from which the Raft core starts after the log is recovered. The configuration
-/// at index 0 is that of the initial members, unless the state machine was restored from a
-/// snapshot, which contains a later one.
+/// Builds the initial state of the Raft core from the recovered log.
+///
+/// `base` is the snapshot that the state machine was restored from, if any. The configuration
+/// history starts with that snapshot's configuration, or with the initial members at index 0 if
+/// there is no snapshot.
 ///
 /// # Errors
-/// Returns an error if a configuration cannot be decoded, or if the recorded term is lost.
+/// Returns an error if a configuration cannot be decoded, or if the stored term is older than the
+/// last entry's term.
 pub fn recovered(
     me: &MemberIdentity,
     log: &RecoveredLog,
@@ -75,9 +78,12 @@ pub fn recovered(
     })
 }
 
-/// Returns the index of a comparison in which a majority had another state than this member. Only results after
-/// `applied` count, because a state beyond the result comes from a resync. A result counts even if it is not known to
-/// be committed, because the compared states were.
+/// Searches the log for a comparison in which this member's state hash differed from the
+/// majority's, and returns the index at which the states were compared.
+///
+/// Only result entries after `applied` are considered. A member stops at such an entry, so a state
+/// beyond it must come from a resync. A result counts even if its entry is not known to be
+/// committed, because the compared states were committed.
 pub(crate) fn outvoted_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
     log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {
         let Ok(Payload::Verification(result)) = Payload::decode(Kind::VERIFICATION, payload) else {
@@ -88,12 +94,13 @@ pub(crate) fn outvoted_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Opt
     })
 }
 
-/// Reads the index up to which the state machine's output lines were shown. If it is lost, all
-/// recovered entries count as shown. Then no line is repeated, but one may be missing; the returned
-/// notice says so.
+/// Reads the index up to which the state machine's output lines were already printed.
+///
+/// If that index is lost, all recovered entries are treated as printed. No line is then printed
+/// twice, but some may never be printed, and the returned notice warns about this.
 ///
 /// # Errors
-/// Returns an error if the mark cannot be read or written.
+/// Returns an error if the index cannot be read or written.
 pub fn read_shown_mark(
     dir: &DataDir,
     last_index: Index,
@@ -102,8 +109,8 @@ pub fn read_shown_mark(
     let Shown::Lost(why) = shown else { return Ok((mark, None)) };
     mark.advance(last_index)?;
     let warning = format!(
-        "it is not known which lines were shown ({why}): those up to index {last_index} are not \
-         shown again"
+        "cannot tell which output lines were already printed ({why}); lines up to index \
+         {last_index} will not be printed"
     );
     Ok((mark, Some(Notice::Warning(warning))))
 }
@@ -111,8 +118,9 @@ pub fn read_shown_mark(
 /// Returns the configuration of a new cluster at index 0, in which all initial members are voters.
 #[must_use]
 pub fn initial_membership(me: &MemberIdentity) -> Membership {
-    let members = me.initial_members.iter();
-    let members =
-        members.map(|it| Member { address: it.address.clone(), incarnation: it.incarnation });
+    let members = me.initial_members.iter().map(|initial| Member {
+        address: initial.address.clone(),
+        incarnation: initial.incarnation,
+    });
     Membership::bootstrap((1..).map(NodeId).zip(members).collect())
 }

@@ -1,4 +1,5 @@
-//! Actions that a server requests from its runtime, which handles sockets, files and time.
+//! The I/O that a server requests from its runtime, and the results that the runtime reports back.
+//! The runtime owns all sockets, files and timers.
 
 use std::fmt;
 
@@ -15,40 +16,43 @@ use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
 
-/// Result of a dial: the connection, and the credential with which the other end has authenticated itself.
+/// The result of a dial: the new connection, and the credential with which the remote end
+/// authenticated.
 pub type DialResult = Result<(ConnectionId, Credential), NoConnection>;
 
-/// Number of an attempt to connect to another server. Unique within one run of a server.
+/// Identifies an attempt to connect to another server. Unique within one run of a
+/// [`Server`](super::Server).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DialId(pub u64);
 
-/// Reason why an attempt to connect to another server failed.
+/// The reason why an attempt to connect to another server failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoConnection {
-    /// The connection was refused: no process listens at the address.
+    /// The connection was refused: no process is listening at the address.
     Refused,
-    /// The server at the address has another secret, and says that it is a member of this cluster.
+    /// The server at the address has a different cluster secret, and reports that it is a member of
+    /// a cluster.
     Denied {
-        /// Id of its cluster.
+        /// ID of the remote server's cluster.
         cluster: u128,
     },
     /// Any other error.
     Failed(String),
 }
 
-/// Write status of a connection: the bytes that still wait for the socket, and the log entries that the socket has
-/// taken.
+/// Reports how much of a connection's outgoing data has been written to its socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteStatus {
-    /// Bytes that wait because the socket is full.
+    /// Bytes that are still buffered because the socket is full.
     pub waiting: usize,
-    /// Progress of sent entries, if it has changed: the socket has taken all entries up to this
-    /// index, and this many bytes of the following ones.
+    /// Progress in sending log entries, or `None` if it has not changed. `(index, bytes)` means
+    /// that all entries up to `index` have been written to the socket, plus `bytes` bytes of the
+    /// following entries.
     pub sent: Option<(Index, u64)>,
 }
 
-/// Work that the server orders from its runtime, such as to send a frame or to write the log.
-/// Actions must be carried out in order.
+/// An operation that the runtime performs for the server, such as sending a frame or writing to the
+/// log. The runtime must execute actions in order.
 #[derive(Debug)]
 pub enum Action {
     /// Send a frame.
@@ -57,33 +61,36 @@ pub enum Action {
         to: ConnectionId,
         /// Encoded frame.
         frame: EncodedFrame,
-        /// Set if the frame ends with entries: the index before the first entry, and the index of
-        /// the last one. [`WriteStatus::sent`] then reports how much of them the socket has taken.
+        /// Set if the frame ends with log entries: the index before the first entry, and the index
+        /// of the last entry. [`WriteStatus::sent`] later reports how much of these entries has
+        /// been written to the socket.
         entries: Option<(Index, Index)>,
     },
-    /// Read from this connection again: its last frames are processed.
+    /// Resume reading from this connection, because the frames that it delivered have been
+    /// processed.
     Resume(ConnectionId),
-    /// Raise the limit on the size of received frames, because the other end has said hello.
+    /// Raise the size limit for received frames, because the remote end has sent its handshake.
     AllowLargeFrames(ConnectionId),
-    /// Close the connection if the other end takes no data for two election timeouts.
+    /// Set the TCP user timeout: close the connection if the remote end accepts no data for two
+    /// election timeouts.
     SetUserTimeout(ConnectionId),
-    /// Close the connection, after writing as much of the pushed frames as the socket takes.
+    /// Write as much of the pushed frames as the socket accepts, then close the connection.
     Close(ConnectionId),
-    /// Connect to an address, and report the result.
+    /// Connect to an address and report the result.
     Dial {
-        /// Number of the attempt.
+        /// Identifies the attempt when the result is reported.
         dial: DialId,
         /// Address of the other server.
         address: String,
-        /// `true` if both ends must prove that they have their keys. `false` if neither data directory
-        /// has one, as after a restore.
+        /// `true` if both ends must prove that they hold the keys of their data directories.
+        /// `false` if neither data directory has a key, for example after a restore.
         with_keys: bool,
     },
     /// Cancel this dial.
     CancelDial(DialId),
-    /// Write to the log durably. Report completion if there is a write id.
+    /// Write to the log durably. If there is a write ID, report when the write is durable.
     Write {
-        /// Write id to report when the write is durable.
+        /// Write ID to report when the write is durable.
         write_id: Option<WriteId>,
         /// Data to write.
         write: Write,
@@ -92,54 +99,57 @@ pub enum Action {
     ReadLog(LogRead),
     /// Run a file operation on the snapshot thread.
     Snapshot(SnapshotJob),
-    /// Free the part of the log that is no longer needed, before anything that follows is written.
-    /// Report where the log begins afterwards.
+    /// Compact the log before executing any later write, then report where the log begins.
     Compact(Compaction),
-    /// Tell the log that its entries up to this index are committed and durable. A write has only the commit index from
-    /// before its own entries, so a member that restarts without a quorum would otherwise not apply the last ones.
+    /// Tell the log that the entries up to this index are committed and durable.
+    ///
+    /// Each log write records only the commit index from before its own entries. Without this
+    /// action, a member that restarts without a quorum would not apply its last committed entries.
     NoteCommit(Index),
-    /// Create a spare segment, if the log needs one.
+    /// Preallocate a spare WAL segment, if the log needs one.
     MakeSegment,
-    /// Measure the free disk space, and report it.
+    /// Measure the free disk space and report it.
     PollDisk,
-    /// Write this node state into the data directory, durably, before any later action.
+    /// Durably write this node state to the data directory before executing any later action.
     Store(NodeState),
-    /// Move the damaged files aside, and store this identity: see [`raftwright_log::DataDir::begin_again_as`].
+    /// Move the corrupt files aside and store this new identity. See
+    /// [`raftwright_log::DataDir::begin_again_as`].
     BeginAgainAs(MemberIdentity),
     /// Durably record that a leader has contradicted the committed entry at this index.
     RecordDivergence(Index),
     /// Durably record in the data directory that this member must not be started again.
     Fence,
-    /// Show lines of the state machine at this server.
+    /// Print the output lines of the state machine on this server.
     Show {
         /// Index of the entry that produced the lines.
         index: Index,
-        /// Lines to show.
+        /// Lines to print.
         lines: Vec<Show>,
     },
-    /// Answer a request of the program itself.
+    /// Deliver a reply to a client inside this process.
     Answer {
         /// Number of the request.
         request: u64,
-        /// Answer to the request.
+        /// Reply to the request.
         reply: Box<Reply>,
     },
-    /// Add the runtime's own counts to a status, then send it to the requester.
+    /// Add the runtime's own statistics to a status report, then send the report to the requester.
     Report {
         /// Origin of the request.
         origin: Origin,
         /// Reply that contains the status.
         reply: Box<Reply>,
     },
-    /// Show a notice to the operator.
+    /// Log a notice for the operator.
     Log(Notice),
-    /// Tell the operator about a refused connection.
+    /// Log a rejected handshake.
     LogRefusal(Box<HelloRefused>),
-    /// Warn the operator of a protocol error made by the other end of a connection.
+    /// Log a warning about a protocol error by the remote end of a connection.
     WarnProtocolError(String),
-    /// Record an event for `raft status` and the console: its kind and a text.
+    /// Record an event for `raft status` and the console. The fields are the event's kind and its
+    /// description.
     RecordEvent(&'static str, String),
-    /// Record a vote of this member as an event.
+    /// Record an event for a vote that this member granted.
     RecordVote {
         /// Candidate that received the vote.
         candidate: NodeId,
@@ -157,17 +167,18 @@ impl Action {
         Self::Push { to, frame: frame.encode(), entries: None }
     }
 
-    /// Returns the action that sends a reply to the sender of the request: a client, a member that
-    /// forwarded it, or the program itself.
+    /// Returns the action that sends a reply to the origin of a request: a remote client, a member
+    /// that forwarded the request, or a client inside this process.
     #[must_use]
     pub fn reply(origin: Origin, reply: Reply) -> Self {
         let id = origin.request;
         if origin.connection == LOCAL {
             return Self::Answer { request: id, reply: Box::new(reply) };
         }
-        let frame = match origin.forwarded {
-            true => Frame::ForwardReply { id, reply },
-            false => Frame::Reply { id, reply },
+        let frame = if origin.forwarded {
+            Frame::ForwardReply { id, reply }
+        } else {
+            Frame::Reply { id, reply }
         };
         Self::push(ConnectionId(origin.connection), &frame)
     }
@@ -176,8 +187,8 @@ impl Action {
 impl fmt::Display for NoConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused => "nobody listens there",
-            Self::Denied { .. } => "it has another secret",
+            Self::Refused => "connection refused",
+            Self::Denied { .. } => "the server has a different cluster secret",
             Self::Failed(error) => error,
         })
     }

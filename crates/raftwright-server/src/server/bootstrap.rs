@@ -1,17 +1,37 @@
-//! Bootstrap: the initial members form a cluster.
+//! Bootstrap: how the initial members agree to form a new cluster.
 //!
-//! Each initial member sends its list of addresses to all other initial members, with the incarnation that it has met
-//! at each address. An initial member forms the cluster when **every** member of its list reports exactly the same
-//! list on a live connection, and has seen this member's current revision of the list. So no two initial members can
-//! form clusters with different lists: a member that reports one list as its latest has not formed a cluster with
-//! another. The echoed revision (`seen`) covers two reports that cross in transit.
+//! The initial members must all start from the same configuration, but there is no log yet to agree
+//! on one. So each initial member sends its list to all the others. The list contains the
+//! configured addresses and, for each address, the *incarnation* (the ID of the data directory) of
+//! the server found there. Each change to the list increments its *revision*.
 //!
-//! An initial member that has formed the cluster informs the other initial members. An initial member that meets a
-//! member whose list contains its own incarnation and address adopts that list. A server that is missing in the list
-//! of a formed cluster never votes: it waits to be added. The same applies to an initial member whose directory was
-//! lost, because its votes were lost with it.
+//! A server forms the cluster when **every** other server in its list has reported exactly the same
+//! list on a live connection, and has echoed this server's current revision. A server that reports
+//! a list as its latest has not formed a cluster with a different list, so no two initial members
+//! can form clusters with different lists. The echoed revision (`seen`) guards against outdated
+//! reports that cross in transit.
 //!
-//! Sans-I/O: connections and reports go in, reports and obstacles come out.
+//! # Example
+//!
+//! Servers A and B have the incarnations 7 and 9, and both are started with the list `A,B`.
+//!
+//! ```text
+//! A starts         list {A: 7, B: ?}, revision 1
+//! A connects to B  list {A: 7, B: 9}, revision 2   (B does the same)
+//! A -> B           {A: 7, B: 9}, revision 2, seen 0
+//! B -> A           {A: 7, B: 9}, revision 2, seen 0
+//! A -> B           {A: 7, B: 9}, revision 2, seen 2   B forms the cluster
+//! B -> A           {A: 7, B: 9}, revision 2, seen 2   A forms the cluster
+//! ```
+//!
+//! # Late and unlisted servers
+//!
+//! A server that has formed the cluster notifies the other initial members. If a server learns of a
+//! formed cluster that lists its own address and incarnation, it adopts that cluster. If it is not
+//! listed, it does not vote, and waits to be added. This includes an initial member that has lost
+//! its data directory, because its votes were lost with the directory.
+//!
+//! This module does no I/O. Its inputs are connections and reports, and it returns [`Output`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,39 +43,39 @@ use crate::server::binding::ConnectionId;
 
 pub use crate::cluster_id::cluster_id;
 
-/// An action that the caller of [`Bootstrap`] must carry out, such as to send a report to another
-/// initial member. Actions must be executed in order.
+/// An action that the caller of [`Bootstrap`] must execute. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// The cluster is formed and contains this server. Make this durable before any later action.
+    /// The cluster has been formed and includes this server. Persist this before executing any
+    /// later action.
     Formed(Formed),
     /// Send this report.
     Send(ConnectionId, Report),
-    /// Show this obstacle to the user. Each one is reported once.
+    /// Show this obstacle to the operator. Each obstacle is reported only once.
     Obstacle(Obstacle),
 }
 
 /// A reason why the initial members cannot form a cluster, or why this server cannot be part of it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Obstacle {
-    /// An initial member was started with another list.
+    /// Another initial member was started with a different list.
     #[error(
-        "{peer} was started with other initial members ({}) than this server ({})",
+        "the lists of initial members differ: {peer} was started with {} and this server with {}",
         .theirs.join(","), .ours.join(",")
     )]
     DifferentLists {
-        /// Address of that initial member.
+        /// Address of the other initial member.
         peer: String,
-        /// List of this server.
+        /// This server's list.
         ours: Vec<String>,
-        /// List of that initial member.
+        /// The other initial member's list.
         theirs: Vec<String>,
     },
-    /// The cluster is formed, and its member at this server's address has another incarnation: this
-    /// server does not have that member's data directory.
+    /// The cluster already has a member at this server's address, but with a different incarnation.
+    /// This server does not have that member's data directory.
     #[error(
-        "the cluster of {member} has a member with another data directory at {address}: \
-         this server does not vote, because it does not have the data of that directory"
+        "the cluster of {member} already has a member at {address}, but this server does not \
+         have that member's data directory and will not vote"
     )]
     Replaced {
         /// Address of this server.
@@ -63,8 +83,8 @@ pub enum Obstacle {
         /// Address of the member that reported the cluster.
         member: String,
     },
-    /// The cluster is formed, and has no member at this server's address. It may have had one.
-    #[error("this server is no member of the cluster of {member}")]
+    /// The cluster already exists and currently has no member at this server's address.
+    #[error("this server is not a member of the cluster of {member}")]
     NotMember {
         /// Address of this server.
         address: String,
@@ -72,56 +92,56 @@ pub enum Obstacle {
         member: String,
     },
     /// Another server has the same address as this one.
-    #[error("another server has the address {address} of this server")]
+    #[error("another server is also using this server's address {address}")]
     AddressClash {
-        /// The common address.
+        /// The address that both servers use.
         address: String,
     },
-    /// The initial members that a member reports do not match its cluster id, so it cannot be
-    /// trusted.
+    /// A member reported a cluster ID that does not match its initial members, so its report cannot
+    /// be trusted.
     #[error(
-        "the initial members that {member} names do not belong to the cluster that it \
-         names: its data directory is damaged or from another program"
+        "{member} reported a cluster ID that does not match its initial members; its data \
+         directory is corrupt or was written by a different application"
     )]
     WrongHash {
-        /// Address of that member.
+        /// Address of the member that sent the report.
         member: String,
     },
 }
 
-/// State machine of a bootstrap at one server.
+/// One server's state in the bootstrap protocol.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
     own: InitialMember,
-    /// List of this server. If it does not contain the server itself, the server is no initial
-    /// member and waits to be added.
+    /// The address of each initial member, and its incarnation once it is known. If this server is
+    /// not in the list, it is not an initial member and waits to be added.
     list: BTreeMap<String, Option<u128>>,
-    /// Revision of `list`. It rises whenever an incarnation in the list changes.
+    /// Revision of `list`, incremented whenever an incarnation in the list changes.
     revision: u64,
     links: BTreeMap<ConnectionId, BootstrapConnection>,
     formed: Option<Formed>,
-    /// Set if a formed cluster does not contain this server, with the index of the newest
-    /// configuration that a member has reported.
+    /// Set if a cluster was formed without this server. Holds the index of the newest configuration
+    /// that any member has reported, and the obstacle that follows from that configuration.
     left_out: Option<(Index, Obstacle)>,
-    /// Obstacles that were reported already.
+    /// Obstacles that have already been reported.
     reported: BTreeSet<Obstacle>,
 }
 
-/// A live connection to another server, with the state of the agreement on the list of initial
+/// A live connection to another server, and whether that server agrees on the list of initial
 /// members.
 #[derive(Clone, Debug)]
 struct BootstrapConnection {
     initial_member: InitialMember,
     /// Last revision of the peer's list that arrived on this connection.
     seen: u64,
-    /// `true` if the peer's last report equals this server's current list, and has seen its current
-    /// revision.
+    /// `true` if the peer's last report matches this server's current list and echoes this server's
+    /// current revision.
     agrees: bool,
 }
 
 impl Bootstrap {
-    /// Starts a bootstrap at a new server with the addresses of the initial members. A cluster of
-    /// one server is formed at once.
+    /// Starts the bootstrap of a new server, given the addresses of the initial members. If this
+    /// server is the only one in the list, the cluster is formed immediately.
     #[must_use]
     pub fn new(own: InitialMember, list: &[String], out: &mut Vec<Output>) -> Self {
         let mut list: BTreeMap<String, Option<u128>> =
@@ -147,18 +167,20 @@ impl Bootstrap {
         self.list.keys().map(String::as_str).filter(|address| *address != self.own.address)
     }
 
-    /// Returns the addresses of the initial members without a connection to this server; if all
-    /// have one, of those that do not agree on the list yet.
+    /// Returns the addresses of the initial members that are not connected. If all are connected,
+    /// returns those that have not agreed on the list yet.
     fn unfinished_initial_members(&self) -> Vec<&str> {
         let links = |at| self.links.values().filter(move |link| link.initial_member.address == at);
         let absent: Vec<_> =
             self.addresses_to_dial().filter(|at| links(*at).count() == 0).collect();
-        let unsure = self.addresses_to_dial().filter(|at| !links(*at).any(|link| link.agrees));
-        if absent.is_empty() { unsure.collect() } else { absent }
+        if !absent.is_empty() {
+            return absent;
+        }
+        self.addresses_to_dial().filter(|at| !links(*at).any(|link| link.agrees)).collect()
     }
 
-    /// Returns a notice about what this server waits for: other initial members, or to be added to
-    /// a cluster. Returns `None` for a member.
+    /// Returns a notice that says what this server is waiting for: other initial members, or being
+    /// added to a cluster. Returns `None` once the server is a member.
     #[must_use]
     pub fn waiting_notice(&self) -> Option<Notice> {
         if self.formed.is_some() {
@@ -180,8 +202,8 @@ impl Bootstrap {
         let count = self.list.len();
         let majority = count / 2 + 1;
         Some(Notice::Fact(format!(
-            "waiting for {} (a new cluster needs all of its members once; later any {majority} \
-             of {count} will do)",
+            "waiting for {} (bootstrap needs all initial members; after that, any {majority} of \
+             {count} are a quorum)",
             self.unfinished_initial_members().join(", ")
         )))
     }
@@ -197,11 +219,19 @@ impl Bootstrap {
             self.report_obstacle(Obstacle::AddressClash { address: peer.address }, out);
             return;
         }
-        let met = self.list.get_mut(&peer.address).filter(|_| self.formed.is_none());
-        let is_new = met.is_some_and(|met| met.replace(peer.incarnation) != Some(peer.incarnation));
+
+        let mut has_list_changed = false;
+        if self.formed.is_none()
+            && let Some(incarnation) = self.list.get_mut(&peer.address)
+        {
+            has_list_changed = *incarnation != Some(peer.incarnation);
+            *incarnation = Some(peer.incarnation);
+        }
         let link = BootstrapConnection { initial_member: peer, seen: 0, agrees: false };
         self.links.insert(connection, link);
-        if is_new {
+
+        if has_list_changed {
+            // The peers agreed to the previous revision, so they must all agree again.
             self.revision += 1;
             for link in self.links.values_mut() {
                 link.agrees = false;
@@ -212,7 +242,7 @@ impl Bootstrap {
         }
     }
 
-    /// Handles another server's report about its list of initial members.
+    /// Handles another server's bootstrap report.
     pub fn handle_report(
         &mut self,
         connection: ConnectionId,
@@ -239,6 +269,7 @@ impl Bootstrap {
                     self.report_obstacle(Obstacle::DifferentLists { peer, ours, theirs }, out);
                 }
                 if is_new {
+                    // The peer cannot form the cluster until its new revision is echoed.
                     self.send_report(connection, out);
                 }
                 self.form_if_agreed(out);
@@ -250,12 +281,14 @@ impl Bootstrap {
         }
     }
 
-    /// Handles the end of a connection to another server. Its last report does not count any more.
+    /// Handles a closed connection. The last report on that connection no longer counts as
+    /// agreement.
     pub fn handle_closed_connection(&mut self, connection: ConnectionId) {
         self.links.remove(&connection);
     }
 
-    /// Adopts a formed cluster if this server is one of its initial members.
+    /// Adopts a formed cluster if this server is one of its initial members. Otherwise reports why
+    /// this server cannot be part of it.
     fn adopt_formed_cluster(
         &mut self,
         member: String,
@@ -280,8 +313,8 @@ impl Bootstrap {
         }
     }
 
-    /// Forms the cluster if every initial member reports, on a live connection, the same list as
-    /// this server and has seen that this server holds it.
+    /// Forms the cluster if every other initial member has reported the same list as this server on
+    /// a live connection, and has echoed this server's current revision.
     fn form_if_agreed(&mut self, out: &mut Vec<Output>) {
         let mut initial_members = Vec::new();
         for (address, incarnation) in &self.list {
@@ -299,7 +332,7 @@ impl Bootstrap {
         }
     }
 
-    /// Records that the cluster is formed, and informs the other initial members.
+    /// Records that the cluster is formed, and notifies the other initial members.
     fn form_cluster(&mut self, formed: Formed, out: &mut Vec<Output>) {
         self.formed = Some(formed.clone());
         out.push(Output::Formed(formed));
@@ -313,8 +346,8 @@ impl Bootstrap {
         }
     }
 
-    /// Sends this server's report on one connection: its list of initial members, or the formed
-    /// cluster.
+    /// Sends this server's report on one connection. The report contains the formed cluster if
+    /// there is one, and otherwise the list of initial members.
     fn send_report(&self, connection: ConnectionId, out: &mut Vec<Output>) {
         let Some(link) = self.links.get(&connection) else {
             return;
@@ -334,7 +367,7 @@ impl Bootstrap {
         out.push(Output::Send(connection, Report { address, incarnation, view }));
     }
 
-    /// Reports an obstacle to the formation of the cluster, once.
+    /// Reports an obstacle, unless it has been reported before.
     fn report_obstacle(&mut self, obstacle: Obstacle, out: &mut Vec<Output>) {
         if self.reported.insert(obstacle.clone()) {
             out.push(Output::Obstacle(obstacle));
@@ -343,16 +376,16 @@ impl Bootstrap {
 }
 
 impl Obstacle {
-    /// Returns the notice that tells the operator about this obstacle to the bootstrap.
+    /// Returns the notice that explains this obstacle to the operator.
     #[must_use]
     pub fn operator_notice(&self) -> Notice {
         let Some(remedy) = self.suggested_membership_change() else {
             return Notice::Warning(self.to_string());
         };
         let text = if matches!(self, Self::Replaced { .. }) {
-            format!("{self}; start it with that directory, or, if that is lost, replace the member")
+            format!("{self}; restart with that directory or, if it is lost, replace the member")
         } else {
-            format!("{self}; it waits to be added")
+            format!("{self}; waiting to be added")
         };
         Notice::ChangeNeeded { text, remedy }
     }

@@ -1,12 +1,14 @@
-//! Address claims: evidence that another cluster has a member at the address of this server, or of
-//! one of its peers.
+//! Address claims: evidence that another cluster has a member at this server's address, or at the
+//! address of one of its peers.
 //!
-//! Members never stop dialling each other. So a server that has lost its data hears from its old cluster within
-//! seconds, and two clusters that share an address keep dialling each other. A claim expires unless it is repeated.
+//! Members never stop dialing each other. A server that has lost its data is therefore dialed by
+//! its old cluster within seconds, and two clusters that share an address keep dialing each other.
+//! Each such contact is recorded as a claim, which expires unless it is repeated.
 //!
-//! A claim prevents the creation of a cluster, and is shown in the status. In general it does not stop a member: a
-//! member cannot tell which of two clusters is the right one, and any host can make a claim. The exception is a
-//! server that has created a cluster of one by itself, and gets a hello from a trusted peer.
+//! A claim prevents a server from creating a cluster, and appears in the status. It normally does
+//! not stop a running member, because the member cannot tell which of the two clusters is the right
+//! one, and because any host can make a claim. There is one exception: a server that automatically
+//! created a single-member cluster stops serving if the claim comes from an authenticated peer.
 
 use std::collections::BTreeMap;
 
@@ -18,38 +20,40 @@ use raftwright_protocol::{Address, AddressClaim, fill};
 use super::dials::redial_time_max;
 use crate::notice::Notice;
 
-/// Number of claims that are kept. A further one replaces the oldest.
+/// Maximum number of claims to keep. Beyond this limit, the oldest claim is evicted.
 const CLAIMS_MAX: usize = 16;
 
-/// The recent claims of other clusters at one server.
+/// The unexpired address claims that one server has seen.
 #[derive(Debug)]
 pub(super) struct Claims {
-    /// Time at which each claim ends.
-    ends: BTreeMap<AddressClaim, Time>,
-    /// Milliseconds for which a claim counts.
+    /// Expiry time of each claim.
+    expires_at: BTreeMap<AddressClaim, Time>,
+    /// How long a claim remains valid, in milliseconds.
     lifetime: u64,
     own: PeerIdentity,
 }
 
-/// Returns the warning for a server that was to create a cluster of one, but whose address the member `by` claims.
-/// `consequence` says what the server does instead.
+/// Returns the warning for a server that is configured to create a single-member cluster, but whose
+/// address is claimed by the member `by` of another cluster. `consequence` completes the sentence
+/// "this server ...".
 pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
     Notice::Warning(format!(
-        "this server {consequence}: {by} belongs to another cluster, which has a member at this address; remove that \
-         member there, add it again, and start this server with an empty data directory and the cluster state \
-         `existing`; if that cluster is obsolete, stop its members and restart this server"
+        "this server {consequence}, because {by} belongs to another cluster that has a member at \
+         this address; to rejoin that cluster, remove the member from it, add the member again, \
+         and start this server with an empty data directory and the cluster state `existing`; if \
+         that cluster is obsolete, stop its members and restart this server"
     ))
 }
 
 impl Claims {
-    /// Creates an empty list for the server `own`. The election timeout is in milliseconds.
+    /// Creates an empty set of claims for the server `own`. `election_timeout` is in milliseconds.
     pub(super) const fn new(own: PeerIdentity, election_timeout: u64) -> Self {
         // A claim lasts for two redial intervals, so that it survives one lost dial.
-        Self { ends: BTreeMap::new(), lifetime: 2 * redial_time_max(election_timeout), own }
+        Self { expires_at: BTreeMap::new(), lifetime: 2 * redial_time_max(election_timeout), own }
     }
 
-    /// Records a claim if this hello comes from a member of another cluster, which takes this
-    /// server for one of its peers. Returns `true` in that case.
+    /// Records a claim if this hello comes from a member of another cluster that expects one of its
+    /// peers at this address. Returns `true` if it recorded a claim.
     pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) -> bool {
         let Hello { role, from, to, .. } = hello;
         let (Some(cluster), Ok(by)) = (from.cluster, from.address.parse::<Address>()) else {
@@ -66,37 +70,39 @@ impl Claims {
         is_claim && Some(cluster) != self.own.cluster
     }
 
-    /// Records that a member of `cluster` dialled this server from the IP address `by`, with another secret.
+    /// Records that a member of `cluster` with a different cluster secret dialed this server from
+    /// the IP address `by`.
     pub(super) fn note_denied_member(&mut self, now: Time, cluster: u128, by: String) {
         let address = self.own.address.clone();
         self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
     }
 
-    /// Records that a member of `cluster` answers at the address of one of this server's peers.
+    /// Records that a member of `cluster` responded at the address of one of this server's peers.
     pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
         let by = address.clone();
         self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
     }
 
+    /// Adds or renews a claim, unless it comes from this server's own cluster.
     fn record(&mut self, now: Time, claim: AddressClaim) {
         if Some(claim.cluster) == self.own.cluster {
             return;
         }
-        self.ends.insert(claim, now + self.lifetime);
-        if self.ends.len() > CLAIMS_MAX
-            && let Some((oldest, _)) = self.ends.iter().min_by_key(|(_, end)| **end)
+        self.expires_at.insert(claim, now + self.lifetime);
+        if self.expires_at.len() > CLAIMS_MAX
+            && let Some((oldest, _)) = self.expires_at.iter().min_by_key(|(_, end)| **end)
         {
-            self.ends.remove(&oldest.clone());
+            self.expires_at.remove(&oldest.clone());
         }
     }
 
     /// Drops the claims that were not repeated in time.
     pub(super) fn expire(&mut self, now: Time) {
-        self.ends.retain(|_, end| now < *end);
+        self.expires_at.retain(|_, end| now < *end);
     }
 
     /// Returns the claims, sorted.
     pub(super) fn iter(&self) -> impl Iterator<Item = &AddressClaim> {
-        self.ends.keys()
+        self.expires_at.keys()
     }
 }

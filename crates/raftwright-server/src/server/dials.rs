@@ -1,7 +1,24 @@
-//! Dials: lasting connections to other servers, and short exchanges with servers that are to be
-//! added. A connection belongs to this module from the dial until the welcome.
+//! Outbound connections to other servers, from the dial until the end of the handshake.
 //!
-//! Sans-I/O: results of dials and received frames go in, actions and outcomes come out.
+//! In the handshake, the dialing server sends a *hello*, and the other server responds with a
+//! *welcome* or a rejection. Connections to peers are persistent: they are redialed with
+//! exponential backoff whenever they fail. All other connections serve a single exchange, such as
+//! identifying a server that is about to be added (see [`DialPurpose`]).
+//!
+//! For example, if the peer `n2` is down at first:
+//!
+//! ```text
+//! keep_connected(n2)             emits Action::Dial
+//! handle_dial_result(Refused)    returns Failed; backs off for about 50 ms
+//! handle_timeouts                emits Action::Dial
+//! handle_dial_result(Refused)    returns Failed; backs off for about 100 ms
+//! handle_timeouts                emits Action::Dial
+//! handle_dial_result(Ok)         sends the hello
+//! handle_frame(Welcome)          returns Welcomed; the caller now owns the connection
+//! ```
+//!
+//! This module does no I/O. Its inputs are dial results and received frames, and it returns
+//! [`Action`]s and [`DialOutcome`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,43 +34,51 @@ use super::action::{Action, DialId, DialResult, NoConnection};
 use crate::notice::Notice;
 use crate::server::binding::ConnectionId;
 
-/// The first and the longest pause between two dials, in milliseconds.
-const PAUSE_MIN: u64 = 50;
-const PAUSE_MAX: u64 = 1000;
+/// Initial backoff between two dials, in milliseconds.
+const BACKOFF_MIN: u64 = 50;
+/// Maximum backoff between two dials, in milliseconds, before jitter is applied.
+const BACKOFF_MAX: u64 = 1000;
 
-/// Milliseconds for the name lookup, TCP and TLS of a dial. A resolver waits 5 s for each silent name server. The
-/// runtime gives up on a silent machine after an election timeout, so a new attempt soon follows a partition.
+/// Timeout for a whole dial (DNS lookup, TCP and TLS), in milliseconds.
+///
+/// The timeout is long because a resolver waits 5 s for each unresponsive name server. It does not
+/// delay recovery from a partition, because the runtime gives up on an unresponsive host after one
+/// election timeout.
 const DIAL_MAX: u64 = 30_000;
 
-/// Milliseconds of failed dials after which the reason is logged. Every restart of a peer causes a shorter gap.
+/// How long dials must fail before the reason is logged, in milliseconds. This keeps the normal
+/// restart of a peer out of the log.
 const LOG_AFTER: u64 = 3000;
-/// Maximum number of distinct reasons that are logged for one outage. The other end can cause any number of them.
+/// Maximum number of distinct failure reasons to log per outage. A limit is needed because the
+/// remote end can cause any number of different errors.
 const LOGGED_FAILURES_MAX: usize = 8;
 
-/// Returns the milliseconds within which a running member dials a peer again: one attempt that
-/// times out, the longest pause, and time for the handshake.
+/// Returns the maximum time in milliseconds between two dials of a running member to a peer. It
+/// covers one attempt that times out, the maximum backoff, and the handshake.
 pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
-    election_timeout + 2 * PAUSE_MAX
+    election_timeout + 2 * BACKOFF_MAX
 }
 
-/// Connections that this server opens to other servers: those under way, and those to keep.
+/// Tracks the dials and handshakes in progress, and the peers to which this server stays connected.
 #[derive(Debug)]
 pub(super) struct Dials {
     own: PeerIdentity,
     /// The format versions that this server offers in handshakes.
     pub(super) formats: Protocols,
-    /// Latest earlier starts of this server.
+    /// The most recent earlier boots of this server. Peers use them to detect a copied data
+    /// directory.
     starts: Vec<raftwright_log::Boot>,
     election_timeout: u64,
     random: Random,
-    last: u64,
-    /// Peers to stay connected to, by the number that the caller gives them.
+    last_dial_id: u64,
+    /// Peers to stay connected to, keyed by a number that the caller chooses. A member uses the
+    /// peer's node ID, and a bootstrapping server uses the peer's position in its list.
     persistent_peers: BTreeMap<u64, PersistentPeer>,
     attempts: BTreeMap<DialId, Attempt>,
     /// Connections on which the hello was sent, and whose handshake is not complete.
     handshakes: BTreeMap<ConnectionId, DialHandshake>,
-    /// Connections that peers have opened on this server's request. The next dial to such a peer uses its connection
-    /// instead of opening one.
+    /// Connections that peers have opened at this server's request (see `member/dial_back.rs`). The
+    /// next dial to such a peer uses the spare connection instead of opening a new one.
     spares: BTreeMap<NodeId, (ConnectionId, Credential)>,
 }
 
@@ -66,14 +91,15 @@ struct Attempt {
     slow_at: Time,
 }
 
-/// Purpose of a connection to another server, which decides the hello that is sent.
+/// The purpose of an outbound connection, which determines the hello that is sent.
 #[derive(Clone, Debug)]
 pub(super) enum DialPurpose {
     /// Stay connected to the peer with this number.
-    Keep(u64),
+    Persistent(u64),
     /// Ask a server for its identity.
-    Meet { request: u64, address: String },
-    /// Tell a new server its identity as a member. If that fails, the server's next refusal causes another attempt.
+    Identify { request: u64, address: String },
+    /// Tell a new server the member identity that it was assigned. If this fails, it is retried the
+    /// next time the server rejects a regular dial.
     Admit(NodeId, Box<Admit>),
     /// Send a snapshot to a member.
     SendSnapshot(NodeId, Box<ExpectedIdentity>),
@@ -82,23 +108,23 @@ pub(super) enum DialPurpose {
 }
 
 impl DialPurpose {
-    /// Returns the member that could open this connection from its side.
+    /// Returns the peer that could open this connection instead, if this server cannot reach it.
     const fn peer(&self) -> Option<NodeId> {
         match self {
-            Self::Keep(number) => Some(NodeId(*number)),
+            Self::Persistent(number) => Some(NodeId(*number)),
             Self::SendSnapshot(peer, _) => Some(*peer),
-            Self::Meet { .. } | Self::Admit(..) | Self::DialBack(_) => None,
+            Self::Identify { .. } | Self::Admit(..) | Self::DialBack(_) => None,
         }
     }
 }
 
-/// When a lost connection is dialled again.
+/// When to redial after a connection is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Redial {
-    /// Without a pause, if the connection has lasted.
-    AtOnce,
-    /// After the usual pause.
-    AfterPause,
+    /// Without backoff, provided that the connection was open for at least [`BACKOFF_MAX`].
+    Immediately,
+    /// After the usual backoff.
+    AfterBackoff,
 }
 
 /// A server to which this server stays connected.
@@ -106,81 +132,89 @@ pub(super) enum Redial {
 struct PersistentPeer {
     role: Role,
     to: ExpectedIdentity,
-    pause: u64,
+    /// Backoff to apply after the next failure, in milliseconds.
+    backoff: u64,
     state: DialState,
-    /// Time since which there is no connection.
-    missed_since: Time,
-    /// Reasons for failed dials that were logged since then.
+    /// Start of the current outage.
+    disconnected_since: Time,
+    /// Failure reasons that have been logged during the current outage.
     logged_failures: BTreeSet<String>,
 }
 
 /// State of the connection to a [`PersistentPeer`].
 #[derive(Clone, Copy, Debug)]
 enum DialState {
-    /// A dial is under way, or its welcome has not arrived yet.
+    /// A dial or its handshake is in progress.
     Dialling,
     Connected {
         since: Time,
     },
-    Pausing {
+    BackingOff {
         until: Time,
     },
 }
 
-/// A connection to another server on which this server has sent its hello, and waits for the
-/// welcome.
+/// An outbound connection on which the hello has been sent, but whose handshake is not complete.
 #[derive(Debug)]
 struct DialHandshake {
     purpose: DialPurpose,
     credential: Credential,
     hello: Box<Hello>,
-    /// The other end has sent its welcome, and was told its identity as a member.
+    /// `true` once the remote server has sent its welcome and has been sent its member identity.
     admitted: bool,
     deadline: Time,
 }
 
-/// Result of connecting to another server, with the handshake, which the caller must handle.
+/// The result of a dial and its handshake, which the caller must handle.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DialOutcome {
-    /// A lasting connection got its welcome, and belongs to the caller from now on.
+    /// A persistent connection completed its handshake. The caller now owns the connection.
     Welcomed { number: u64, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
-    /// A lasting connection could not be opened.
+    /// A persistent connection could not be opened.
     Failed { number: u64, why: NoConnection },
-    /// The server at the address refused the hello.
-    Unwelcome { number: u64, refused: Box<HelloRefused> },
-    /// A member accepts a snapshot on this connection, which belongs to the caller from now on.
-    SnapshotPath { peer: NodeId, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
-    /// A member could not be reached for a snapshot, or does not accept one.
-    NoSnapshotPath { peer: NodeId },
-    /// Answer of a server that was asked for its identity. The caller must close the connection.
-    Met {
+    /// The server at the address rejected the hello of a persistent connection.
+    Rejected { number: u64, refused: Box<HelloRefused> },
+    /// A connection for a snapshot transfer completed its handshake. The caller now owns the
+    /// connection.
+    SnapshotConnected {
+        peer: NodeId,
+        connection: ConnectionId,
+        hello: Box<Hello>,
+        welcome: Welcome,
+    },
+    /// A connection for a snapshot transfer could not be opened, or was rejected.
+    SnapshotFailed { peer: NodeId },
+    /// The result of asking a server for its identity. If `answer` contains a connection, the
+    /// caller must close it.
+    Identified {
         request: u64,
         address: String,
-        /// Incarnation of the server that has answered, also if it has refused.
+        /// Incarnation (data directory ID) of the server that responded, even if it rejected the
+        /// hello.
         answered: Option<u128>,
         answer: Result<(ConnectionId, Welcome), Reason>,
     },
-    /// A dial to a member is slow, and still under way.
+    /// A dial to a member is taking long, and is still in progress.
     Slow { peer: NodeId },
-    /// The connection that a peer has asked for, which belongs to the caller from now on.
+    /// A connection that a peer requested is open. The caller now owns the connection.
     DialledBack { peer: NodeId, connection: ConnectionId, credential: Credential },
 }
 
 impl DialOutcome {
-    /// Returns the member that a dial has not reached. A refusal counts too, because a stale DNS name may lead to
-    /// another server.
+    /// Returns the peer that this dial failed to reach, if any. A rejection counts as a failure,
+    /// because a stale DNS record may point to a different server.
     pub(super) const fn unreached_peer(&self) -> Option<NodeId> {
         match self {
-            Self::Failed { number, .. } | Self::Unwelcome { number, .. } => Some(NodeId(*number)),
-            Self::NoSnapshotPath { peer } | Self::Slow { peer } => Some(*peer),
+            Self::Failed { number, .. } | Self::Rejected { number, .. } => Some(NodeId(*number)),
+            Self::SnapshotFailed { peer } | Self::Slow { peer } => Some(*peer),
             _ => None,
         }
     }
 }
 
 impl Dials {
-    /// Creates the state of outgoing connections. Each hello will contain `own` and the earlier
-    /// `starts`.
+    /// Creates a dialer without any connections. Each hello will contain the identity `own` and the
+    /// earlier boots in `starts`. `election_timeout` is in milliseconds.
     pub(super) const fn new(
         own: PeerIdentity,
         starts: Vec<raftwright_log::Boot>,
@@ -194,7 +228,7 @@ impl Dials {
             starts,
             election_timeout,
             random: Random::new(seed),
-            last: 0,
+            last_dial_id: 0,
             persistent_peers: BTreeMap::new(),
             attempts: BTreeMap::new(),
             handshakes: BTreeMap::new(),
@@ -207,12 +241,13 @@ impl Dials {
         &self.own
     }
 
-    /// Stops stating in handshakes that this server has moved.
+    /// Stops announcing in handshakes that this server has moved to a new address.
     pub(super) const fn clear_moved(&mut self) {
         self.own.moved = false;
     }
 
-    /// Connects to another server, and stays connected to it from now on.
+    /// Dials a server and keeps redialing whenever the connection fails. Does nothing if `number`
+    /// is already registered with the same address and incarnation.
     pub(super) fn keep_connected(
         &mut self,
         now: Time,
@@ -230,16 +265,17 @@ impl Dials {
         let peer = PersistentPeer {
             role,
             to,
-            pause: PAUSE_MIN,
+            backoff: BACKOFF_MIN,
             state: DialState::Dialling,
-            missed_since: now,
+            disconnected_since: now,
             logged_failures: BTreeSet::new(),
         };
         self.persistent_peers.insert(number, peer);
-        self.dial(now, DialPurpose::Keep(number), out);
+        self.dial(now, DialPurpose::Persistent(number), out);
     }
 
-    /// Stays connected only to those servers that are wanted. Open connections are not closed.
+    /// Stops dialing the peers for which `is_needed` returns `false`. Established connections stay
+    /// open.
     pub(super) fn retain_peers(&mut self, is_needed: impl Fn(u64) -> bool, out: &mut Vec<Action>) {
         let others = self.persistent_peers.keys().copied().filter(|number| !is_needed(*number));
         for number in others.collect::<Vec<_>>() {
@@ -247,17 +283,20 @@ impl Dials {
         }
     }
 
-    /// Records a peer's new start. Later hellos to this peer name it as the expected start.
+    /// Records a peer's latest boot. Later hellos to this peer include it as the expected boot.
     pub(super) fn note_peer_start(&mut self, number: u64, start: raftwright_log::Boot) {
         if let Some(peer) = self.persistent_peers.get_mut(&number) {
             peer.to.start = Some(start);
         }
     }
 
-    /// Stops connecting to the server with this number.
+    /// Stops dialing the peer with this number.
     fn stop_dialling(&mut self, number: u64, out: &mut Vec<Action>) {
         self.persistent_peers.remove(&number);
-        self.cancel_dials(|purpose| matches!(purpose, DialPurpose::Keep(of) if *of == number), out);
+        self.cancel_dials(
+            |purpose| matches!(purpose, DialPurpose::Persistent(of) if *of == number),
+            out,
+        );
     }
 
     /// Cancels the attempt to connect to a peer for a snapshot.
@@ -265,28 +304,34 @@ impl Dials {
         self.cancel_dials(|of| matches!(of, DialPurpose::SendSnapshot(to, _) if *to == peer), out);
     }
 
-    /// Cancels the dials and handshakes whose purpose matches `is_its`.
-    fn cancel_dials(&mut self, is_its: impl Fn(&DialPurpose) -> bool, out: &mut Vec<Action>) {
-        let dials = self.attempts.extract_if(.., |_, attempt| is_its(&attempt.purpose));
+    /// Cancels the dials and handshakes whose purpose satisfies `should_cancel`.
+    fn cancel_dials(
+        &mut self,
+        should_cancel: impl Fn(&DialPurpose) -> bool,
+        out: &mut Vec<Action>,
+    ) {
+        let dials = self.attempts.extract_if(.., |_, attempt| should_cancel(&attempt.purpose));
         out.extend(dials.map(|(dial, _)| Action::CancelDial(dial)));
-        let handshakes = self.handshakes.extract_if(.., |_, handshake| is_its(&handshake.purpose));
+        let handshakes =
+            self.handshakes.extract_if(.., |_, handshake| should_cancel(&handshake.purpose));
         out.extend(handshakes.map(|(connection, _)| Action::Close(connection)));
     }
 
     /// Starts an attempt to connect to another server.
     pub(super) fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
-        if let DialPurpose::Keep(number) = &purpose {
+        if let DialPurpose::Persistent(number) = &purpose {
             let Some(peer) = self.persistent_peers.get_mut(number) else { return };
             peer.state = DialState::Dialling;
         }
-        if let Some((connection, credential)) =
-            purpose.peer().and_then(|peer| self.spares.remove(&peer))
+        if let Some(peer) = purpose.peer()
+            && let Some((connection, credential)) = self.spares.remove(&peer)
         {
             return self.send_hello(now, purpose, connection, credential, out);
         }
+
         let ExpectedIdentity { address, incarnation, .. } = self.create_hello(&purpose).to;
-        self.last += 1;
-        let dial = DialId(self.last);
+        self.last_dial_id += 1;
+        let dial = DialId(self.last_dial_id);
         self.attempts.insert(
             dial,
             Attempt { purpose, deadline: now + DIAL_MAX, slow_at: now + self.election_timeout / 2 },
@@ -295,7 +340,7 @@ impl Dials {
         out.push(Action::Dial { dial, address, with_keys });
     }
 
-    /// Opens a connection for a peer, unless that is under way.
+    /// Opens a connection on behalf of a peer, unless such a dial is already in progress.
     pub(super) fn dial_back(&mut self, now: Time, peer: NodeId, out: &mut Vec<Action>) {
         let is_same = |it: &Attempt| matches!(it.purpose, DialPurpose::DialBack(to) if to == peer);
         if self.persistent_peers.contains_key(&peer.0) && !self.attempts.values().any(is_same) {
@@ -303,7 +348,8 @@ impl Dials {
         }
     }
 
-    /// Takes a connection that a peer has opened for this server. It replaces a dial under way, or the next one.
+    /// Adopts a connection that a peer has opened for this server. It replaces a dial to that peer
+    /// that is in progress, or else it is kept for the next dial.
     pub(super) fn add_spare(
         &mut self,
         now: Time,
@@ -321,13 +367,13 @@ impl Dials {
         }
     }
 
+    /// Closes and forgets `connection` if it is an unused spare connection.
     fn close_if_spare(&mut self, connection: ConnectionId, out: &mut Vec<Action>) {
         let found = self.spares.extract_if(.., |_, (spare, _)| *spare == connection);
         out.extend(found.map(|_| Action::Close(connection)));
     }
 
-    /// Handles the result of an attempt to connect to another server. Sends the hello if there is a
-    /// connection.
+    /// Handles the result of a dial, and sends the hello if the dial succeeded.
     pub(super) fn handle_dial_result(
         &mut self,
         now: Time,
@@ -336,7 +382,10 @@ impl Dials {
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         let Some(Attempt { purpose, .. }) = self.attempts.remove(&dial) else {
-            out.extend(result.ok().map(|(connection, _)| Action::Close(connection)));
+            // The dial was canceled or has timed out.
+            if let Ok((connection, _)) = result {
+                out.push(Action::Close(connection));
+            }
             return None;
         };
         match (purpose, result) {
@@ -351,6 +400,7 @@ impl Dials {
         }
     }
 
+    /// Sends the hello on a new connection and starts the handshake timeout.
     fn send_hello(
         &mut self,
         now: Time,
@@ -361,8 +411,8 @@ impl Dials {
     ) {
         let hello = Box::new(self.create_hello(&purpose));
         out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
-        // With the election timeout T: a round trip takes up to T, and the other end may wait T/2 for a pong from an
-        // earlier start of this server.
+        // Allow 1.5 election timeouts: up to one for the round trip, and another half because the
+        // remote end may first wait for a pong from an earlier boot of this server.
         let deadline = now + self.election_timeout * 3 / 2;
         let handshake = DialHandshake { purpose, credential, hello, admitted: false, deadline };
         self.handshakes.insert(connection, handshake);
@@ -375,13 +425,13 @@ impl Dials {
             (Role::Admission, ExpectedIdentity { incarnation, address, ..Default::default() })
         };
         let (role, to) = match purpose {
-            DialPurpose::Keep(number) | DialPurpose::DialBack(NodeId(number)) => {
+            DialPurpose::Persistent(number) | DialPurpose::DialBack(NodeId(number)) => {
                 match self.persistent_peers.get(number) {
                     Some(peer) => (peer.role, peer.to.clone()),
                     None => (Role::Peer, ExpectedIdentity::default()),
                 }
             }
-            DialPurpose::Meet { address, .. } => admission(None, address),
+            DialPurpose::Identify { address, .. } => admission(None, address),
             DialPurpose::Admit(_, admit) => admission(Some(admit.incarnation), &admit.address),
             DialPurpose::SendSnapshot(_, to) => (Role::Snapshot, ExpectedIdentity::clone(to)),
         };
@@ -390,14 +440,14 @@ impl Dials {
         Hello { protocol: self.formats.versions_for_role(role), role, from, to, starts }
     }
 
-    /// Returns `true` if this connection to another server still waits for the end of its
-    /// handshake.
+    /// Returns `true` if this module still owns the connection, because it is a spare connection or
+    /// its handshake is not complete.
     pub(super) fn is_in_handshake(&self, connection: ConnectionId) -> bool {
         self.handshakes.contains_key(&connection)
             || self.spares.values().any(|(spare, _)| *spare == connection)
     }
 
-    /// Handles the first frame on a connection that this server has dialled.
+    /// Handles the response to the hello on a connection that this server dialed.
     pub(super) fn handle_frame(
         &mut self,
         now: Time,
@@ -407,18 +457,22 @@ impl Dials {
     ) -> Option<DialOutcome> {
         self.close_if_spare(connection, out);
         if self.handshakes.get(&connection)?.admitted {
-            // The other end closes the connection once its identity is durable.
+            // Nothing more is expected. The remote server closes the connection once it has
+            // persisted its identity.
             return None;
         }
         let DialHandshake { purpose, credential, hello, .. } =
             self.handshakes.remove(&connection)?;
+
+        // Do not trust an identity that the connection's credential does not prove.
         let frame = match frame {
             Frame::Welcome(Welcome { from, .. }) if !credential.allows(from.incarnation) => {
                 let reason = HelloReason::NoKey;
                 let refuser = self.own.clone();
                 Frame::Refused(Box::new(HelloRefused { reason, refuser, refused: from }))
             }
-            // A former id makes the leader begin a repair, so it counts only from a server that has proved its key.
+            // A `former_id` makes the leader start a repair, so it is trusted only if the server
+            // has proved that it holds the key of its data directory.
             Frame::Refused(mut refused) if !credential.allows(refused.refuser.incarnation) => {
                 refused.refuser.former_id = None;
                 Frame::Refused(refused)
@@ -428,8 +482,9 @@ impl Dials {
         if !matches!(frame, Frame::Welcome(_)) {
             out.push(Action::Close(connection));
         }
+
         match (purpose, frame) {
-            (DialPurpose::Keep(number), Frame::Welcome(welcome)) => {
+            (DialPurpose::Persistent(number), Frame::Welcome(welcome)) => {
                 out.push(Action::AllowLargeFrames(connection));
                 if let Some(peer) = self.persistent_peers.get_mut(&number) {
                     peer.state = DialState::Connected { since: now };
@@ -448,33 +503,30 @@ impl Dials {
             (DialPurpose::SendSnapshot(peer, _), Frame::Welcome(welcome)) => {
                 out.push(Action::AllowLargeFrames(connection));
                 out.push(Action::SetUserTimeout(connection));
-                Some(DialOutcome::SnapshotPath { peer, connection, hello, welcome })
+                Some(DialOutcome::SnapshotConnected { peer, connection, hello, welcome })
             }
-            (DialPurpose::Meet { request, address }, Frame::Welcome(welcome)) => {
+            (DialPurpose::Identify { request, address }, Frame::Welcome(welcome)) => {
                 let answered = Some(welcome.from.incarnation);
                 let answer = Ok((connection, welcome));
-                Some(DialOutcome::Met { request, address, answered, answer })
+                Some(DialOutcome::Identified { request, address, answered, answer })
             }
-            (DialPurpose::Keep(number), Frame::Refused(refused)) => {
-                self.pause_before_dial(now, number);
-                Some(DialOutcome::Unwelcome { number, refused })
+            (DialPurpose::Persistent(number), Frame::Refused(refused)) => {
+                self.start_backoff(now, number);
+                Some(DialOutcome::Rejected { number, refused })
             }
-            (DialPurpose::Meet { request, address }, Frame::Refused(refused)) => {
+            (DialPurpose::Identify { request, address }, Frame::Refused(refused)) => {
                 let answer = Err(Reason::Invalid(refused.to_string()));
                 let answered = Some(refused.refuser.incarnation);
-                Some(DialOutcome::Met { request, address, answered, answer })
+                Some(DialOutcome::Identified { request, address, answered, answer })
             }
-            (purpose, _) => self.handle_failed_dial(
-                now,
-                purpose,
-                NoConnection::Failed("no welcome".into()),
-                out,
-            ),
+            (purpose, _) => {
+                let why = NoConnection::Failed("the server did not accept the handshake".into());
+                self.handle_failed_dial(now, purpose, why, out)
+            }
         }
     }
 
-    /// Handles an attempt to connect that failed. A lasting connection is tried again after a
-    /// pause.
+    /// Handles a failed dial or handshake. A persistent connection is redialed after a backoff.
     fn handle_failed_dial(
         &mut self,
         now: Time,
@@ -483,25 +535,25 @@ impl Dials {
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         match (purpose, why) {
-            (DialPurpose::Keep(number), why) => {
-                self.pause_before_dial(now, number);
+            (DialPurpose::Persistent(number), why) => {
+                self.start_backoff(now, number);
                 self.log_failure(now, number, &why, out);
                 Some(DialOutcome::Failed { number, why })
             }
-            (DialPurpose::Meet { request, address }, why) => {
+            (DialPurpose::Identify { request, address }, why) => {
                 let error = why.to_string();
                 let answer = Err(Reason::Unreachable { address: address.clone(), error });
-                Some(DialOutcome::Met { request, address, answered: None, answer })
+                Some(DialOutcome::Identified { request, address, answered: None, answer })
             }
             (DialPurpose::Admit(..) | DialPurpose::DialBack(_), _) => None,
-            (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::NoSnapshotPath { peer }),
+            (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::SnapshotFailed { peer }),
         }
     }
 
-    /// Logs why a peer cannot be dialled, once for each reason until the peer is connected again.
+    /// Logs why a peer cannot be reached. Each reason is logged once per outage.
     fn log_failure(&mut self, now: Time, number: u64, why: &NoConnection, out: &mut Vec<Action>) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
-        if now - peer.missed_since >= LOG_AFTER
+        if now - peer.disconnected_since >= LOG_AFTER
             && peer.logged_failures.len() < LOGGED_FAILURES_MAX
             && peer.logged_failures.insert(why.to_string())
         {
@@ -512,7 +564,7 @@ impl Dials {
         }
     }
 
-    /// Handles the end of a connection to another server before its handshake was complete.
+    /// Handles a connection that was closed before its handshake was complete.
     pub(super) fn handle_closed_connection(
         &mut self,
         now: Time,
@@ -524,18 +576,17 @@ impl Dials {
         out.push(Action::Close(connection));
         match purpose {
             DialPurpose::Admit(peer, _) if admitted => {
-                self.dial_without_pause(now, peer.0, out);
+                self.dial_without_backoff(now, peer.0, out);
                 None
             }
             purpose => {
-                let why = NoConnection::Failed("the other end closed it".into());
+                let why = NoConnection::Failed("connection closed during the handshake".into());
                 self.handle_failed_dial(now, purpose, why, out)
             }
         }
     }
 
-    /// Handles the end of a lasting connection. One that lasted less than [`PAUSE_MAX`] is always dialled again after a
-    /// pause.
+    /// Handles the loss of an established persistent connection, and schedules the redial.
     pub(super) fn handle_lost_connection(
         &mut self,
         now: Time,
@@ -545,81 +596,90 @@ impl Dials {
     ) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
         let DialState::Connected { since } = peer.state else { return };
-        peer.missed_since = now;
+        peer.disconnected_since = now;
         peer.logged_failures.clear();
-        // A server that says welcome and then hangs up must not be dialled without a pause.
-        if now - since >= PAUSE_MAX {
-            peer.pause = PAUSE_MIN;
-            if redial == Redial::AtOnce {
-                return self.dial(now, DialPurpose::Keep(number), out);
+        // A short-lived connection does not reset the backoff. Otherwise, a server that disconnects
+        // right after its welcome would be redialed in a tight loop.
+        if now - since >= BACKOFF_MAX {
+            peer.backoff = BACKOFF_MIN;
+            if redial == Redial::Immediately {
+                return self.dial(now, DialPurpose::Persistent(number), out);
             }
         }
-        self.pause_before_dial(now, number);
+        self.start_backoff(now, number);
     }
 
-    /// Ends the pause before the next attempt to connect to a server, if there is one. An open
-    /// connection stays as it is.
-    pub(super) fn dial_without_pause(&mut self, now: Time, number: u64, out: &mut Vec<Action>) {
+    /// Dials a peer immediately and resets its backoff, if the peer is currently in backoff. Does
+    /// nothing if the peer is connected or being dialed.
+    pub(super) fn dial_without_backoff(&mut self, now: Time, number: u64, out: &mut Vec<Action>) {
         if let Some(peer) = self.persistent_peers.get_mut(&number)
-            && let DialState::Pausing { .. } = peer.state
+            && let DialState::BackingOff { .. } = peer.state
         {
-            peer.pause = PAUSE_MIN;
-            self.dial(now, DialPurpose::Keep(number), out);
+            peer.backoff = BACKOFF_MIN;
+            self.dial(now, DialPurpose::Persistent(number), out);
         }
     }
 
-    /// Starts the pause before the next attempt to connect to a server. It grows with every
-    /// failure.
-    fn pause_before_dial(&mut self, now: Time, number: u64) {
+    /// Schedules the next dial to a peer, and doubles the backoff up to [`BACKOFF_MAX`].
+    fn start_backoff(&mut self, now: Time, number: u64) {
         let Some(peer) = self.persistent_peers.get_mut(&number) else { return };
-        // A random factor from 3/4 to 5/4, so that members that fail together do not dial in step.
-        let pause = peer.pause * 3 / 4 + self.random.below(peer.pause / 2);
-        peer.state = DialState::Pausing { until: now + pause };
-        peer.pause = (peer.pause * 2).min(PAUSE_MAX);
+        // Jitter of 25% in either direction keeps members that fail together from redialing in
+        // lockstep.
+        let backoff = peer.backoff * 3 / 4 + self.random.below(peer.backoff / 2);
+        peer.state = DialState::BackingOff { until: now + backoff };
+        peer.backoff = (peer.backoff * 2).min(BACKOFF_MAX);
     }
 
     /// Returns the time at which [`Self::handle_timeouts`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let pauses = self.persistent_peers.values().filter_map(|peer| match peer.state {
-            DialState::Pausing { until } => Some(until),
+        let backoffs = self.persistent_peers.values().filter_map(|peer| match peer.state {
+            DialState::BackingOff { until } => Some(until),
             DialState::Dialling | DialState::Connected { .. } => None,
         });
         let dials = self.attempts.values().map(|attempt| attempt.deadline.min(attempt.slow_at));
         let handshakes = self.handshakes.values().map(|handshake| handshake.deadline);
-        pauses.chain(dials).chain(handshakes).min()
+        backoffs.chain(dials).chain(handshakes).min()
     }
 
-    /// Gives up attempts to connect that took too long, and starts those that are due.
+    /// Fails the dials and handshakes that have timed out, reports slow dials, and redials the
+    /// peers whose backoff has expired.
     pub(super) fn handle_timeouts(&mut self, now: Time, out: &mut Vec<Action>) -> Vec<DialOutcome> {
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         for (dial, Attempt { purpose, .. }) in
             self.attempts.extract_if(.., |_, attempt| attempt.deadline <= now)
         {
             out.push(Action::CancelDial(dial));
-            late.push((purpose, "the name lookup or the handshake timed out"));
+            timed_out.push((purpose, "the DNS lookup or the handshake timed out"));
         }
         for (connection, handshake) in
             self.handshakes.extract_if(.., |_, handshake| handshake.deadline <= now)
         {
             out.push(Action::Close(connection));
-            late.push((handshake.purpose, "timed out"));
+            timed_out.push((handshake.purpose, "timed out"));
         }
-        let fail = |(purpose, why): (_, &str)| {
-            self.handle_failed_dial(now, purpose, NoConnection::Failed(why.into()), out)
-        };
-        let mut outcomes: Vec<_> = late.into_iter().filter_map(fail).collect();
+        let mut outcomes = Vec::new();
+        for (purpose, why) in timed_out {
+            let why = NoConnection::Failed(why.into());
+            if let Some(outcome) = self.handle_failed_dial(now, purpose, why, out) {
+                outcomes.push(outcome);
+            }
+        }
+
         for attempt in self.attempts.values_mut().filter(|attempt| attempt.slow_at <= now) {
             attempt.slow_at = now + self.election_timeout;
-            outcomes.extend(attempt.purpose.peer().map(|peer| DialOutcome::Slow { peer }));
+            if let Some(peer) = attempt.purpose.peer() {
+                outcomes.push(DialOutcome::Slow { peer });
+            }
         }
-        let is_due = |state| matches!(state, DialState::Pausing { until } if until <= now);
+
+        let is_due = |state| matches!(state, DialState::BackingOff { until } if until <= now);
         let due = self
             .persistent_peers
             .iter()
             .filter(|(_, peer)| is_due(peer.state))
             .map(|(number, _)| *number);
         for number in due.collect::<Vec<_>>() {
-            self.dial(now, DialPurpose::Keep(number), out);
+            self.dial(now, DialPurpose::Persistent(number), out);
         }
         outcomes
     }

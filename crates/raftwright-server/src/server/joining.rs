@@ -1,6 +1,18 @@
-//! A server outside of a cluster. It creates a cluster with the other servers of its list or on
-//! request, or waits to be added to one. Until then it answers clients only with its status. A damaged
-//! member waits in the same way, to be [added again](crate::storage::repair).
+//! A server that is not a member of a cluster. Until it becomes a member, it serves only status
+//! requests and the request to create a cluster.
+//!
+//! There are four ways to become a member:
+//!
+//! - The server bootstraps a cluster together with the other initial members (`bootstrap.rs`).
+//! - It creates a single-member cluster, either automatically or on [`Request::Init`]. If other
+//!   machines can reach it, it first waits to see whether an existing cluster claims its address
+//!   (`claims.rs`).
+//! - The leader of an existing cluster adds it, and sends its new identity in an [`Admit`] frame.
+//! - It is a member with corrupt files, and the leader [adds it again under a new
+//!   ID](crate::storage::repair).
+//!
+//! In each case, the server persists its member identity and finishes with [`End::Member`]. The
+//! runtime then replaces it with a [`Member`](super::Member).
 
 use std::collections::BTreeMap;
 
@@ -29,71 +41,79 @@ use crate::server::binding::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::storage::repair::Damage;
 
-/// Milliseconds before this server first logs what it waits for, and between later checks for a change.
+/// Interval in milliseconds at which the server checks what it is waiting for, and logs any change.
+/// The first check comes one interval after startup.
 const REPORT_DELAY: u64 = 500;
 
-/// Election timeouts for which a server listens for former peers before it creates a cluster without a request.
+/// How long a server waits to be dialed by former peers before it automatically creates a cluster,
+/// in election timeouts.
 const LISTENING_TIMEOUTS: u64 = 3;
 
-/// A server that is not a member of a cluster yet, or was removed from one. It waits until a cluster is formed with
-/// it, or adds it.
+/// A server that is not yet a member of a cluster, was removed from one, or is waiting for a
+/// repair.
 #[derive(Debug)]
 pub struct Joining {
     settings: Settings,
     own: PeerIdentity,
     membership_state: MembershipState,
-    /// For a removed server: the address of another initial member, which its notice suggests as a contact.
+    /// If this server was removed: the address of another initial member, which the log suggests as
+    /// the endpoint for adding the server again.
     other_initial_member: Option<String>,
     bootstrap: Option<Bootstrap>,
     damage: Option<Damage>,
     connections: BTreeMap<ConnectionId, OpenConnection>,
-    /// Dials to the other initial members, by their place in the list: they have no ids yet.
+    /// Dials to the other initial members. They are keyed by position in the list, because they
+    /// have no node IDs yet.
     dials: Dials,
-    /// Clusters of the members that this server dialled, by the members' place in the list.
+    /// The cluster ID of each dialed server that is already a member, keyed by position in the
+    /// list.
     clusters: BTreeMap<u64, u128>,
     pub(super) claims: Claims,
-    /// Time by which every running cluster with a member at this address will have dialled this server; `None` once
-    /// that time has passed.
+    /// The time by which any running cluster with a member at this address will have dialed this
+    /// server. `None` once that time has passed.
     claims_due: Option<Time>,
-    /// A request to create a cluster, which waits until `claims_due`.
-    init: Option<Origin>,
-    /// This server creates a cluster at `claims_due`, without a request.
-    creates: bool,
+    /// A request to create a cluster, which is deferred until `claims_due`.
+    pending_init: Option<Origin>,
+    /// `true` if this server will create a cluster at `claims_due` without a request.
+    creates_automatically: bool,
     pub(super) actions: Vec<Action>,
+    /// Time of the next check of what this server is waiting for.
     report_at: Time,
+    /// The result of the last such check, so that only changes are logged.
     reported: Option<Notice>,
     end: Option<End>,
-    /// Time at which this server ends after a mismatch. The delay lets its report reach the other initial members.
-    leave_at: Option<Time>,
+    /// Time at which this server exits after a configuration mismatch. The delay lets its bootstrap
+    /// report reach the other initial members.
+    exit_at: Option<Time>,
 }
 
-/// An inbound connection of this server, or one that it has dialled to another initial member.
+/// An inbound connection, or an outbound connection to another initial member.
 #[derive(Debug)]
 struct OpenConnection {
     party: RemoteRole,
     since: Time,
-    /// Bytes that wait for the socket.
+    /// Bytes that have not been written to the socket yet.
     waiting: usize,
-    /// Nothing is read from the connection until the other end has read its replies.
+    /// `true` if reading is paused until the remote end has read its replies (backpressure).
     paused: bool,
 }
 
-/// Role of the other end of a connection.
+/// The role of the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RemoteRole {
     /// Unknown: no hello has arrived yet.
     UnknownPeer(Credential),
     Client(UserId),
-    /// An initial member, with its place in the list if this server dialled it.
+    /// An initial member. Holds its position in the list if this server dialed it.
     InitialMember(Option<u64>),
-    /// A member that asks for this server's identity, or admits it.
+    /// A member that asks for this server's identity, or admits this server to its cluster.
     Admission,
-    /// The connection is closed after the reply to its hello.
+    /// The connection will be closed once the response to its hello is sent.
     Closing,
 }
 
 impl Joining {
-    /// Creates a server whose data directory is new, or belongs to a removed member.
+    /// Creates a server whose data directory is new or belongs to a removed member.
     #[must_use]
     pub fn new(settings: Settings, state: &NodeState, seed: u64, now: Time) -> Self {
         let own = PeerIdentity {
@@ -119,18 +139,17 @@ impl Joining {
             }
         };
         let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
-        let own_party = own.clone();
         let timeout = settings.election_timeout;
-        let dials = Dials::new(own_party, Vec::new(), formats, timeout, seed);
-        let creates =
+        let dials = Dials::new(own.clone(), Vec::new(), formats, timeout, seed);
+        let creates_automatically =
             bootstrap.is_some() && settings.creates_alone() && settings.is_alone_and_reachable();
-        let listening = if creates { LISTENING_TIMEOUTS * timeout } else { 0 };
+        let listening = if creates_automatically { LISTENING_TIMEOUTS * timeout } else { 0 };
         let mut joining = Self {
             other_initial_member: other_initial_member(state, &own.address),
             claims: Claims::new(own.clone(), timeout),
             claims_due: Some(now + redial_time_max(timeout).max(listening)),
-            creates,
-            init: None,
+            creates_automatically,
+            pending_init: None,
             settings,
             own,
             membership_state,
@@ -143,14 +162,14 @@ impl Joining {
             report_at: now + REPORT_DELAY,
             reported: None,
             end: None,
-            leave_at: None,
+            exit_at: None,
         };
         joining.dial_others(now);
         joining.execute_bootstrap_outputs(now, outputs);
         joining
     }
 
-    /// Creates the server of a damaged member, which waits for its repair.
+    /// Creates the server for a member with corrupt files, which waits for a leader to repair it.
     #[must_use]
     pub fn damaged(settings: Settings, damage: Damage, seed: u64, now: Time) -> Self {
         let mut joining = Self::new(settings, &NodeState::Member(damage.me.clone()), seed, now);
@@ -162,10 +181,10 @@ impl Joining {
     /// Connects to the other initial members.
     fn dial_others(&mut self, now: Time) {
         let Some(bootstrap) = &self.bootstrap else { return };
-        for (place, address) in bootstrap.addresses_to_dial().enumerate() {
+        for (position, address) in bootstrap.addresses_to_dial().enumerate() {
             let to = ExpectedIdentity { address: address.to_owned(), ..Default::default() };
-            let place = place as u64;
-            self.dials.keep_connected(now, place, Role::InitialMember, to, &mut self.actions);
+            let position = position as u64;
+            self.dials.keep_connected(now, position, Role::InitialMember, to, &mut self.actions);
         }
     }
 
@@ -184,18 +203,21 @@ impl Joining {
         self.handle_dial_outcome(now, outcome);
     }
 
-    /// Handles the outcome of connecting to another server, with the handshake.
+    /// Handles the result of a dial and its handshake.
     fn handle_dial_outcome(&mut self, now: Time, outcome: Option<DialOutcome>) {
         match outcome {
             Some(DialOutcome::Welcomed { number, connection, welcome, .. }) => {
                 self.add_connection(now, connection, RemoteRole::InitialMember(Some(number)));
-                self.clusters.extend(welcome.from.cluster.map(|cluster| (number, cluster)));
+                if let Some(cluster) = welcome.from.cluster {
+                    self.clusters.insert(number, cluster);
+                }
                 self.handle_member_connection(now, connection, &welcome.from);
             }
-            Some(DialOutcome::Unwelcome { refused, .. }) => {
+            Some(DialOutcome::Rejected { refused, .. }) => {
                 self.actions.push(Action::LogRefusal(refused));
             }
-            // Initial members are dialled until they answer, and no other servers are dialled.
+            // Failed dials to initial members are retried automatically, and a joining server dials
+            // no one else.
             _ => {}
         }
     }
@@ -248,7 +270,7 @@ impl Joining {
         }
     }
 
-    /// Handles the hello on an inbound connection: accepts or refuses the other end.
+    /// Accepts or rejects the hello on an inbound connection.
     fn handle_hello(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
         let known = HandshakeState {
             own: &self.own,
@@ -302,7 +324,8 @@ impl Joining {
         self.send(Action::push(id, frame));
     }
 
-    /// Adds an action. If it sends a frame, its bytes count as waiting for the socket.
+    /// Queues an action. If the action sends a frame, the frame counts toward the connection's
+    /// unsent bytes.
     fn send(&mut self, action: Action) {
         if let Action::Push { to, frame, .. } = &action
             && let Some(connection) = self.connections.get_mut(to)
@@ -312,18 +335,19 @@ impl Joining {
         self.actions.push(action);
     }
 
-    /// Answers a client's request for the status or for a new cluster. Refuses all other requests, because this
-    /// server is not a member.
+    /// Handles a client request. Only status requests and [`Request::Init`] are served, because
+    /// this server is not a member.
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let reason = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
-            // The status lists the members. A damaged server has no table of users, so only root may see it.
+            // The status lists the members. A server with corrupt files has no user table to check
+            // permissions against, so only root may see the status.
             (Request::Report(_), _) if self.damage.is_some() && !origin.user.is_root() => {
                 Reason::NotReady
             }
             (Request::Report(sections), _) => {
-                // A removed server still has the data of clients, but cannot tell who is an administrator. So the
-                // sections that show such data are left out.
+                // A removed server still has client data, but cannot tell who is an administrator.
+                // So the sections that expose client data are omitted.
                 let sections = fill!(Sections { top_seconds: 0, inspection: false, ..*sections });
                 let answer = Answer::Report(Box::new(ServerReport::of(self.status(), sections)));
                 let reply = Box::new(Reply { answer, forwarded_to: None });
@@ -335,7 +359,7 @@ impl Joining {
         self.answer(origin, Refusal::not_applied(reason).into());
     }
 
-    /// Sends the answer to a request.
+    /// Sends the response to a request.
     fn answer(&mut self, origin: Origin, answer: Answer) {
         self.send(Action::reply(origin, Reply { answer, forwarded_to: None }));
     }
@@ -356,7 +380,7 @@ impl Joining {
             claims: self.claims.iter().cloned().collect()
         });
         if let Some(damage) = &self.damage {
-            // The status shows a damaged server as the member that its peers still know.
+            // A server with corrupt files reports itself as the member that its peers still know.
             status.id = Some(damage.me.id);
             status.membership_state = MembershipState::Member;
             status.members = known_members(&damage.membership);
@@ -365,7 +389,8 @@ impl Joining {
         status
     }
 
-    /// Returns the initial members that this server was started with, if it is one of them.
+    /// Returns the configured initial members, or an empty list if this server is not taking part
+    /// in their bootstrap.
     fn initial_members(&self) -> Vec<KnownMember> {
         let is_listed =
             self.settings.bootstrap_list().iter().any(|it| self.settings.is_own_address(it));
@@ -376,16 +401,17 @@ impl Joining {
             fill!(KnownMember {
                 address: address.to_string(),
                 voter: true,
-                data: match address.is_same_address(&self.settings.address) {
-                    true => self.settings.member_data.clone(),
-                    false => BTreeMap::new(),
+                data: if address.is_same_address(&self.settings.address) {
+                    self.settings.member_data.clone()
+                } else {
+                    BTreeMap::new()
                 }
             })
         };
         self.settings.cluster.iter().map(known).collect()
     }
 
-    /// Handles the end of a connection.
+    /// Handles a closed connection.
     pub fn handle_closed_connection(&mut self, now: Time, id: ConnectionId) {
         if self.dials.is_in_handshake(id) {
             let outcome = self.dials.handle_closed_connection(now, id, &mut self.actions);
@@ -394,28 +420,29 @@ impl Joining {
         self.close(now, id);
     }
 
-    /// Closes a connection, and drops what depends on it. A dialled initial member is dialled again.
+    /// Closes a connection and discards the state that depends on it. An outbound connection to an
+    /// initial member is redialed.
     fn close(&mut self, now: Time, id: ConnectionId) {
         let Some(OpenConnection { party, .. }) = self.connections.remove(&id) else { return };
         self.actions.push(Action::Close(id));
-        self.init.take_if(|origin| origin.connection == id.0);
+        self.pending_init.take_if(|origin| origin.connection == id.0);
         if let RemoteRole::InitialMember(dialled) = party {
             if let Some(bootstrap) = &mut self.bootstrap {
                 bootstrap.handle_closed_connection(id);
             }
-            if let Some(place) = dialled {
+            if let Some(position) = dialled {
                 self.dials.handle_lost_connection(
                     now,
-                    place,
-                    Redial::AfterPause,
+                    position,
+                    Redial::AfterBackoff,
                     &mut self.actions,
                 );
             }
         }
     }
 
-    /// Handles the write status of a connection: reading resumes once the other end has read its
-    /// replies.
+    /// Handles a connection's write status, and resumes reading once the remote end has read enough
+    /// of its replies.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, flushed: WriteStatus) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.waiting = flushed.waiting;
@@ -425,7 +452,7 @@ impl Joining {
         self.resume_if_read(id);
     }
 
-    /// Reads from a paused connection again, once the other end has read enough of its replies.
+    /// Resumes reading from a paused connection if its unsent replies are below the limit.
     fn resume_if_read(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if connection.paused && connection.waiting < REPLY_BYTES_MAX {
@@ -434,7 +461,7 @@ impl Joining {
         }
     }
 
-    /// Passes an event to the bootstrap, and carries out the resulting outputs.
+    /// Passes an event to the bootstrap and executes the resulting outputs.
     fn update_bootstrap(&mut self, now: Time, act: impl FnOnce(&mut Bootstrap, &mut Vec<Output>)) {
         let mut outputs = Vec::new();
         if let Some(bootstrap) = &mut self.bootstrap {
@@ -443,7 +470,7 @@ impl Joining {
         self.execute_bootstrap_outputs(now, outputs);
     }
 
-    /// Carries out the outputs of the bootstrap.
+    /// Executes the outputs of the bootstrap.
     fn execute_bootstrap_outputs(&mut self, now: Time, outputs: Vec<Output>) {
         for output in outputs {
             match output {
@@ -453,7 +480,7 @@ impl Joining {
                     mismatch @ (Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }),
                 ) => {
                     self.end.get_or_insert(End::Mismatch(mismatch.to_string()));
-                    self.leave_at = Some(now + self.settings.election_timeout / 2);
+                    self.exit_at = Some(now + self.settings.election_timeout / 2);
                 }
                 Output::Obstacle(other) => self.actions.push(Action::Log(other.operator_notice())),
             }
@@ -464,13 +491,16 @@ impl Joining {
     fn join_formed_cluster(&mut self, formed: Formed) {
         let Formed { cluster, initial_members } = formed;
         let own = (&self.own.address, self.own.incarnation);
-        let place = initial_members.iter().position(|f| (&f.address, f.incarnation) == own);
-        let Some(place) = place else { return };
-        self.become_member(cluster, NodeId(place as u64 + 1), initial_members);
+        let position = initial_members.iter().position(|f| (&f.address, f.incarnation) == own);
+        let Some(position) = position else { return };
+        self.become_member(cluster, NodeId(position as u64 + 1), initial_members);
     }
 
-    /// Returns `true` if this server can be added to `cluster`. A former member can only return to its own cluster. A
-    /// new server cannot join if the servers in [`Settings::cluster`] are members of other clusters only.
+    /// Returns `true` if this server can be added to `cluster`.
+    ///
+    /// A former member can only return to its own cluster. A new server can join any cluster,
+    /// unless it has found members at the addresses in [`Settings::cluster`] and none of them
+    /// belongs to `cluster`.
     #[must_use]
     pub fn may_join(&self, cluster: u128) -> bool {
         if let Some(own) = self.own.cluster {
@@ -479,19 +509,21 @@ impl Joining {
         self.clusters.is_empty() || self.clusters.values().any(|own| *own == cluster)
     }
 
-    /// Handles a leader's message that this server is a member now. Ignores it if it is from
-    /// another cluster, or older than the removal of this server.
+    /// Handles a leader's message that this server is now a member. The message is ignored if it
+    /// comes from the wrong cluster, is meant for another data directory, reuses an ID, or predates
+    /// this server's removal.
     fn handle_admission(&mut self, admit: Admit) {
         if !self.may_join(admit.cluster) {
             return self.actions.push(Action::WarnProtocolError(format!(
-                "a server of cluster {:032x} wants to add this one, and the members that it was \
-                 started with belong to another one; it was not added",
+                "refusing to join cluster {:032x}: this server or its configured peers belong to \
+                 a different cluster",
                 admit.cluster
             )));
         }
         let is_stale =
             matches!(self.membership_state, MembershipState::Removed { at } if admit.at < at);
-        // An earlier id must not be reused: a repair may have moved aside the votes that were given under it.
+        // An earlier ID must not be reused, because a repair may have discarded the votes that were
+        // cast under that ID.
         let is_new_id = self.own.former_id < Some(admit.id);
         if admit.incarnation == self.own.incarnation && is_new_id && !is_stale {
             self.refuse_waiting_init(InitObstacle::Joining);
@@ -499,8 +531,10 @@ impl Joining {
         }
     }
 
-    /// Stores this server's identity as a member, and ends this run. The identity has the address that this server
-    /// was started with, because the operator may have added it by another name.
+    /// Persists this server's member identity and finishes the run with [`End::Member`].
+    ///
+    /// The identity stores the address that this server was started with, because the operator may
+    /// have added the server under a different name.
     fn become_member(&mut self, cluster: u128, id: NodeId, initial_members: Vec<InitialMember>) {
         let me = MemberIdentity {
             incarnation: self.own.incarnation,
@@ -512,35 +546,39 @@ impl Joining {
         match self.damage.take() {
             Some(Damage { me: old, .. }) => {
                 let what = format!(
-                    "a leader repairs this member as {id}; the files of {0} stay in damaged-{0}: check the disk",
+                    "the leader is repairing this member under the new ID {id}; the corrupt files \
+                     of {0} are kept in damaged-{0}; check the disk",
                     old.id
                 );
                 self.actions.extend([Action::BeginAgainAs(me), Action::Log(Notice::Warning(what))]);
             }
             None => self.actions.push(Action::Store(NodeState::Member(me))),
         }
-        // A server that is to stop becomes a member at its next start.
+        // If the server was already asked to stop, it still stops, and runs as a member after its
+        // next startup.
         if self.end != Some(End::Stopped) {
             self.end = Some(End::Member);
-            self.leave_at = None;
+            self.exit_at = None;
         }
     }
 
-    /// Stops this server at once.
+    /// Stops this server immediately.
     pub fn stop(&mut self) {
         self.end = Some(End::Stopped);
-        self.leave_at = None;
+        self.exit_at = None;
     }
 
-    /// Carries out everything that is due at `now`, such as to connect to other servers.
+    /// Performs all work that is due at `now`, such as redialing and creating a cluster.
     pub fn step(&mut self, now: Time) {
         for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
             self.handle_dial_outcome(now, Some(outcome));
         }
         self.claims.expire(now);
         self.claims_due.take_if(|due| *due <= now);
-        if let Some(damage) =
-            self.damage.as_ref().filter(|it| !it.has_peers && self.claims_due.is_none())
+        // A repair needs peers. If none is known and none has dialed by now, waiting is pointless.
+        if let Some(damage) = &self.damage
+            && !damage.has_peers
+            && self.claims_due.is_none()
         {
             self.end.get_or_insert_with(|| End::Damaged(damage.what.clone()));
         }
@@ -553,25 +591,28 @@ impl Joining {
             self.report_at = now + REPORT_DELAY;
             self.close_temporary_connections(now);
         }
-        self.leave_at.take_if(|at| *at <= now);
+        self.exit_at.take_if(|at| *at <= now);
     }
 
     /// Returns the time at which [`Self::step`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        self.leave_at.into_iter().chain(self.dials.next_deadline()).chain([self.report_at]).min()
+        self.exit_at.into_iter().chain(self.dials.next_deadline()).chain([self.report_at]).min()
     }
 
-    /// Returns the reason why this run has ended, once its last actions are taken.
+    /// Returns the reason why this run finished. Returns `None` while the run continues, or while
+    /// it has actions that were not taken yet.
     pub fn take_end(&mut self) -> Option<End> {
-        let stays = self.leave_at.is_some() || !self.actions.is_empty();
-        self.end.take_if(|_| !stays)
+        if self.exit_at.is_some() || !self.actions.is_empty() {
+            return None;
+        }
+        self.end.take()
     }
 
-    /// Reports what this server waits for, if that has changed since the last report.
+    /// Logs what this server is waiting for, if that has changed since the last check.
     fn report_waiting(&mut self) {
         let notice = match (&self.bootstrap, self.membership_state) {
-            // This server's list names no other server, so the notice depends on the claims.
+            // The list contains no other server, so the notice depends on the address claims.
             (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
                 self.lone_waiting_notice(bootstrap)
             }
@@ -587,34 +628,41 @@ impl Joining {
         };
         if notice != self.reported {
             self.reported.clone_from(&notice);
-            self.actions.extend(notice.map(Action::Log));
+            if let Some(notice) = notice {
+                self.actions.push(Action::Log(notice));
+            }
         }
     }
 
-    /// Returns the notice about what a new server waits for if its list names no other server.
+    /// Returns the notice that says what a new server is waiting for, if its list contains no other
+    /// server.
     fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
+        if self.settings.creates_alone() {
+            let text = "listening for former peers before creating a new cluster";
+            return self.creates_automatically.then(|| Notice::Fact(text.into()));
+        }
+
         let address = self.own.address.clone();
+        // Prefer a claim that identifies a member, because the notice can then suggest a fix.
         match self.claims.iter().min_by_key(|claim| claim.member.is_none()) {
-            _ if self.settings.creates_alone() => self.creates.then(|| {
-                Notice::Fact("listening for former peers before a new cluster is created".into())
-            }),
             Some(AddressClaim { member: Some(id), by, .. }) => Some(Notice::ChangeNeeded {
                 text: format!(
-                    "waiting to be replaced: {by} looks for its member {id} at this address, and \
-                     this server does not have the data of {id}"
+                    "waiting to be replaced: {by} expects member {id} at this address, but this \
+                     server does not have the data of {id}"
                 ),
                 remedy: Remedy::replace(&id.to_string(), &address, by),
             }),
             Some(AddressClaim { by, .. }) => Some(Notice::LacksSecret { by: by.clone() }),
             None if self.awaits_init() => Some(Notice::AwaitsInit { address }),
-            // It is not known yet if this server is to be added, or replaces a member.
+            // Until the wait for claims is over, it is unknown whether this server must be added or
+            // must replace a member.
             None if self.claims_due.is_some() => None,
             None => bootstrap.waiting_notice(),
         }
     }
 
-    /// Closes inbound connections whose other end has sent no hello in time, or has not closed them after its
-    /// exchange.
+    /// Closes inbound connections that have sent no hello in time, or that the remote end left open
+    /// after a one-time exchange.
     fn close_temporary_connections(&mut self, now: Time) {
         let time_limit = self.settings.idle_connection_timeout();
         let is_late = |connection: &OpenConnection| match connection.party {
@@ -629,13 +677,13 @@ impl Joining {
         }
     }
 
-    /// Returns `true` if this server has no cluster, and creates one on request.
+    /// Returns `true` if this server has no cluster and would create one on [`Request::Init`].
     fn awaits_init(&self) -> bool {
         self.own.cluster.is_none() && self.settings.needs_init() && self.end.is_none()
     }
 
-    /// Handles a request to create a cluster. [`Self::continue_init`] answers it, unless it is
-    /// refused at once.
+    /// Handles a request to create a cluster. The request is either rejected immediately or
+    /// deferred to [`Self::continue_init`].
     fn handle_init(&mut self, origin: Origin) {
         let has_cluster = self.own.cluster.is_some() || self.end == Some(End::Member);
         let reason = if !origin.user.is_root() {
@@ -646,43 +694,47 @@ impl Joining {
             Reason::CannotInit(InitObstacle::Joining)
         } else if self.end.is_some() {
             Reason::ShuttingDown
-        } else if self.init.is_some() {
-            Reason::Busy { what: "another request creates the cluster".into() }
+        } else if self.pending_init.is_some() {
+            Reason::Busy { what: "another request is already creating the cluster".into() }
         } else {
-            return self.init = Some(origin);
+            self.pending_init = Some(origin);
+            return;
         };
         self.answer(origin, Refusal::not_applied(reason).into());
     }
 
-    /// Creates the requested cluster, unless another one claims this server's address. A server
-    /// that has just started first gives the members of such a cluster time to dial it.
+    /// Creates the requested cluster, unless another cluster claims this server's address. Right
+    /// after startup, the request stays pending so that the members of such a cluster have time to
+    /// dial.
     fn continue_init(&mut self) {
         let claim = self.claims.iter().next().map(|claim| claim.by.clone());
         if let Some(by) = claim {
             return self.refuse_waiting_init(InitObstacle::Claimed { by });
         }
-        let is_due = self.claims_due.is_none() && self.awaits_init();
-        let Some(origin) = self.init.take_if(|_| is_due) else { return };
+        if self.claims_due.is_some() || !self.awaits_init() {
+            return;
+        }
+        let Some(origin) = self.pending_init.take() else { return };
         let cluster = self.create_cluster_of_one();
         self.answer(origin, Answer::Initialized { cluster });
     }
 
-    /// Creates a cluster without a request if no former peer has dialled by `claims_due`. After a claim, this run
-    /// creates no cluster, even if the claim expires.
+    /// Creates a cluster automatically if no former peer has dialed by `claims_due`. Once a claim
+    /// has been seen, no cluster is created until the server restarts, even if the claim expires.
     fn continue_creation(&mut self) {
-        if !self.creates || self.end.is_some() {
+        if !self.creates_automatically || self.end.is_some() {
             return;
         }
         let claim = self.claims.iter().next().map(|claim| claim.by.clone());
-        self.creates = claim.is_none() && self.claims_due.is_some();
+        self.creates_automatically = claim.is_none() && self.claims_due.is_some();
         if let Some(by) = claim {
-            self.actions.push(Action::Log(former_cluster_notice("creates no cluster", &by)));
+            self.actions.push(Action::Log(former_cluster_notice("will not create a cluster", &by)));
         } else if self.claims_due.is_none() {
             self.create_cluster_of_one();
         }
     }
 
-    /// Makes this server the only member of a new cluster. Returns its id.
+    /// Makes this server the only member of a new cluster, and returns the cluster ID.
     fn create_cluster_of_one(&mut self) -> u128 {
         let address = self.own.address.clone();
         let incarnation = self.own.incarnation;
@@ -692,9 +744,9 @@ impl Joining {
         cluster
     }
 
-    /// Refuses the request to create a cluster, if one waits.
+    /// Rejects the pending request to create a cluster, if there is one.
     fn refuse_waiting_init(&mut self, obstacle: InitObstacle) {
-        if let Some(origin) = self.init.take() {
+        if let Some(origin) = self.pending_init.take() {
             self.answer(origin, Refusal::not_applied(Reason::CannotInit(obstacle)).into());
         }
     }

@@ -1,11 +1,23 @@
-//! The clients inside the process of a server: its program, and each connection of a front end.
+//! Clients that run inside the server's process: the embedding application, and each connection of
+//! a front end such as the etcd API.
 //!
-//! Their operations enter the server like those of a client with a socket: with a client and a user, through
-//! [`Server::handle_request`]. [`ClientCore`] numbers the writes and repeats what was refused.
+//! Their requests enter through [`Server::handle_request`] with a client number and a user, just
+//! like requests that arrive on a socket. A [`ClientCore`] assigns sequence numbers to the writes
+//! and retries rejected requests.
 //!
-//! A session limits its writes in progress, so a write that waits for its turn would delay later writes of the same
-//! session. A session for each connection would avoid that, but cost a log entry for each. So there is a pool of
-//! *lanes*, each a [`ClientCore`] with one session. A client borrows a lane while it has writes in progress.
+//! Writes belong to a *session*, which deduplicates retries and limits the number of writes in
+//! progress. If all clients shared one session, a write that is waiting in the fair queue would
+//! delay the writes of other clients. One session per client would avoid that, but each session
+//! costs a log entry. So sessions are pooled: a *lane* is a [`ClientCore`] with one session, and a
+//! client borrows a lane while it has writes in progress.
+//!
+//! For example:
+//!
+//! 1. Client 1 submits 2,000 writes and borrows lane 2. The writes fill the window of that lane's
+//!    session.
+//! 2. Client 2 submits one write. Lane 2 is busy, so lane 3 is created, and the write does not wait
+//!    behind those of client 1.
+//! 3. That write completes. The next client to write reuses lane 3 and its session.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -30,35 +42,40 @@ const READ_LANE: usize = 1;
 /// Index of the first lane that clients borrow for writes.
 const FIRST_WRITE_LANE: usize = 2;
 
-/// Bit that marks the number of a relayed request. The other bits are the number of its operation.
+/// Bit that is set in the request number of a relayed request. The remaining bits hold the
+/// operation's ID.
 const RELAYED: u64 = 1 << 63;
 
-/// Milliseconds from which a lane derives the interval of its pings. Each operation has a time limit of its own.
+/// Default timeout of a lane, in milliseconds. It only determines the ping interval, because each
+/// operation has its own timeout.
 const LANE_TIMEOUT: u64 = 5000;
 
-/// An operation of a client inside the process.
+/// An operation submitted by a client inside the process.
 #[derive(Debug)]
 pub struct Operation {
-    /// Number of the operation. No number is used twice.
+    /// ID of the operation. IDs must not be reused.
     pub id: OpId,
-    /// The operation to carry out.
+    /// The operation to perform.
     pub op: Op,
     /// Number of the client in the fair queue: from 1 to 2^62, or [`URGENT`].
     pub client: u64,
     /// User whose permissions apply.
     pub user: UserId,
-    /// Time limit in milliseconds.
+    /// Timeout in milliseconds.
     pub timeout: u64,
-    /// `true` if the client may ask for the result of a write after an unknown outcome.
+    /// `true` if the client may later look up the result of a write whose outcome is unknown. If
+    /// `false`, the error for such a write carries no lookup token.
     pub wants_token: bool,
-    /// Number of further reads of the client that this read also answers.
+    /// Number of additional reads by the same client that share the result of this read.
     pub sharers: u32,
-    /// Set if this is an [`Op::Send`] on behalf of a client in another process. That client has its own sessions,
-    /// time limit and retries. So the request is sent once, and any reply counts as a success.
+    /// Set if this is an [`Op::Send`] on behalf of a client in another process. That client handles
+    /// sessions, timeouts and retries itself, so the request is sent only once and any reply counts
+    /// as success.
     pub relayed_for: Option<ClientId>,
 }
 
-/// Runs the operations of the clients inside a process. Each has a token `T`, which comes back with its result.
+/// Runs the operations of the clients inside a process. The caller attaches a token of type `T` to
+/// each operation, and gets it back with the result.
 #[derive(Debug)]
 pub struct LocalClients<T> {
     address: String,
@@ -66,12 +83,12 @@ pub struct LocalClients<T> {
     owner: ClientId,
     random: Random,
     lanes: Vec<ClientCore>,
-    /// For each client with writes in progress: its lane, and the number of these writes.
+    /// For each client with writes in progress: its lane and the number of those writes.
     writers: BTreeMap<u64, (usize, usize)>,
     open: BTreeMap<OpId, Open<T>>,
     relayed: BTreeMap<OpId, (T, Origin)>,
     outputs: Vec<Output>,
-    /// Requests for the server. `None` withdraws the earlier request with that origin.
+    /// Requests to pass to the server. `None` cancels the earlier request with the same origin.
     requests: Vec<(Origin, Option<Request>)>,
     done: Vec<(T, Result<Success, ClientError>)>,
 }
@@ -81,13 +98,14 @@ pub struct LocalClients<T> {
 struct Open<T> {
     token: T,
     lane: usize,
-    /// Origin of the last request; its number is 0 before the first.
+    /// Origin of the operation's latest request. The request number is 0 until the first request is
+    /// sent.
     origin: Origin,
 }
 
 impl<T> LocalClients<T> {
-    /// Creates the clients of the server at `address`. `secret` must be random: it identifies the owner of their
-    /// sessions.
+    /// Creates the local clients for the server at `address`. `secret` must be random, because it
+    /// identifies the owner of their sessions.
     #[must_use]
     pub fn new(address: String, secret: u128, seed: u64) -> Self {
         let mut clients = Self {
@@ -109,7 +127,7 @@ impl<T> LocalClients<T> {
         clients
     }
 
-    /// Begins an operation.
+    /// Starts an operation. [`Self::take_results`] later returns its result together with `token`.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
         let Operation { id, op, client, user, timeout, wants_token, sharers, relayed_for } =
             operation;
@@ -120,10 +138,13 @@ impl<T> LocalClients<T> {
             self.relayed.insert(id, (token, origin));
             return self.requests.push((origin, Some(request)));
         }
-        let lane = match op {
-            _ if client == URGENT => URGENT_LANE,
-            _ if op.is_write() => self.borrow_lane(client),
-            _ => READ_LANE,
+
+        let lane = if client == URGENT {
+            URGENT_LANE
+        } else if op.is_write() {
+            self.borrow_lane(client)
+        } else {
+            READ_LANE
         };
         let origin = Origin { client, user, sharers, ..self.origin() };
         self.open.insert(id, Open { token, lane, origin });
@@ -133,7 +154,8 @@ impl<T> LocalClients<T> {
         }
     }
 
-    /// Cancels an operation whose caller has gone. It is not carried out if it still waits for its turn.
+    /// Cancels an operation whose caller is no longer waiting. If the request is still in the fair
+    /// queue, it is not executed.
     pub fn cancel(&mut self, now: Time, id: OpId) {
         if let Some((_, origin)) = self.relayed.remove(&id) {
             self.requests.push((origin, None));
@@ -155,19 +177,21 @@ impl<T> LocalClients<T> {
         self.in_lane(now, lane, |core, out| core.reply(now, number, reply, out));
     }
 
-    /// Repeats the open requests after a new run of the server has begun, because that run does not know them.
-    /// Relayed requests fail with an unknown outcome instead.
+    /// Resends the open requests after the runtime has replaced the [`Server`], because the new
+    /// server does not know about them. Relayed requests are not resent, and fail with an unknown
+    /// outcome.
     pub fn handle_new_server(&mut self, now: Time) {
         self.requests.clear();
         for (token, _) in mem::take(&mut self.relayed).into_values() {
-            let error = ClientError::new(Outcome::Unknown, None, "the server has started anew");
+            let error =
+                ClientError::new(Outcome::Unknown, None, "the server restarted before it replied");
             self.done.push((token, Err(error)));
         }
         self.in_busy_lanes(now, |core, out| core.disconnected(now, out));
     }
 
-    /// Repeats the refused requests at once. The cluster time runs again under the new leader, so a lease renewal
-    /// must not wait for its backoff.
+    /// Retries rejected requests immediately, because a new leader was elected. Leases start
+    /// counting down again under the new leader, so a lease renewal must not wait for its backoff.
     pub fn handle_new_leader(&mut self, now: Time) {
         self.in_busy_lanes(now, |core, out| core.retry_now(now, out));
     }
@@ -184,13 +208,14 @@ impl<T> LocalClients<T> {
         !self.requests.is_empty()
     }
 
-    /// Returns the origins of the requests that were not passed to the server yet, for the simulator's checks.
+    /// Returns the origins of the requests that have not been passed to the server yet. The
+    /// simulator uses this for its checks.
     pub fn unsent_requests(&self) -> impl Iterator<Item = &Origin> {
-        self.requests.iter().filter_map(|(origin, request)| request.as_ref().and(Some(origin)))
+        self.requests.iter().filter(|(_, request)| request.is_some()).map(|(origin, _)| origin)
     }
 
-    /// Handles the timeouts that have passed, and passes all requests to the server. `since_us` is their time of
-    /// arrival, for measurements.
+    /// Handles expired timers, then passes all queued requests to the server. `since_us` is their
+    /// arrival time in microseconds, which is used for latency metrics.
     pub fn send_requests(&mut self, now: Time, since_us: u64, server: &mut Server) {
         self.in_busy_lanes(now, |core, out| {
             if core.next_deadline().is_some_and(|deadline| deadline <= now) {
@@ -205,11 +230,12 @@ impl<T> LocalClients<T> {
         }
     }
 
-    /// Removes and returns the operations that have ended.
+    /// Removes and returns the results of completed operations.
     pub fn take_results(&mut self) -> impl Iterator<Item = (T, Result<Success, ClientError>)> {
         self.done.drain(..)
     }
 
+    /// Returns the origin of a request that this process makes on its own behalf.
     fn origin(&self) -> Origin {
         Origin { connection: LOCAL, client: URGENT, owner: self.owner, ..Origin::default() }
     }
@@ -225,7 +251,8 @@ impl<T> LocalClients<T> {
         }));
     }
 
-    /// Returns the lane for another write of a client: the lane that it has borrowed, or else the least busy one.
+    /// Returns the lane for a client's next write: the lane that the client has already borrowed,
+    /// or else the least busy lane.
     fn borrow_lane(&mut self, client: u64) -> usize {
         if let Some((lane, writes)) = self.writers.get_mut(&client) {
             *writes += 1;
@@ -241,6 +268,7 @@ impl<T> LocalClients<T> {
         lane
     }
 
+    /// Calls `act` on each lane that has pending operations.
     fn in_busy_lanes(&mut self, now: Time, act: impl Fn(&mut ClientCore, &mut Vec<Output>)) {
         for lane in 0..self.lanes.len() {
             if self.lanes[lane].pending() > 0 {
@@ -249,8 +277,8 @@ impl<T> LocalClients<T> {
         }
     }
 
-    /// Calls `act` with the [`ClientCore`] of a lane, and carries out its outputs. Dials and pings succeed at once,
-    /// because the server is in this process.
+    /// Calls `act` with the [`ClientCore`] of a lane, and executes the outputs. Dials and pings
+    /// succeed immediately, because the server is in this process.
     fn in_lane(
         &mut self,
         now: Time,
@@ -267,6 +295,8 @@ impl<T> LocalClients<T> {
                     Output::Dial(_) => self.lanes[lane].connected(now, &mut next),
                     Output::Ping(_) => self.lanes[lane].heard(now, &mut next),
                     Output::Send { request, body, op } => {
+                        // The lane is encoded in the request number, so that the reply can be
+                        // routed back to it.
                         self.send(request * LANES_MAX as u64 + lane as u64, body, op);
                     }
                     Output::Done(id, result) => self.finish(id, result.map(|success| *success)),
@@ -278,15 +308,22 @@ impl<T> LocalClients<T> {
         self.outputs = outputs;
     }
 
+    /// Queues a lane's request for the server.
     fn send(&mut self, request: u64, body: Request, op: Option<OpId>) {
-        // A request without an operation, such as a registration, is sent as this process, which owns all sessions.
-        let mut own = self.origin();
-        let open = op.and_then(|op| self.open.get_mut(&op));
-        let origin = open.map_or(&mut own, |open| &mut open.origin);
-        origin.request = request;
-        self.requests.push((*origin, Some(body)));
+        // A request that belongs to no operation, such as a session registration, is sent on behalf
+        // of this process, which owns all sessions.
+        let mut origin = Origin { request, ..self.origin() };
+        if let Some(op) = op
+            && let Some(open) = self.open.get_mut(&op)
+        {
+            open.origin.request = request;
+            origin = open.origin;
+        }
+        self.requests.push((origin, Some(body)));
     }
 
+    /// Completes an operation, and releases its lane if this was the client's last write in
+    /// progress.
     fn finish(&mut self, id: OpId, result: Result<Success, ClientError>) {
         let Some(Open { token, lane, origin }) = self.open.remove(&id) else { return };
         if lane >= FIRST_WRITE_LANE
@@ -297,6 +334,7 @@ impl<T> LocalClients<T> {
                 self.writers.remove(&origin.client);
             }
         }
+        // The failed operation's request may still be in the fair queue, so cancel it.
         if result.is_err() && origin.request != 0 {
             self.requests.push((origin, None));
         }
@@ -338,9 +376,10 @@ mod tests {
             id
         }
 
-        /// Answers the only request, and returns it.
+        /// Replies to the only queued request, and returns that request.
         fn answer(&mut self, answer: impl Into<Answer>) -> (Origin, Option<Request>) {
-            let [(origin, request)] = mem::take(&mut self.0.requests).try_into().expect("one");
+            let [(origin, request)] =
+                mem::take(&mut self.0.requests).try_into().expect("exactly one queued request");
             let reply = Reply { answer: answer.into(), forwarded_to: None };
             self.0.handle_reply(Time(0), origin.request, reply);
             (origin, request)
@@ -351,7 +390,9 @@ mod tests {
     fn a_write_does_not_wait_for_the_window_of_another_client() {
         for client in [2, URGENT] {
             let mut clients = Clients::new();
-            (0..2000).for_each(|_| _ = clients.write(1));
+            for _ in 0..2000 {
+                clients.write(1);
+            }
             clients.answer(Answer::Registered { session: 2 });
             assert!(mem::take(&mut clients.0.requests).len() < 2000);
             clients.write(client);
@@ -403,7 +444,7 @@ mod tests {
     fn a_new_leader_ends_the_pause_after_a_refusal() {
         let mut clients = Clients::new();
         clients.write(URGENT);
-        // First the registration is refused, and then the write.
+        // The first iteration rejects the session registration, and the second rejects the write.
         for _ in 0..2 {
             clients.answer(Refusal::not_applied(Reason::NoLeader));
             assert!(!clients.0.has_requests());

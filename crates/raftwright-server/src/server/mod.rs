@@ -1,10 +1,20 @@
-//! Server logic without sockets, files and threads. A server joins a cluster, or is a member of
-//! one. It decides which connections to accept, which servers to dial, and how to act on each frame
-//! and on the results of the replica.
+//! The logic of one server: which connections to accept, which servers to dial, and how to handle
+//! each frame and each result of the replica.
 //!
-//! **Invariant:** no clock, no socket, no file, no thread. Outside events enter through the
-//! functions of [`Server`]. Work to do comes out as [`Action`]s, which must be carried out in
-//! order. `Node` does this with real sockets, the simulator with simulated ones.
+//! A [`Server`] is either a [`Member`] of a cluster, or it is [`Joining`] one. A *run* is the
+//! lifetime of one `Server` value. When the server changes between these two roles, its run
+//! finishes with an [`End`], and the runtime creates the next run in the same process. For example:
+//!
+//! ```text
+//! empty data directory     Joining   bootstraps a cluster, or is added   End::Member
+//! next run                 Member    serves until it is removed          End::Removed
+//! next run                 Joining   waits to be added again             End::Stopped
+//! ```
+//!
+//! **Invariant:** this module uses no clock, socket, file or thread. Events enter through the
+//! methods of [`Server`], and I/O leaves as [`Action`]s, which the runtime must execute in order.
+//! There are two runtimes: `Node` uses real sockets and files, and the simulator uses simulated
+//! ones.
 
 mod action;
 pub mod binding;
@@ -31,89 +41,97 @@ pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
 pub use member::{LEADER_PRIORITY, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
 
-/// Bytes of unread replies at which nothing more is read from a connection.
+/// Backpressure limit: the server stops reading from a connection while this many bytes of replies
+/// are waiting to be written to it.
 const REPLY_BYTES_MAX: usize = 256 * 1024;
 
-/// Election timeouts that an accepted connection may last if it belongs to neither a client nor a
-/// member. The minimum is [`TEMPORARY_TIMEOUT_MIN`] milliseconds.
+/// How long an inbound connection may stay open without belonging to a client or a member, in
+/// election timeouts.
 const TEMPORARY_TIMEOUTS: u64 = 5;
+/// Lower bound for the timeout that results from [`TEMPORARY_TIMEOUTS`], in milliseconds.
 const TEMPORARY_TIMEOUT_MIN: u64 = 1000;
 
 /// Settings of a server that do not change while it runs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Own address, as other members dial it.
+    /// The advertised address, which other members use to dial this server.
     pub address: Address,
     /// Address at which the server listens, if it differs from `address`.
     pub bind: Option<Address>,
-    /// Addresses of the initial members; empty for a server that waits to be added. See [`Self::needs_init`] for a
-    /// list of one.
+    /// Addresses of the initial members. Empty for a server that waits to be added to a cluster. If
+    /// the list contains only this server, see [`Self::needs_init`].
     pub cluster: Vec<Address>,
-    /// Whether the cluster of these initial members is new or exists already, if the operator has said so.
+    /// Whether to create a new cluster or to join an existing one. `None` if the operator did not
+    /// specify it.
     pub cluster_state: Option<ClusterState>,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
     /// Name of the state machine that this server runs.
     pub state_machine: &'static str,
-    /// Newest format version that this program supports.
+    /// Newest format version that this binary supports.
     pub newest_format: u32,
-    /// `true` if `address` does not show where this server listens, so that it must be treated like a member at a new
-    /// address. Unlike such a member, it also starts if no other member could confirm it.
+    /// `true` if `address` may not be where this server actually listens. The server then behaves
+    /// like a member that has moved, and waits until a peer dials it. Unlike a member that has
+    /// moved, it may start even if it is a quorum by itself.
     pub is_address_unconfirmed: bool,
     /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
 }
 
-/// What a server with an empty data directory is to do with its list of initial members.
+/// Tells a server with an empty data directory how to use its list of initial members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// Create the cluster without a request, even if this server is its only member and other machines can reach it.
-    /// Such a server first listens for the members of a former cluster, for three election timeouts or more. It stops
-    /// serving if one of them dials it later.
+    /// Create the cluster without waiting for [`Request::Init`], even if this server is the only
+    /// member and other machines can reach it.
+    ///
+    /// In that case, the server first waits for at least three election timeouts to see whether
+    /// members of a former cluster dial it. If such a member dials it only later, the server stops
+    /// serving.
     New,
-    /// Create no cluster, but join that of the other servers in the list, when it is invited or added.
+    /// Never create a cluster. Wait to be invited or added to the cluster of the other listed
+    /// servers.
     Existing,
 }
 
-/// Reason why one run of a server ended, such as that it became a member or was removed.
+/// The reason why a run of a [`Server`] finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The server was asked to stop, and has handed leadership over if it could.
+    /// The server was asked to stop. If it was the leader, it has tried to transfer leadership.
     Stopped,
     /// The server became a member of a cluster.
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
-    /// The server's settings conflict with those of another initial member; the text says how.
+    /// The server's settings conflict with those of another initial member. The string describes
+    /// the conflict.
     Mismatch(String),
-    /// The files of the member are damaged; the text says where.
+    /// The member's files are corrupt. The string describes the corruption.
     Damaged(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
 }
 
-/// Next step after one run of a server has ended: begin another, or end the server.
+/// What the runtime must do after a run of a [`Server`] has finished: start another run, or exit.
 #[derive(Debug)]
 pub enum Next {
-    /// The server ends normally. The state of a removed member must be written into the data
-    /// directory first.
+    /// Exit normally. If the member was removed, first store the given state in the data directory.
     Stop(Option<Box<NodeState>>),
-    /// The server must end, because its settings conflict with those of another initial member.
+    /// Exit, because the settings conflict with those of another initial member.
     Mismatch(String),
-    /// The server must end: the state machine failed, or a newer version wrote an entry.
+    /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
-    /// The server must end: its files are damaged, and it has no peer that could repair it.
+    /// Exit, because the member's files are corrupt and it has no peer that could repair it.
     Damaged(String),
-    /// The member has found this damage in its log. The next run waits for a repair, and the run after that takes
-    /// over the state machine.
+    /// Start a run that waits for a repair, because the member found corruption in its log. The
+    /// string describes the corruption. Keep the state machine for the run that follows the repair.
     Repair(String, Box<Machine>),
-    /// Another run begins, according to the data directory. If a member was removed, its new state
-    /// must be written there first. The next run takes over the state machine that its log built.
+    /// Start another run from the state in the data directory. If the member was removed, first
+    /// store the given state there, and pass the given state machine on to the next run.
     Live(Option<Box<(NodeState, Machine)>>),
 }
 
-/// One run of a server. A new run begins when the server becomes a member, and when it is
-/// removed.
+/// One run of a server, either outside a cluster or as a member. The runtime starts a new run when
+/// the server becomes a member and when it is removed.
 #[derive(Debug)]
 pub enum Server {
     /// A server outside of a cluster.
@@ -123,29 +141,34 @@ pub enum Server {
 }
 
 impl Settings {
-    /// Returns `true` if a server with an empty data directory waits for [`Request::Init`] before
-    /// it creates its cluster: it is the only initial member, other machines can reach it, and
-    /// there is no [`ClusterState`].
+    /// Returns `true` if a server with an empty data directory must wait for [`Request::Init`]
+    /// before it creates a cluster. This is the case if it is the only initial member, other
+    /// machines can reach it, and no [`ClusterState`] is set.
     ///
-    /// Such a server cannot tell its first start from a start after the loss of its disk, and has no other initial
-    /// member to ask. Its former cluster may have grown, and still run on other machines. A server on loopback is
-    /// exempt, because it has never had a peer on another machine.
+    /// Such a server cannot distinguish its first startup from a restart after disk loss, and it
+    /// has no other initial member to ask. Its former cluster may have grown and may still be
+    /// running on other machines, so creating a cluster could cause split brain. A server on a
+    /// loopback address is exempt, because it has never had a peer on another machine.
     #[must_use]
     pub fn needs_init(&self) -> bool {
         self.is_alone_and_reachable() && self.cluster_state.is_none()
     }
 
-    /// Returns `true` if a server with an empty data directory is to create a cluster of one without a request.
+    /// Returns `true` if a server with an empty data directory is configured to create a
+    /// single-member cluster without [`Request::Init`].
     fn creates_alone(&self) -> bool {
         self.is_alone() && self.cluster_state == Some(ClusterState::New)
     }
 
+    /// Returns `true` if this server is the only initial member.
     fn is_alone(&self) -> bool {
         matches!(&self.cluster[..], [only] if only.is_same_address(&self.address))
     }
 
-    /// Returns the list with which a new server begins its bootstrap. The server's own address is left out if it must
-    /// wait, because a server that is not in its list forms no cluster.
+    /// Returns the list of initial members to pass to the bootstrap.
+    ///
+    /// A server that is not in its own list never forms a cluster. So if this server must wait, its
+    /// own address is omitted.
     fn bootstrap_list(&self) -> Vec<String> {
         let joins = self.cluster_state == Some(ClusterState::Existing);
         let waits = joins || self.is_alone_and_reachable();
@@ -153,26 +176,32 @@ impl Settings {
         list.map(ToString::to_string).collect()
     }
 
+    /// Returns `true` if this server is the only initial member and other machines can reach it.
     fn is_alone_and_reachable(&self) -> bool {
         let is_alone = self.is_alone();
         let is_local = self.address.is_loopback() && self.bind.iter().all(Address::is_loopback);
         is_alone && !is_local
     }
 
-    /// Returns the milliseconds after which an inbound connection is closed if it belongs to
-    /// neither a client nor a member. Such sockets must not pile up.
+    /// Returns the timeout in milliseconds for inbound connections that belong to neither a client
+    /// nor a member. The timeout keeps such sockets from accumulating.
     fn idle_connection_timeout(&self) -> u64 {
         (self.election_timeout * TEMPORARY_TIMEOUTS).max(TEMPORARY_TIMEOUT_MIN)
     }
 
-    /// Returns the address that the identity of a starting member is to have, or `None` if the member must not start.
+    /// Returns the address to store in the member's identity at startup, or `None` if the member
+    /// must not start.
     ///
-    /// An address that neither the identity nor the log has is never stored, because a copy of the directory would pass
-    /// for the member at its second start. The member starts, and waits until a peer dials it. A member that is a quorum
-    /// by itself must not start there: it would serve without a confirmation, possibly beside its original.
+    /// If the server starts at an address that is in neither its identity nor its log, it may be
+    /// running on a copy of the data directory. The new address is then not stored, because the
+    /// copy would be indistinguishable from the real member after a restart. Instead, the member
+    /// starts and waits until a peer dials it.
+    ///
+    /// A member that is a quorum by itself must not start at such an address. It would serve
+    /// without any confirmation from a peer, possibly while the original is still running.
     ///
     /// # Errors
-    /// The same as those of [`recovered`].
+    /// Returns the errors of [`recovered`].
     pub fn address_to_store(
         &self,
         me: &MemberIdentity,
@@ -197,32 +226,37 @@ impl Settings {
         address.parse::<Address>().is_ok_and(|address| address.is_same_address(&self.address))
     }
 
-    /// Returns the notices for the start of a member: its identity, and a warning if the initial
+    /// Returns the notices to log when a member starts: its identity, and a warning if the initial
     /// members in these settings differ from those of its cluster.
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
         let identity = Notice::Fact(format!("member {} of cluster {:032x}", me.id, me.cluster));
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
-        // A server that has joined an existing cluster has another list than its initial members. A restored
-        // directory has not joined, so it is warned.
+        // A server that joined an existing cluster is expected to list other addresses than the
+        // initial members, so it gets no warning. A restored data directory did not join, so the
+        // warning still applies to it.
         let joins =
             self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
-        // A program without a join token may always list only its own address. That needs no warning.
+        // An application that uses no join token may always list only its own address, which needs
+        // no warning.
         let names_others = self.cluster.iter().any(|other| !other.is_same_address(&self.address));
-        let ignored = (names_others && !is_same && !joins).then(|| {
-            Notice::Warning(format!(
-                "the given list of initial members is ignored: this directory belongs to a cluster \
-                 that was created by {}",
+
+        let mut notices = vec![identity];
+        if names_others && !is_same && !joins {
+            notices.push(Notice::Warning(format!(
+                "the given list of initial members is ignored: this data directory already \
+                 belongs to a cluster whose initial members were {}",
                 initial_members.join(",")
-            ))
-        });
-        [Some(identity), ignored].into_iter().flatten()
+            )));
+        }
+        notices.into_iter()
     }
 }
 
-/// Restricts [`UserId::PEER`] to the status, which has no data of clients and which members fetch from each other.
-/// Requests of other users pass unchanged.
+/// Enforces the permissions of [`UserId::PEER`], which may only request the status. Members fetch
+/// the status from each other, and it contains no client data. Requests of other users pass through
+/// unchanged.
 fn limit_request_of_peer(
     origin: Origin,
     request: Request,
@@ -232,7 +266,9 @@ fn limit_request_of_peer(
             Ok((Origin { user: UserId::ROOT, ..origin }, Request::STATUS))
         }
         (UserId::PEER, _) => {
-            let what = "this port is for members; clients need a client URL, or the secret".into();
+            let what =
+                "this port is for members; clients must use a client URL or the cluster secret"
+                    .into();
             let answer = Refusal::not_applied(Reason::Denied { what }).into();
             Err(Box::new(Reply { answer, forwarded_to: None }))
         }
@@ -249,8 +285,9 @@ impl Server {
         }
     }
 
-    /// Handles an inbound connection that was denied because the other end has another secret. It
-    /// came from the IP address `from`, and said that it is a member of `cluster`.
+    /// Handles an inbound connection that was denied because the remote end has a different cluster
+    /// secret. The connection came from the IP address `from`, and claimed to be from a member of
+    /// `cluster`.
     pub fn handle_denied_member(&mut self, now: Time, cluster: u128, from: String) {
         let claims = match self {
             Self::Joining(joining) => &mut joining.claims,
@@ -267,9 +304,11 @@ impl Server {
         }
     }
 
-    /// Handles frames from a connection. The connection delivers no more frames until it is
-    /// resumed. `since_us` is the time of arrival; [`Member::take_answered`] returns it for each
-    /// answered write.
+    /// Handles frames received on a connection. The runtime must deliver no more frames from this
+    /// connection until it gets an [`Action::Resume`].
+    ///
+    /// `since_us` is the arrival time in microseconds. [`Member::take_answered`] returns it for
+    /// each write that has been answered.
     pub fn handle_frames(
         &mut self,
         now: Time,
@@ -283,16 +322,16 @@ impl Server {
         }
     }
 
-    /// Records that part of a frame has arrived and that more is coming, so that its sender counts
-    /// as alive. To be called a few times per election timeout.
+    /// Records that part of a large frame has arrived, so that its sender counts as alive. Call
+    /// this a few times per election timeout while the frame is incomplete.
     pub fn note_partial_frame(&mut self, now: Time, id: ConnectionId) {
         if let Self::Member(member) = self {
             member.note_partial_frame(now, id);
         }
     }
 
-    /// Handles the end of a connection. `protocol_error` describes received bytes that are not a valid
-    /// frame.
+    /// Handles a closed connection. `protocol_error` is set if the connection delivered bytes that
+    /// are not a valid frame.
     pub fn handle_closed_connection(
         &mut self,
         now: Time,
@@ -305,7 +344,7 @@ impl Server {
         }
     }
 
-    /// Handles the write status of a connection, which tells how much the socket has taken.
+    /// Handles a report of how much data has been written to a connection's socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
         match self {
             Self::Joining(joining) => joining.handle_write_status(now, id, status),
@@ -313,7 +352,7 @@ impl Server {
         }
     }
 
-    /// Handles a request of a client inside this process. Its origin has the connection [`LOCAL`].
+    /// Handles a request from a client inside this process. `origin.connection` must be [`LOCAL`].
     pub fn handle_request(&mut self, origin: Origin, request: Request) {
         match self {
             Self::Joining(joining) => joining.handle_request(origin, &request),
@@ -321,14 +360,15 @@ impl Server {
         }
     }
 
-    /// Drops a request whose caller has gone, if it still waits for its turn. It then gets no reply.
+    /// Cancels a request if it is still waiting in the fair queue. A canceled request gets no
+    /// reply.
     pub fn withdraw_request(&mut self, origin: Origin) {
         if let Self::Member(member) = self {
             member.withdraw_request(origin);
         }
     }
 
-    /// Starts to stop the server. A leader hands leadership over first.
+    /// Begins a graceful shutdown. A leader first transfers leadership.
     pub fn stop(&mut self, now: Time) {
         match self {
             Self::Joining(joining) => joining.stop(),
@@ -345,9 +385,9 @@ impl Server {
         }
     }
 
-    /// Moves the server's actions since the last call into `empty`, which must be an empty list.
+    /// Moves the actions produced since the last call into `empty`, which must be an empty vector.
     pub fn take_actions(&mut self, empty: &mut Vec<Action>) {
-        debug_assert!(empty.is_empty());
+        debug_assert!(empty.is_empty(), "the vector that receives the actions must be empty");
         let actions = match self {
             Self::Joining(joining) => &mut joining.actions,
             Self::Member(member) => &mut member.actions,
@@ -364,14 +404,14 @@ impl Server {
         }
     }
 
-    /// Returns `true` if [`Self::step`] should be called at once.
+    /// Returns `true` if [`Self::step`] should be called immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.member().is_some_and(Member::has_work)
     }
 
-    /// Returns the reason why this run of the server ended, once it has ended and its last actions
-    /// are taken.
+    /// Returns the reason why this run finished. Returns `None` while the run continues, or while
+    /// it has actions that were not taken yet.
     pub fn take_end(&mut self) -> Option<End> {
         match self {
             Self::Joining(joining) => joining.take_end(),
@@ -379,7 +419,7 @@ impl Server {
         }
     }
 
-    /// Returns the next step after this run, given the reason for its end.
+    /// Consumes this finished run and returns what the runtime must do next.
     #[must_use]
     pub fn into_next(self, end: End) -> Next {
         match (end, self) {
@@ -404,7 +444,7 @@ impl Server {
         }
     }
 
-    /// Returns the cluster member that runs in this server, if it is one.
+    /// Returns the [`Member`], or `None` if this server is not a member of a cluster.
     #[must_use]
     pub const fn member(&self) -> Option<&Member> {
         match self {
@@ -413,7 +453,7 @@ impl Server {
         }
     }
 
-    /// Returns the member for calls that only members support, if this server is one.
+    /// Returns the [`Member`] mutably, or `None` if this server is not a member of a cluster.
     pub const fn member_mut(&mut self) -> Option<&mut Member> {
         match self {
             Self::Joining(_) => None,

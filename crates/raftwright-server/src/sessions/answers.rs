@@ -1,13 +1,14 @@
-//! Stored answers of a session, by rising sequence number. New answers are nearly always appended
-//! at the end, and old ones removed from the front.
+//! The responses that one client session stores, sorted by sequence number.
+//!
+//! New responses are almost always appended at the end and old ones are removed from the front, so
+//! they are kept in a sorted deque.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
 
-/// Stored answers of one client session: the sequence number, log position and answer of each
-/// request.
+/// The stored responses of one client session, as `(sequence number, log position, response)`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StoredAnswers(VecDeque<(u64, LogId, Bytes)>);
 
@@ -17,7 +18,7 @@ impl StoredAnswers {
         Some((*at, response.clone()))
     }
 
-    /// Stores the answer to a client's request. It replaces an earlier one with the same sequence
+    /// Stores the response to a request, replacing any earlier response with the same sequence
     /// number.
     pub(super) fn insert(&mut self, sequence: u64, at: LogId, response: Bytes) {
         let position = self.find_position(sequence);
@@ -28,12 +29,12 @@ impl StoredAnswers {
         }
     }
 
-    /// Returns the lowest sequence number with a stored answer.
+    /// Returns the lowest sequence number that has a stored response.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.0.front().map(|(sequence, ..)| *sequence)
     }
 
-    /// Removes and returns the oldest stored answer if its sequence number is below `lowest`.
+    /// Removes and returns the oldest response if its sequence number is below `lowest`.
     pub(super) fn pop_below(&mut self, lowest: u64) -> Option<Bytes> {
         self.0.pop_front_if(|(sequence, ..)| *sequence < lowest).map(|(_, _, response)| response)
     }
@@ -42,9 +43,10 @@ impl StoredAnswers {
         self.0.iter()
     }
 
-    /// Returns the position of a request's stored answer, or the position to insert it, like a
-    /// binary search.
+    /// Searches for a sequence number. Like `binary_search`, returns `Ok` with its position, or
+    /// `Err` with the position at which to insert it.
     fn find_position(&self, sequence: u64) -> Result<usize, usize> {
+        // Fast path: a new request usually has a higher sequence number than all stored ones.
         if self.0.back().is_none_or(|(last, ..)| *last < sequence) {
             return Err(self.0.len());
         }

@@ -1,4 +1,4 @@
-//! Encoding of the session table in a snapshot.
+//! Encodes the session table for snapshots, and validates it when a snapshot is decoded.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::{
     counted_answer_bytes,
 };
 
-/// Encoded table of client sessions, as it is stored in snapshots. Equal tables have equal bytes.
+/// The session table as it is stored in snapshots. Equal tables encode to equal bytes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct SessionsBody {
     #[prost(message, repeated, tag = "1")]
@@ -34,7 +34,8 @@ struct SessionBody {
     answers: Vec<SessionAnswerBody>,
     #[prost(message, repeated, tag = "5")]
     withdrawn: Vec<WithdrawnBody>,
-    /// Id of the owner, the hash of its secret; empty if it has none.
+    /// ID of the client that owns the session, which is the hash of the client's secret. Empty if
+    /// the session has no owner.
     #[prost(bytes = "bytes", tag = "6")]
     owner: Bytes,
 }
@@ -62,7 +63,7 @@ struct WithdrawnBody {
 }
 
 impl Sessions {
-    /// Returns an empty table of client sessions with the same limits.
+    /// Returns an empty session table with the same limits.
     pub(crate) fn empty_with_same_limits(&self) -> Self {
         Self {
             clients: SessionClass::new(self.clients.limits),
@@ -71,7 +72,7 @@ impl Sessions {
         }
     }
 
-    /// Converts the table of client sessions to the form in which snapshots store it.
+    /// Converts the session table to the form that is stored in snapshots.
     pub(crate) fn encode_sessions(&self) -> SessionsBody {
         SessionsBody {
             clients: self.clients.encode_sessions(),
@@ -80,13 +81,13 @@ impl Sessions {
         }
     }
 
-    /// Decodes a table of client sessions from a snapshot, and checks it against the limits of this
-    /// one.
+    /// Decodes a session table from a snapshot. The decoded table must be consistent and must fit
+    /// within the limits of `self`.
     pub(crate) fn decode_sessions(&self, image: SessionsBody) -> Result<Self, &'static str> {
         let clients = SessionClass::from_image(self.clients.limits, image.clients)?;
         let one_shots = SessionClass::from_image(self.one_shots.limits, image.one_shots)?;
         if clients.sessions.keys().any(|id| one_shots.sessions.contains_key(id)) {
-            return Err("one session of two kinds");
+            return Err("a session is listed as both long-lived and one-shot");
         }
         Ok(Self { clients, one_shots, keys: self.keys.decode(image.keys)? })
     }
@@ -121,21 +122,24 @@ impl SessionClass {
         for body in image {
             let id = body.id;
             let session = ClientSession::from_image(body)?;
-            // Each entry uses at most one session, so `last_use` is unique. A session's id is the index of its
-            // registration, so no use precedes it.
+            // A log entry uses at most one session, so `last_use` must be unique. A session's ID is
+            // the index of the entry that registered it, so `last_use` cannot be lower than the ID.
             let is_repeated =
                 class.sessions.contains_key(&id) || class.by_use.contains_key(&session.last_use);
             if is_repeated || session.last_use < Index(id) {
-                return Err("sessions that cannot be");
+                return Err("a session has a duplicate ID or an invalid last-use index");
             }
             class.answer_bytes += session.answer_bytes;
             class.by_use.insert(session.last_use, id);
             class.sessions.insert(id, session);
         }
 
-        let fits = class.sessions.len() <= limits.sessions_max
-            && class.answer_bytes <= limits.answer_bytes_max;
-        if fits { Ok(class) } else { Err("more sessions than there may be") }
+        if class.sessions.len() > limits.sessions_max
+            || class.answer_bytes > limits.answer_bytes_max
+        {
+            return Err("the session table exceeds its size limits");
+        }
+        Ok(class)
     }
 }
 
@@ -150,22 +154,23 @@ impl ClientSession {
 
         for SessionAnswerBody { sequence, index, term, response } in body.answers {
             if !session.is_in_window(sequence) {
-                return Err("an answer that its session does not keep");
+                return Err("a stored response is outside its session's window");
             }
             session.answer_bytes += counted_answer_bytes(&response);
             Arc::make_mut(&mut session.answers).insert(sequence, LogId::new(index, term), response);
         }
 
-        // Unlike an answer, a withdrawal may be beyond the window: see `Sessions::withdraw`.
+        // Unlike a response, a withdrawal may lie beyond the window; see `Sessions::withdraw`.
         for WithdrawnBody { sequence, index, term } in body.withdrawn {
             if sequence < session.lowest_unacknowledged || session.answers.get(sequence).is_some() {
-                return Err("a withdrawn request that its session does not keep");
+                return Err("a withdrawn request was already acknowledged or applied");
             }
             session.answer_bytes += ANSWER_OVERHEAD_BYTES;
             session.withdrawn.insert(sequence, LogId::new(index, term));
         }
 
-        session.owner = ClientId::from_bytes(&body.owner).ok_or("an owner of unknown form")?;
+        session.owner =
+            ClientId::from_bytes(&body.owner).ok_or("a session has an invalid owner ID")?;
         Ok(session)
     }
 }
@@ -201,13 +206,13 @@ mod tests {
         let mut sessions = table();
         let restore = |table: &Sessions| table.decode_sessions(table.encode_sessions());
         sessions.set_owner(3, ClientId::of_secret(7));
-        // A fence may be beyond the window.
+        // A withdrawal (fence) may lie beyond the window.
         let sequence = 1 + WINDOW_MAX;
         let request = raftwright_protocol::RequestName { session: 4, sequence };
         sessions.withdraw(LogId::new(10, 2), request).expect("a fence");
         assert_eq!(restore(&sessions).as_ref(), Ok(&sessions));
         sessions.begin_write(Index(11), 4, sequence + 1, sequence + 1);
-        assert_eq!(restore(&sessions), Ok(sessions), "the fence is acknowledged");
+        assert_eq!(restore(&sessions), Ok(sessions), "after the window has moved past the fence");
     }
 
     #[test]
@@ -227,21 +232,22 @@ mod tests {
     #[test]
     fn invalid_tables_are_refused() {
         let image = table().encode_sessions();
-        let mut twice = image.clone();
-        twice.clients[1].last_use = 9;
-        let mut unborn = image.clone();
-        unborn.clients[1].last_use = 3;
-        let mut both = image.clone();
-        both.one_shots[0].id = 3;
-        let mut forgotten = image.clone();
-        forgotten.clients[0].lowest_unacknowledged = 3;
-        let mut early = image.clone();
-        early.clients[0].answers[0].sequence = 1 << 40;
-        for wrong in [twice, unborn, both, forgotten, early] {
+        let mut same_last_use = image.clone();
+        same_last_use.clients[1].last_use = 9;
+        let mut used_too_early = image.clone();
+        used_too_early.clients[1].last_use = 3;
+        let mut in_both_classes = image.clone();
+        in_both_classes.one_shots[0].id = 3;
+        let mut below_window = image.clone();
+        below_window.clients[0].lowest_unacknowledged = 3;
+        let mut above_window = image.clone();
+        above_window.clients[0].answers[0].sequence = 1 << 40;
+        for wrong in [same_last_use, used_too_early, in_both_classes, below_window, above_window] {
             assert!(Sessions::default().decode_sessions(wrong.clone()).is_err(), "{wrong:?}");
         }
+
         let limits = Limits { sessions_max: 1, ..Limits::CLIENTS };
         let small = Sessions::with_limits(limits, Limits::ONE_SHOTS);
-        assert_eq!(small.decode_sessions(image), Err("more sessions than there may be"));
+        assert_eq!(small.decode_sessions(image), Err("the session table exceeds its size limits"));
     }
 }

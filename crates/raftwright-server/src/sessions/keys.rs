@@ -1,13 +1,21 @@
-//! Replicated table of idempotency keys, with the response to the write that first used each key.
+//! The replicated table of idempotency keys. For each key, it stores the response to the first
+//! write that used the key.
 //!
-//! A session recognises a request that one client sends again. A key also recognises a write that another client
-//! sends, in another session. For example, an HTTP client loses the response of member A, and repeats its request at
-//! member B. Both members call the library with the same key, and both entries reach the log. The first entry is
-//! applied and stores its response here. The second entry finds that response, and is not applied.
+//! A client session only detects retries within that session. An idempotency key also detects a
+//! retry that arrives through a different session. For example:
 //!
-//! **Invariant:** a key stays in the table until the cluster time has passed its retention. Nothing is evicted. While
-//! the table is at its limit, writes with new keys are refused instead. The size of a response is only known after the
-//! write is applied, so the last response may take the table beyond the limit.
+//! 1. An HTTP client sends a request with the key `order-17` to member A, but the response is lost.
+//! 2. The client retries the request at member B. Each member has called the library with the same
+//!    key, so the log now contains two entries for the request.
+//! 3. The first entry is applied, and its response is stored in this table.
+//! 4. The second entry finds the key in the table. It is not applied, and the client receives the
+//!    stored response.
+//!
+//! **Invariant:** a key stays in the table until its retention period has passed, measured in
+//! cluster time (the clock that the leader records in log entries). Keys are never evicted early.
+//! While the table is full, writes with new keys are rejected instead. The size of a response is
+//! only known after its write has been applied, so the last response may push the table over its
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,21 +25,23 @@ use raftwright_core::LogId;
 use raftwright_protocol::payload::CommandKey;
 use raftwright_protocol::{Reason, UserId};
 
-/// Size of the table from which new keys are refused. It decides which writes are applied, so it must be equal on all
-/// members.
+/// New keys are rejected once the table has reached this size. The limit decides which writes are
+/// applied, so it must be the same on all members.
 pub(super) const KEY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Bytes counted for each key in addition to its response: about the memory of its two tree entries.
+/// Bytes counted for each key in addition to its response. This approximates the memory that the
+/// key's two B-tree entries use.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
-/// A key belongs to one user, so that nobody can read the response of another user by guessing a key.
+/// A user and the hash of a key. Keys are scoped to a user so that nobody can read another user's
+/// response by guessing a key.
 type ScopedKey = (UserId, [u8; 16]);
 
 /// The idempotency keys that the cluster remembers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IdempotencyKeys {
     bytes_max: u64,
-    /// Shared with snapshots of the table until the next change.
+    /// Copy-on-write: snapshots share the table until it next changes.
     table: Arc<Table>,
 }
 
@@ -47,12 +57,12 @@ struct Table {
 struct FirstWrite {
     at: LogId,
     command_hash: [u8; 16],
-    /// Last cluster time at which the key is remembered, in milliseconds.
+    /// The last cluster time at which the key is still remembered, in milliseconds.
     expires_ms: u64,
     response: Bytes,
 }
 
-/// A key, as snapshots store it.
+/// An idempotency key as it is stored in snapshots.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct KeyBody {
     #[prost(bytes = "vec", tag = "1")]
@@ -81,10 +91,11 @@ impl IdempotencyKeys {
         Self::new(self.bytes_max)
     }
 
-    /// Returns the log position and the response of the write that has used this key, if there is one.
+    /// Returns the log position and response of the first write that used this key, or `None` if
+    /// the key is unused.
     ///
     /// # Errors
-    /// That write had another command.
+    /// Fails if the key was used for a different command.
     pub(crate) fn first_response(
         &self,
         user: UserId,
@@ -105,7 +116,8 @@ impl IdempotencyKeys {
         Ok(())
     }
 
-    /// Stores the response to a write with a new key, which was applied at `at` and at the cluster time `time_ms`.
+    /// Stores the response to a write with a new key. The write was applied at log position `at`
+    /// and cluster time `time_ms`.
     pub(crate) fn insert(
         &mut self,
         user: UserId,
@@ -118,26 +130,28 @@ impl IdempotencyKeys {
             at,
             command_hash: key.command_hash,
             expires_ms: time_ms.saturating_add(key.key.retention_ms().into()),
-            // The response may be a slice of a large buffer, which must not stay in memory for the whole retention.
+            // Copy the response, because it may be a slice that would keep a large buffer alive for
+            // the whole retention period.
             response: Bytes::copy_from_slice(response),
         };
         let is_new = Arc::make_mut(&mut self.table).insert((user, key.key.hash()), write);
-        assert!(is_new, "a second write was applied with one idempotency key");
+        assert!(is_new, "two writes were applied with the same idempotency key");
     }
 
-    /// Removes the keys whose retention has ended before this cluster time.
+    /// Removes the keys whose retention period ended before the cluster time `time_ms`.
     pub(crate) fn expire(&mut self, time_ms: u64) {
         while let Some(&(expires_ms, key)) = self.table.by_expiry.first()
             && expires_ms < time_ms
         {
             let table = Arc::make_mut(&mut self.table);
             table.by_expiry.pop_first();
-            let write = table.writes.remove(&key).expect("both trees have the same keys");
+            let write = table.writes.remove(&key).expect("every key in by_expiry is in writes");
             table.bytes -= write.counted_bytes();
         }
     }
 
-    /// Converts the table to the form in which snapshots store it. Equal tables have equal bytes.
+    /// Converts the table to the form that is stored in snapshots. Equal tables encode to equal
+    /// bytes.
     pub(super) fn encode(&self) -> Vec<KeyBody> {
         let body = |((user, key_hash), write): (&ScopedKey, &FirstWrite)| KeyBody {
             user: user.0.to_be_bytes().into(),
@@ -151,11 +165,11 @@ impl IdempotencyKeys {
         self.table.writes.iter().map(body).collect()
     }
 
-    /// Decodes a table from a snapshot. It gets the limit of `self`.
+    /// Decodes a table from a snapshot. The new table has the same size limit as `self`.
     pub(super) fn decode(&self, bodies: Vec<KeyBody>) -> Result<Self, &'static str> {
         let fixed = |bytes: Vec<u8>| {
             <[u8; 16]>::try_from(bytes)
-                .map_err(|_| "an idempotency key has a user or a hash that is not 16 bytes long")
+                .map_err(|_| "the user ID or a hash of an idempotency key is not 16 bytes long")
         };
         let mut table = Table::default();
         for body in bodies {
@@ -175,7 +189,7 @@ impl IdempotencyKeys {
 }
 
 impl Table {
-    /// Adds a key. Returns `false`, and changes nothing, if the table has the key already.
+    /// Adds a key. Returns `false` and changes nothing if the key is already in the table.
     fn insert(&mut self, key: ScopedKey, write: FirstWrite) -> bool {
         if self.writes.contains_key(&key) {
             return false;

@@ -1,31 +1,56 @@
-//! Replicated session table. It ensures that a repeated request takes effect only once (thesis
-//! 6.3).
+//! The replicated table of client sessions, which ensures that a retried write is applied only once
+//! (Raft thesis, section 6.3).
 //!
-//! A client registers a session; its number is the index of that entry. Each write carries a
-//! sequence number, the same in every attempt, and the lowest sequence number whose answer the
-//! client still needs. The table keeps the answers from that number on, at most [`WINDOW_MAX`] of
-//! them. A repeated write gets the first answer and is not applied again. Concurrent requests may
-//! be applied in any order.
+//! A client that receives no response cannot tell whether its write was applied, so it sends the
+//! write again, possibly to a new leader. The same write can therefore appear in the log twice.
 //!
-//! The number of sessions and the bytes of their answers are limited. Above a limit, whole sessions are removed, the
-//! least recently used by log index first. So a session either keeps all answers that it must keep, or is *expired*
-//! and applies nothing any more. For the limit of bytes, only sessions with at least the average number of bytes
-//! expire. A session that exceeds the limit by itself expires too. One-shot sessions (a command typed into a shell)
-//! have limits of their own, so that a loop in a script cannot expire the session of a long-lived client.
+//! To detect such duplicates, a client first registers a session. The session's ID is the log index
+//! of the registration entry. Each write then carries two numbers: its own sequence number, which
+//! is the same in every attempt, and the lowest sequence number whose response the client is still
+//! waiting for. The session stores the responses from that lowest number upward, in a *window* of
+//! at most [`WINDOW_MAX`] requests. A duplicate is not applied and receives the stored response.
+//! Concurrent requests may be applied in any order.
 //!
-//! Only the client that registered a session can use it.
-//! A client generates a random secret and sends it in the hello of each connection. Members store
-//! only its hash, in the session table and so in the log and in snapshots. This way every leader
-//! can check the owner, and a reader of a snapshot cannot impersonate the client.
+//! ```text
+//! index  entry                    result                           stored responses
+//! 10     register                 session 10 is created            none
+//! 11     write seq 1, lowest 1    applied                          1
+//! 12     write seq 2, lowest 1    applied                          1, 2
+//! 13     write seq 1, lowest 1    retry: gets the stored response  1, 2
+//! 14     write seq 3, lowest 3    applied                          3
+//! 15     write seq 2, lowest 1    delayed copy: not applied        3
+//! ```
 //!
-//! A request with an unknown outcome can be withdrawn: see
-//! [`WriteResult`](raftwright_protocol::WriteResult).
+//! # Limits and expiry
 //!
-//! A write that is repeated in another session is recognised by its idempotency key: see `keys.rs`.
+//! Both the number of sessions and the total size of their responses are limited. When a limit is
+//! exceeded, whole sessions *expire*, starting with the least recently used (by log index). A
+//! session therefore either has all the responses that it must keep, or it has expired and none of
+//! its writes are applied any more.
 //!
-//! Every replica must derive the same table from the same entries, so nothing here depends on time,
-//! chance or configuration. The limits are part of the replicated behaviour and change only with
-//! the version of the log's format.
+//! To enforce the size limit, only sessions of at least average size are expired. A session that
+//! exceeds the limit on its own also expires. One-shot sessions, such as those of a command typed
+//! into a shell, have separate limits so that a loop in a script cannot expire the session of a
+//! long-lived client.
+//!
+//! # Ownership
+//!
+//! Only the client that registered a session can use it. The client generates a random secret and
+//! sends it in the handshake of each connection. Members store only the hash of the secret, in the
+//! session table and therefore also in the log and in snapshots. Every leader can thus verify the
+//! owner, but someone who reads a snapshot cannot impersonate the client.
+//!
+//! # Determinism
+//!
+//! Every replica must derive the same table from the same log entries, so nothing in this module
+//! depends on clocks, randomness or local configuration. The limits are part of the replicated
+//! behavior and may only change together with the log format version.
+//!
+//! # Related mechanisms
+//!
+//! A client can withdraw a request whose outcome is unknown; see
+//! [`WriteResult`](raftwright_protocol::WriteResult). A write that is retried in a different
+//! session is detected by its idempotency key; see `keys.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,20 +69,20 @@ mod write_result;
 
 pub(crate) use image::SessionsBody;
 
-/// Bytes counted for each answer in addition to its length.
+/// Bytes counted for each stored response in addition to its length.
 const ANSWER_OVERHEAD_BYTES: u64 = 64;
 
-/// Limits for one class of client sessions: the number of sessions, and the memory for their
-/// answers.
+/// Limits for one class of client sessions (long-lived or one-shot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of sessions.
     pub sessions_max: usize,
-    /// Maximum bytes of kept answers, for all sessions together.
+    /// Maximum total size of the stored responses of all sessions in the class, in bytes.
     pub answer_bytes_max: u64,
 }
 
-/// Client sessions with the answers to their writes, so that a repeated write is applied only once.
+/// The session table. It stores the responses to each client's recent writes, so that a retried
+/// write is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sessions {
     clients: SessionClass,
@@ -65,66 +90,68 @@ pub struct Sessions {
     pub(crate) keys: IdempotencyKeys,
 }
 
-/// Decision about a committed write: to apply it, to repeat the answer to an earlier copy of it, or
-/// to refuse it.
+/// What to do with a committed write: apply it, return the response to an earlier attempt, or
+/// reject it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Apply the write, then store its answer with [`Sessions::record_answer`].
+    /// The write is new. Apply it, then store its response with [`Sessions::record_answer`].
     Fresh,
-    /// The write was applied before. Return the first answer.
+    /// The write has already been applied. Return the original response.
     Duplicate {
-        /// Log position at which it was applied.
+        /// Log position at which the write was applied.
         at: LogId,
-        /// Answer of the state machine.
+        /// The state machine's original response.
         response: Bytes,
     },
-    /// The session does not exist: do not apply the write.
+    /// The session does not exist. Do not apply the write.
     Expired,
-    /// The client no longer needs the answer: do not apply the write. It may have been applied
-    /// before.
+    /// The client has said that it no longer needs the response to this write. Do not apply the
+    /// write. An earlier attempt may have been applied.
     Forgotten,
-    /// The write was withdrawn before it was applied: do not apply it.
+    /// The write was withdrawn before it could be applied. Do not apply it.
     Withdrawn {
         /// Log position of the withdrawal.
         at: LogId,
     },
-    /// No correct client sends this write: do not apply it.
+    /// The write violates the session protocol, for the given reason. Do not apply it.
     Invalid(&'static str),
 }
 
-/// Client sessions that share the same limits: those of long-lived clients, or those for a single
-/// write.
+/// A group of sessions that share the same limits: either all long-lived sessions or all one-shot
+/// sessions.
 #[derive(Clone, Debug)]
 struct SessionClass {
     limits: Limits,
     sessions: BTreeMap<u64, ClientSession>,
-    /// Sessions by the index of one of their uses, for LRU expiry. A key is updated only when `expire_oldest` reaches
-    /// it, so most uses cost nothing here.
+    /// The LRU order: maps a log index at which a session was used to the session's ID. The index
+    /// may be out of date, because it is only refreshed when `expire_oldest` reaches it. Most
+    /// writes therefore do not touch this map.
     by_use: BTreeMap<Index, u64>,
     answer_bytes: u64,
 }
 
-/// The session of one client, with the answers to its recent writes.
+/// One client's session, with the responses to its recent writes.
 #[derive(Clone, Debug, Default)]
 struct ClientSession {
-    /// Id of the client that registered the session.
+    /// ID of the client that registered the session.
     owner: ClientId,
     last_use: Index,
-    /// Key of this session in [`SessionClass::by_use`].
+    /// This session's key in [`SessionClass::by_use`].
     listed_at: Index,
     lowest_unacknowledged: u64,
-    /// Shared with snapshots of the table until the next write, because a table may have a million
-    /// answers.
+    /// Copy-on-write: snapshots share the responses until the session's next write. The table can
+    /// hold a million responses, which would be slow to copy for every snapshot.
     answers: Arc<StoredAnswers>,
-    /// Withdrawn requests, with the log position of the withdrawal. They are never applied.
+    /// The sequence numbers of withdrawn requests, each with the log position of its withdrawal.
+    /// These requests are never applied.
     withdrawn: BTreeMap<u64, LogId>,
     answer_bytes: u64,
 }
 
 impl Limits {
-    /// Limits for sessions of long-lived clients.
+    /// Limits for the sessions of long-lived clients.
     pub const CLIENTS: Self = Self { sessions_max: 16_384, answer_bytes_max: 64 * 1024 * 1024 };
-    /// Limits for sessions of single commands.
+    /// Limits for one-shot sessions, which send a single command.
     pub const ONE_SHOTS: Self = Self { sessions_max: 4096, answer_bytes_max: 32 * 1024 * 1024 };
 }
 
@@ -135,8 +162,8 @@ impl Default for Sessions {
 }
 
 impl Sessions {
-    /// Creates an empty session table with other limits than the default ones. They must be the
-    /// same on every replica.
+    /// Creates an empty session table with custom limits. The limits must be the same on every
+    /// replica.
     #[must_use]
     pub fn with_limits(clients: Limits, one_shots: Limits) -> Self {
         Self {
@@ -146,8 +173,8 @@ impl Sessions {
         }
     }
 
-    /// Replaces the idempotency keys by an empty table that refuses new keys once it has this many bytes. The limit
-    /// must be the same on every replica.
+    /// Replaces the table of idempotency keys with an empty table that rejects new keys once it has
+    /// reached `bytes_max`. The limit must be the same on every replica.
     #[must_use]
     pub fn with_key_bytes_max(self, bytes_max: u64) -> Self {
         Self { keys: IdempotencyKeys::new(bytes_max), ..self }
@@ -159,8 +186,7 @@ impl Sessions {
         self.clients.sessions.len() + self.one_shots.sessions.len()
     }
 
-    /// Opens a client session for a registration committed at `at`, and returns the number of the
-    /// session.
+    /// Creates a session for the registration entry at index `at`, and returns the session's ID.
     pub fn register(&mut self, at: Index, one_shot: bool) -> u64 {
         let class = if one_shot { &mut self.one_shots } else { &mut self.clients };
         class.register(at);
@@ -172,8 +198,8 @@ impl Sessions {
         self.class_of(session).is_some_and(|class| class.remove(session))
     }
 
-    /// Decides if a client's write that was committed at `at` must be applied, or is a duplicate.
-    /// Must be called exactly once for each write, in the order of the log.
+    /// Decides whether the committed write at index `at` is new and must be applied, or is a
+    /// duplicate or otherwise rejected. Must be called exactly once for each write, in log order.
     pub fn begin_write(
         &mut self,
         at: Index,
@@ -189,27 +215,31 @@ impl Sessions {
         }
     }
 
-    /// Stores the state machine's answer to a client's write, so that the write can be answered
-    /// again if it is repeated.
+    /// Stores the state machine's response to a write, so that a retry of the write can receive the
+    /// same response.
     ///
     /// # Panics
-    /// The write is outside the window of its session, so [`Self::begin_write`] has not admitted it.
+    /// Panics if the write is outside its session's window, which means that [`Self::begin_write`]
+    /// did not admit it.
     pub fn record_answer(&mut self, session: u64, sequence: u64, at: LogId, response: Bytes) {
         for class in [&mut self.clients, &mut self.one_shots] {
             if let Some(session) = class.sessions.get_mut(&session) {
-                // No member could restore a snapshot that contains such an answer.
-                assert!(session.is_in_window(sequence), "an answer outside its session's window");
+                // `decode_sessions` rejects a response outside the window, so no member could
+                // restore a snapshot that contained one.
+                assert!(session.is_in_window(sequence), "response is outside its session's window");
                 let bytes = counted_answer_bytes(&response);
                 Arc::make_mut(&mut session.answers).insert(sequence, at, response);
                 session.answer_bytes += bytes;
                 class.answer_bytes += bytes;
-                return class.expire_large_sessions();
+                class.expire_large_sessions();
+                return;
             }
         }
     }
 
-    /// Returns the stored answer to a client's write that was applied before, if there still is
-    /// one. With this, a leader can answer a repeated write without another entry in the log.
+    /// Returns the log position and response of a write that has already been applied, if the
+    /// response is still stored. This lets the leader answer a retry without appending another log
+    /// entry.
     #[must_use]
     pub fn stored_answer(&self, session: u64, sequence: u64) -> Option<(LogId, Bytes)> {
         let find = |class: &SessionClass| class.sessions.get(&session)?.answers.get(sequence);
@@ -223,15 +253,16 @@ impl Sessions {
             .find(|class| class.sessions.contains_key(&session))
     }
 
-    /// Sets the client that a session belongs to.
+    /// Sets the client that owns a session. Does nothing if the session does not exist.
     pub fn set_owner(&mut self, session: u64, owner: ClientId) {
-        let session = self.class_of(session).and_then(|class| class.sessions.get_mut(&session));
-        if let Some(session) = session {
-            session.owner = owner;
+        if let Some(class) = self.class_of(session)
+            && let Some(found) = class.sessions.get_mut(&session)
+        {
+            found.owner = owner;
         }
     }
 
-    /// Returns the client that a session belongs to, or `None` if the session does not exist.
+    /// Returns the client that owns a session, or `None` if the session does not exist.
     #[must_use]
     pub fn owner(&self, session: u64) -> Option<ClientId> {
         let classes = [&self.clients, &self.one_shots];
@@ -256,12 +287,15 @@ impl SessionClass {
             return Admission::Expired;
         };
         if sequence == 0 || lowest > sequence {
-            return Admission::Invalid("a sequence number below the lowest unacknowledged one");
+            return Admission::Invalid(
+                "the sequence number is zero or below the lowest unacknowledged sequence number",
+            );
         }
-        // A late copy of a write must not move the window back: the answers below it are gone.
+        // A delayed copy of a write must not move the window backwards, because the responses below
+        // the window have been discarded.
         let lowest = lowest.max(session.lowest_unacknowledged);
         if sequence.saturating_sub(lowest) >= WINDOW_MAX {
-            return Admission::Invalid("more requests unacknowledged than a session may have");
+            return Admission::Invalid("the session has too many unacknowledged requests");
         }
 
         session.last_use = at;
@@ -279,8 +313,9 @@ impl SessionClass {
         }
     }
 
-    /// Removes sessions until the answers are within their limit. Sessions below the average size stay, so that a
-    /// client with large answers cannot expire the sessions of other clients.
+    /// Expires sessions until the stored responses fit within the size limit. Sessions of less than
+    /// average size are kept, so that a client with large responses cannot expire the sessions of
+    /// other clients.
     fn expire_large_sessions(&mut self) {
         while self.answer_bytes > self.limits.answer_bytes_max {
             let average = self.answer_bytes.div_ceil(self.sessions.len().max(1) as u64);
@@ -297,7 +332,8 @@ impl SessionClass {
             if session.last_use == at {
                 return self.remove(id);
             }
-            // The session was used after it was listed, so another one may be older.
+            // The session has been used since it was inserted into `by_use`, so another session may
+            // be older. Move it to its correct position and keep looking.
             session.listed_at = session.last_use;
             self.by_use.insert(session.last_use, id);
         }
@@ -315,17 +351,19 @@ impl SessionClass {
 }
 
 impl ClientSession {
-    /// Returns `true` if this session may keep the answer to the request with this sequence number.
+    /// Returns `true` if the sequence number is within the window of responses that this session
+    /// may store.
     fn is_in_window(&self, sequence: u64) -> bool {
         sequence.checked_sub(self.lowest_unacknowledged).is_some_and(|above| above < WINDOW_MAX)
     }
 
-    /// Removes the stored answers and the withdrawals below the sequence number `lowest`, which the
-    /// client no longer needs, and returns the bytes that they counted.
+    /// Advances the window to start at sequence number `lowest`, discarding the responses and
+    /// withdrawals below it. Returns the number of bytes freed, as counted toward the size limit.
     fn drop_acknowledged_answers(&mut self, lowest: u64) -> u64 {
         self.lowest_unacknowledged = lowest;
         let mut bytes = 0;
-        // Copy shared answers only if there is something to remove.
+        // `make_mut` copies the responses if a snapshot shares them, so only call it if there is
+        // something to remove.
         if self.answers.oldest().is_some_and(|oldest| oldest < lowest) {
             let answers = Arc::make_mut(&mut self.answers);
             while let Some(response) = answers.pop_below(lowest) {
@@ -341,8 +379,8 @@ impl ClientSession {
     }
 }
 
-/// Compares only the state that is equal on all replicas. `by_use` is left out, because it is rebuilt when a snapshot
-/// is restored.
+/// Compares only the state that is identical on all replicas. `by_use` is excluded because it is
+/// rebuilt when a snapshot is restored.
 impl PartialEq for SessionClass {
     fn eq(&self, other: &Self) -> bool {
         let Self { limits, sessions, by_use: _, answer_bytes } = self;
@@ -371,7 +409,7 @@ impl PartialEq for ClientSession {
 
 impl Eq for ClientSession {}
 
-/// Returns the bytes that a stored answer counts towards the limit for answers.
+/// Returns how many bytes a stored response counts toward the size limit.
 fn counted_answer_bytes(response: &Bytes) -> u64 {
     response.len() as u64 + ANSWER_OVERHEAD_BYTES
 }
@@ -380,10 +418,10 @@ fn counted_answer_bytes(response: &Bytes) -> u64 {
 mod tests {
     use super::*;
 
-    /// These limits decide which sessions expire, and so which writes are applied. During a rolling
-    /// upgrade, members of two versions apply the same log. With different limits, one would apply
-    /// a write that the other refuses. So a limit may only change by an entry in the log, from
-    /// which on the new value holds on all members.
+    /// These limits decide which sessions expire, and therefore which writes are applied. During a
+    /// rolling upgrade, members of two versions apply the same log. If their limits differed, one
+    /// member could apply a write that another rejects. A limit may therefore only be changed
+    /// through a log entry, so that all members switch to the new value at the same index.
     #[test]
     fn limits_that_are_equal_on_all_members() {
         let limits = |sessions_max, answer_bytes_max| Limits { sessions_max, answer_bytes_max };

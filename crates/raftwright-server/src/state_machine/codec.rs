@@ -1,13 +1,14 @@
-//! Encoding of commands, responses and states.
+//! Serialization of a state machine's commands, responses and state.
 //!
-//! Bytes that cannot be decoded to the same value are lost data, and the loss shows only much later, at a restart. So
-//! encoding can fail, and each use has a way to fail without harm:
+//! If a value is encoded into bytes that do not decode to the same value, data is lost, and the
+//! loss may only become visible much later, for example after a restart. [`Codec::encode`] can
+//! therefore return an error, and the server handles that error safely in each case:
 //!
-//! | value | if it cannot be encoded |
+//! | value | what happens if encoding fails |
 //! |---|---|
-//! | command | it is refused before it is sent, so it is not applied |
-//! | response | the command stays applied; every member stores the same marker in place of the response |
-//! | state | the snapshot fails, the member reports a problem, and its log is not compacted |
+//! | command | It is rejected before it is sent, so it is not applied. |
+//! | response | The command stays applied. Every member stores the same marker instead of the response. |
+//! | state | The snapshot fails. The member reports a problem and does not compact its log. |
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -15,28 +16,33 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raftwright_protocol::ErrorSource;
 
-/// A type that can be encoded as bytes, such as the commands and responses of a
-/// [`StateMachine`](super::StateMachine).
+/// A type that can be converted to and from bytes. The commands and responses of a
+/// [`StateMachine`](super::StateMachine) must implement this trait.
 ///
-/// Decoding the result of [`Self::encode`] must give an equal value. If the format cannot represent a value, return
-/// an error instead of other bytes.
+/// Decoding the result of [`Self::encode`] must produce a value equal to the original. If the
+/// format cannot represent a value exactly, `encode` must return an error.
 pub trait Codec: Sized {
     /// Encodes the value.
     ///
     /// # Errors
-    /// The format cannot represent this value. That must depend only on the value, so that all members agree.
+    /// Fails if the format cannot represent this value. Whether encoding fails must depend only on
+    /// the value, so that all members get the same result.
     fn encode(&self) -> Result<Bytes, CodecError>;
 
-    /// Decodes a value. The bytes may come from anywhere: they must not cause a panic.
+    /// Decodes a value. The bytes are untrusted input, so this function must not panic on invalid
+    /// data.
     ///
     /// # Errors
-    /// The bytes are not a valid value of this type.
+    /// Fails if the bytes are not a valid encoding of this type.
     fn decode(bytes: &Bytes) -> Result<Self, CodecError>;
 
-    /// Reads a value that fills `from`, such as a snapshot that is an encoded value.
+    /// Reads `from` to its end and decodes the bytes as one value. This is useful in
+    /// [`StateMachine::restore`](super::StateMachine::restore) if the snapshot is a single encoded
+    /// value.
     ///
     /// # Errors
-    /// Any error of `from`; [`io::ErrorKind::InvalidData`] with the [`CodecError`] if the bytes are not a valid value.
+    /// Returns any error from reading `from`. If the bytes cannot be decoded, returns an
+    /// [`io::ErrorKind::InvalidData`] error that wraps the [`CodecError`].
     fn read_from(from: &mut dyn Read) -> io::Result<Self> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
@@ -44,10 +50,10 @@ pub trait Codec: Sized {
     }
 }
 
-/// Reason why a value cannot be encoded or decoded. [`Error::source`] returns the error of the format, such as a
-/// `serde_json::Error`, if there is one.
+/// An error from encoding or decoding a value. [`Error::source`] returns the underlying error, such
+/// as a `serde_json::Error`, if there is one.
 ///
-/// The operator `?` converts it to an [`io::Error`] of the kind [`io::ErrorKind::InvalidData`].
+/// The `?` operator converts this error to an [`io::Error`] of kind [`io::ErrorKind::InvalidData`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CodecError {
@@ -61,13 +67,13 @@ impl CodecError {
         Self { message: message.into(), source: None }
     }
 
-    /// Creates an error whose message is `context`, a colon, and the message of `source`.
+    /// Creates an error that wraps `source`. Its message is `"{context}: {source}"`.
     pub fn with_source(context: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let source = source.into();
         Self { message: format!("{context}: {source}"), source: Some(ErrorSource::new(source)) }
     }
 
-    /// Returns the `CodecError` from which an I/O error was converted, if any.
+    /// Returns the `CodecError` that an I/O error wraps, if any.
     #[must_use]
     pub fn inside(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
@@ -108,7 +114,7 @@ impl Codec for String {
     }
 }
 
-/// Implements [`Codec`] for numbers: little-endian, in their own size.
+/// Implements [`Codec`] for numeric types as fixed-width little-endian bytes.
 macro_rules! number_codec {
     ($($number:ty),+) => {
         $(impl Codec for $number {
@@ -153,14 +159,17 @@ impl Codec for () {
     }
 }
 
-/// Takes the place of a response that cannot be encoded. The message of the error may follow it.
+/// Marker that is sent and stored instead of a response that cannot be encoded. An error message
+/// may follow it.
 ///
-/// It is neither UTF-8 nor as short as a number. A real response that begins with these bytes is reported as an error,
-/// and never decoded to another value.
+/// The marker is invalid UTF-8 and longer than any encoded number, so it cannot collide with those
+/// encodings. If a real response begins with these bytes, it is reported as an error and never
+/// decoded to a wrong value.
 const NO_RESPONSE: &[u8] = b"\xff\0raftwright: no response\0\xff";
 
-/// Encodes the response to a command, or the answer to a query. A failure is encoded too, because the command is
-/// already applied and the member must go on.
+/// Encodes the response to a command or query. If encoding fails, returns the [`NO_RESPONSE`]
+/// marker instead of an error, because the command has already been applied and the member must
+/// keep running.
 pub(super) fn encode_response(response: &impl Codec) -> Bytes {
     match response.encode() {
         Ok(bytes) => bytes,
@@ -173,8 +182,11 @@ pub(super) fn no_response(reason: &str) -> Bytes {
     [NO_RESPONSE, reason.as_bytes()].concat().into()
 }
 
-/// Returns what the client sessions store of an encoded response. They are replicated state, so they must not contain
-/// the message of an error: that may differ between members, for example in a position within a `HashMap`.
+/// Returns the form of an encoded response that the client sessions store.
+///
+/// The error message after a [`NO_RESPONSE`] marker is removed. Sessions are replicated state and
+/// must be identical on all members, but the message can differ between members, for example if it
+/// depends on the iteration order of a `HashMap`.
 pub(crate) fn stored_response(response: &Bytes) -> Bytes {
     if response.starts_with(NO_RESPONSE) {
         Bytes::from_static(NO_RESPONSE)
@@ -183,12 +195,13 @@ pub(crate) fn stored_response(response: &Bytes) -> Bytes {
     }
 }
 
-/// Decodes the bytes that a member has sent as the response to a command, or as the answer to a query.
+/// Decodes the response that a member sent for a command or query.
 ///
 /// # Errors
-/// The member could not encode the response, or the bytes are not a valid `T`. The command is applied in both cases.
+/// Fails if the member could not encode the response, or if the bytes are not a valid `T`. In both
+/// cases the command has been applied.
 pub fn decode_response<T: Codec>(bytes: &Bytes) -> Result<T, CodecError> {
-    const FAILED: &str = "the state machine could not encode it";
+    const FAILED: &str = "the state machine could not encode its response";
     match bytes.strip_prefix(NO_RESPONSE) {
         None => T::decode(bytes),
         Some([]) => Err(CodecError::new(FAILED)),

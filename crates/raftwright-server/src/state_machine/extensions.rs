@@ -1,4 +1,8 @@
-//! The optional parts of a state machine. Each is a trait, which [`StateMachine::EXTENSIONS`] turns on.
+//! Optional features of a state machine: admission control, authorization, queries and background
+//! maintenance.
+//!
+//! Each feature is a trait. To use one, implement the trait and enable it in
+//! [`StateMachine::EXTENSIONS`].
 
 use std::io::{self, Read};
 
@@ -11,125 +15,155 @@ use raftwright_protocol::users::{Access, Permissions, Scope};
 use super::codec::{encode_response, no_response};
 use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine};
 
-/// Lets the leader refuse commands for lack of room, and weigh costly ones. Without this trait, all commands are
-/// admitted, and only their size counts.
+/// Admission control: lets the leader reject commands, for example to enforce a quota, and tells
+/// the server which commands are expensive to apply.
+///
+/// Without this trait, every command is admitted and its cost depends only on its size. Enable the
+/// trait with [`Extensions::with_admission`].
 pub trait Admission: StateMachine {
-    /// Checks that the command may be appended to the log now. Only the leader calls this; on `Err`
-    /// the client receives the reason, and nothing is appended. Limits that depend on one member, such
-    /// as its memory, belong here; `apply` may only check limits that are the same on all members.
-    /// `ahead` is the encoded size in bytes of all entries that this leader has accepted but not applied.
-    /// Must be fast.
+    /// Decides whether the command may be appended to the log now. Only the leader calls this
+    /// method. It must be fast.
     ///
-    /// The state may still exceed a limit, by commands that an earlier leader admitted and this one
-    /// has not applied yet.
+    /// `ahead` is the total encoded size, in bytes, of the entries that this leader has accepted
+    /// but not yet applied.
+    ///
+    /// Check limits that depend on a single member, such as its available memory, here.
+    /// [`StateMachine::apply`] must be deterministic, so it may only check limits that are
+    /// identical on all members.
+    ///
+    /// The state can still exceed a limit after a leader change, because the new leader may not yet
+    /// have applied all commands that the previous leader admitted.
     ///
     /// # Errors
-    /// The reason why the command is not admitted.
+    /// Returns the reason for rejecting the command. The client receives the reason, and nothing is
+    /// appended to the log.
     fn admits(&self, command: &Self::Command, ahead: u64) -> Result<(), NotAdmitted> {
         let _ = (command, ahead);
         Ok(())
     }
 
-    /// Returns `true` if [`Self::admits`] refuses commands for lack of room. The leader reports this in
-    /// its list of members. Must be fast.
+    /// Returns `true` if [`Self::admits`] is currently rejecting commands for lack of space. The
+    /// leader reports this flag in the member list. Must be fast.
     fn is_full(&self) -> bool {
         false
     }
 
-    /// Returns the usage of each part of the state that has a limit, for display.
+    /// Returns the current usage of each part of the state that has a limit. The result is only
+    /// used for display.
     fn usage(&self) -> Vec<Usage> {
         Vec::new()
     }
 
-    /// Returns `true` if an encoded command may take long to apply, depending on the state. This is called instead of
-    /// [`Self::cost`] while a job uses the state. Must be fast.
+    /// Returns `true` if an encoded command could be slow to apply, depending on the state. The
+    /// server calls this instead of [`Self::cost`] while the state is busy and cannot be read. Must
+    /// be fast.
     fn may_be_costly(command: &Bytes) -> bool {
         let _ = command;
         false
     }
 
-    /// Estimates the time to apply an encoded command, in units of a small request: about 20 µs, or 4 KiB of its
-    /// response. A client with many units in progress waits for other clients. Must be fast.
+    /// Estimates the cost of applying an encoded command. Must be fast.
+    ///
+    /// One unit is the cost of a small request: about 20 µs of work, or 4 KiB of response data. The
+    /// server uses the estimate for fair scheduling: a client with many units in progress has to
+    /// wait for other clients.
     fn cost(&self, command: &Bytes) -> u32 {
         let _ = command;
         0
     }
 }
 
-/// Reason why a command may not be proposed. Each text tells a person what happened, why, and what
-/// to do next.
+/// The reason why the leader does not admit a command. Each message is shown to the user, so it
+/// should say what happened, why, and what to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NotAdmitted {
-    /// The state has no room for the command.
+    /// There is not enough space for the command.
     Full(String),
-    /// The state may or may not have room: it depends on commands that are not applied yet.
+    /// The leader cannot tell yet whether there is enough space, because that depends on commands
+    /// that have not been applied.
     Undecided(String),
-    /// The bytes are not a valid command of this state machine.
+    /// The bytes are not a valid command for this state machine.
     Invalid(String),
 }
 
-/// Gives users rights to parts of the state. Without it, a command needs the right to write everything, and a query the
-/// right to read everything.
+/// Fine-grained access control: decides which commands and queries a user's permissions allow.
+///
+/// Without this trait, every command requires write permission for all keys, and every query
+/// requires read permission for all keys. Enable the trait with [`Extensions::with_authorization`].
 pub trait Authorization: StateMachine {
-    /// Returns `true` if a user with these permissions may apply the command.
+    /// Returns `true` if a user with these permissions may run the command.
     fn permits(permissions: &Permissions, command: &Self::Command) -> bool;
 
-    /// Returns `true` if the present state also lets this user apply a command that [`Self::permits`]. This is for
-    /// rights that depend on the state, such as those for the keys of a lease. Every member calls it just before
-    /// [`StateMachine::apply`], so it must be deterministic.
+    /// Returns `true` if the user may run the command against the current state. This check runs in
+    /// addition to [`Self::permits`].
+    ///
+    /// Use it when the required permissions depend on the state. For example, revoking a lease
+    /// requires permission for the keys that are attached to the lease. Every member calls this
+    /// method just before [`StateMachine::apply`], so it must be deterministic.
     fn permits_now(&self, permissions: &Permissions, command: &Self::Command) -> bool {
         let _ = (permissions, command);
         true
     }
 
-    /// Returns `true` if a user with these permissions may ask the encoded query.
+    /// Returns `true` if a user with these permissions may run the encoded query.
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool;
 }
 
-/// Answers the reads of clients in other processes. The program of a member reads the state directly.
+/// Read-only queries from clients in other processes.
+///
+/// An application that embeds a member does not need this trait for its own reads, because it can
+/// read the state directly. Enable the trait with [`Extensions::with_queries`].
 pub trait Queries: StateMachine {
-    /// Question that a client sends.
+    /// The query that a client sends.
     type Query: Codec;
-    /// Answer to a query. Bytes that are not a valid query get an empty answer.
+    /// The response to a query. If a query cannot be decoded, the client receives an empty
+    /// response.
     type Answer: Codec;
 
-    /// Answers a query. An error in the query is an answer, too.
+    /// Runs a query against the current state. If the query itself is invalid, report that in the
+    /// returned value.
     fn query(&self, query: &Self::Query) -> Self::Answer;
 
-    /// Like [`Self::query`], but may leave work that waits for a disk to another thread, so that commands go on. A
-    /// server calls only this.
+    /// Starts a query. The server always calls this method, which calls [`Self::query`] by default.
+    ///
+    /// Override it if a query can block on disk I/O. Returning [`Answering::Slow`] moves that work
+    /// to another thread, so that commands can be applied in the meantime.
     fn begin_query(&self, query: &Self::Query) -> Answering<Self::Answer> {
         Answering::Done(self.query(query))
     }
 
-    /// Returns the version of the state. It must rise whenever the answer to some query may have
-    /// changed. By default this is the index of the last applied entry.
+    /// Returns the version of the state. The version must increase whenever the result of any query
+    /// may have changed. The default is `applied`, the index of the last applied entry.
     fn version(&self, applied: Index) -> u64 {
         applied.0
     }
 
-    /// Returns `true` if the answer to `query` may have changed after the version `since`, which is
-    /// older than the current one. A read that waits for changes is answered then, or at the end of its
-    /// time limit. Must be fast, and return `true` when in doubt.
+    /// Returns `true` if the result of `query` may have changed after version `since`, which is
+    /// older than the current version. Must be fast. When in doubt, return `true`.
+    ///
+    /// A read that waits for changes (a long poll) completes when this method returns `true` or
+    /// when the read times out.
     fn has_changes(&self, query: &Self::Query, since: u64) -> bool {
         let _ = (query, since);
         true
     }
 }
 
-/// The answer to a query, or the work that finds it.
+/// The result of [`Queries::begin_query`]: either the response, or a closure that computes it.
 #[derive(derive_more::Debug)]
 pub enum Answering<A> {
-    /// The answer.
+    /// The response is already available.
     Done(A),
-    /// Answers from a view of the state as it is now. A busy server drops it, and asks again later.
+    /// A closure that computes the response on another thread. It must read from a view of the
+    /// state that was captured when the query began. A busy server may drop the closure and start
+    /// the query again later.
     #[debug("Slow")]
     Slow(Box<dyn FnOnce() -> A + Send>),
 }
 
 impl<A: 'static> Answering<A> {
-    /// Returns the answer, and does any work for it on this thread.
+    /// Returns the response, computing it on the current thread if necessary.
     pub fn finish(self) -> A {
         match self {
             Self::Done(answer) => answer,
@@ -137,7 +171,8 @@ impl<A: 'static> Answering<A> {
         }
     }
 
-    /// Converts the answer, now or when it is found.
+    /// Applies `convert` to the response. For [`Self::Slow`], the conversion is deferred until the
+    /// response is computed.
     pub fn map<B>(self, convert: impl FnOnce(A) -> B + Send + 'static) -> Answering<B> {
         match self {
             Self::Done(answer) => Answering::Done(convert(answer)),
@@ -146,27 +181,37 @@ impl<A: 'static> Answering<A> {
     }
 }
 
-/// Background work of a state machine, which no client requests.
+/// Background work that a state machine does without a client request. Enable this trait with
+/// [`Extensions::with_maintenance`].
 pub trait Maintenance: StateMachine {
-    /// Returns a command that the leader proposes by itself at this cluster time, such as a compaction. The
-    /// decision may depend on the settings of one member. The leader asks again when the command is applied, and
-    /// otherwise in each of its steps. Must be fast.
+    /// Returns a command that the leader should propose on its own initiative, such as a history
+    /// compaction. `time_ms` is the current [cluster time](super::Entry::time_ms). Must be fast.
+    ///
+    /// Only the leader calls this method, so the decision may depend on the local settings of that
+    /// member. If it returns a command, the next call happens after that command has been applied.
+    /// Otherwise the leader calls it again in every step of its event loop.
     fn leader_proposal(&self, time_ms: u64) -> Option<Self::Command> {
         let _ = time_ms;
         None
     }
 
-    /// Does a short slice of work that does not change the replicated state, such as freeing memory. Returns `true`
-    /// if more work is left. It is called after other work, and several times a second while it returns `true`. A
-    /// call is skipped while the program reads the state.
+    /// Does a small amount of local cleanup, such as freeing memory, and returns `true` if more
+    /// work remains. It must not change the replicated state.
+    ///
+    /// The server calls this method after other work on the state machine, and several times per
+    /// second for as long as it returns `true`. A call is skipped if the application is reading the
+    /// state at that moment.
     fn reclaim(&mut self) -> bool {
         false
     }
 }
 
-/// The optional traits that a state machine uses, as in `Extensions::NONE.with_queries()`.
-// Rust cannot test whether a type implements a trait. So this is a table of the traits' functions, which starts with
-// the defaults.
+/// The set of optional traits that a state machine uses. Start from [`Self::NONE`] and add each
+/// trait, for example `Extensions::NONE.with_queries()`, then assign the result to
+/// [`StateMachine::EXTENSIONS`].
+// Generic Rust code cannot test whether a type implements a trait, so this is a table of function
+// pointers. It starts with the default behavior, and each `with_*` method fills in the methods of
+// one trait.
 #[derive(derive_more::Debug)]
 #[debug("Extensions")]
 #[must_use]
@@ -185,7 +230,8 @@ pub struct Extensions<M: StateMachine> {
     pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
     pub(super) reclaim: fn(&mut M) -> bool,
     pub(super) use_files: fn(&mut M, StateFiles),
-    /// `None` if the state is captured like any other, without a lock for writing.
+    /// `None` if the state machine has no [`FileStorage`]. Its state is then captured with
+    /// [`StateMachine::snapshot`], which does not need the write lock.
     pub(super) checkpoint: Option<Checkpoint<M>>,
     pub(super) restore: Restore<M>,
     pub(super) file_needs: fn(&M) -> FileNeeds,
@@ -196,7 +242,7 @@ type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
 type Restore<M> = fn(&mut M, &mut dyn Read, Vec<ListedFile>) -> io::Result<()>;
 
 impl<M: StateMachine> Extensions<M> {
-    /// None of the traits.
+    /// No optional traits are enabled.
     pub const NONE: Self = Self {
         admits: |_, _, _| Ok(()),
         is_full: |_| false,
@@ -207,7 +253,8 @@ impl<M: StateMachine> Extensions<M> {
         permits_now: |_, _, _| true,
         permits_query: |permissions, _| permissions.allow(Access::Read, &Scope::all_keys()),
         query: |_, _| {
-            let reason = "it answers no queries; implement `Queries`, and add `with_queries()` to its `EXTENSIONS`";
+            let reason = "it does not support queries; implement `Queries` and add \
+                          `with_queries()` to its `EXTENSIONS`";
             Some(Answering::Done(no_response(reason)))
         },
         version: |_, applied| applied.0,
@@ -216,23 +263,25 @@ impl<M: StateMachine> Extensions<M> {
         reclaim: |_| false,
         use_files: |_, _| {},
         checkpoint: None,
-        restore: |state, from, files| match files.is_empty() {
-            true => state.restore(from),
-            false => {
-                let what = "it lists files, which this version of the state machine does not use";
-                Err(io::Error::new(io::ErrorKind::Unsupported, what))
+        restore: |state, from, files| {
+            if !files.is_empty() {
+                let what = "the snapshot lists state files, but this version of the state machine \
+                            does not use file storage";
+                return Err(io::Error::new(io::ErrorKind::Unsupported, what));
             }
+            state.restore(from)
         },
         file_needs: |_| FileNeeds::default(),
         adds_data: |_| true,
     };
 
-    /// Calls [`Maintenance::reclaim`] if the state machine has it, as a test does between commands.
+    /// Calls [`Maintenance::reclaim`] if that trait is enabled, and otherwise returns `false`.
+    /// Tests can use this to run the cleanup between commands.
     pub fn reclaim(&self, machine: &mut M) -> bool {
         (self.reclaim)(machine)
     }
 
-    /// All of the traits but [`FileStorage`].
+    /// Enables all optional traits except [`FileStorage`].
     pub const fn all() -> Self
     where
         M: Admission + Authorization + Queries + Maintenance,
@@ -240,7 +289,7 @@ impl<M: StateMachine> Extensions<M> {
         Self::NONE.with_admission().with_authorization().with_queries().with_maintenance()
     }
 
-    /// Adds [`Admission`].
+    /// Enables [`Admission`].
     pub const fn with_admission(self) -> Self
     where
         M: Admission,
@@ -255,7 +304,7 @@ impl<M: StateMachine> Extensions<M> {
         }
     }
 
-    /// Adds [`Authorization`].
+    /// Enables [`Authorization`].
     pub const fn with_authorization(self) -> Self
     where
         M: Authorization,
@@ -268,7 +317,7 @@ impl<M: StateMachine> Extensions<M> {
         }
     }
 
-    /// Adds [`Queries`].
+    /// Enables [`Queries`].
     pub const fn with_queries(self) -> Self
     where
         M: Queries,
@@ -279,14 +328,15 @@ impl<M: StateMachine> Extensions<M> {
                 Some(state.begin_query(&query).map(|answer| encode_response(&answer)))
             },
             version: M::version,
-            has_changes: |state, query, since| {
-                M::Query::decode(query).ok().is_none_or(|query| state.has_changes(&query, since))
+            has_changes: |state, query, since| match M::Query::decode(query) {
+                Ok(query) => state.has_changes(&query, since),
+                Err(_) => true,
             },
             ..self
         }
     }
 
-    /// Adds [`Maintenance`].
+    /// Enables [`Maintenance`].
     pub const fn with_maintenance(self) -> Self
     where
         M: Maintenance,
@@ -294,7 +344,7 @@ impl<M: StateMachine> Extensions<M> {
         Self { leader_proposal: M::leader_proposal, reclaim: M::reclaim, ..self }
     }
 
-    /// Adds [`FileStorage`].
+    /// Enables [`FileStorage`].
     pub const fn with_file_storage(self) -> Self
     where
         M: FileStorage,

@@ -1,4 +1,4 @@
-//! A state that is larger than memory, in files that never change.
+//! Support for state machines that are larger than memory and keep their data in immutable files.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -8,54 +8,75 @@ use raftwright_log::{ListedFile, StateFiles};
 
 use super::{Snapshot, StateMachine};
 
-/// Keeps most of the state in files that never change, as an LSM tree does. A snapshot is then a checkpoint that only
-/// [lists](Snapshot::files) them. The server removes the files that no checkpoint lists, sends a member those that it
-/// lacks, scrubs them, and replaces the state if one is [damaged](crate::StateFile::report_damage).
+/// A state machine that keeps most of its state in immutable files, as an LSM tree does. Enable
+/// this trait with [`Extensions::with_file_storage`](super::Extensions::with_file_storage).
 ///
-/// Each member has files of its own, so no response and no [hash](Snapshot::hash) may depend on them.
+/// A snapshot of such a state machine is a *checkpoint*: it [lists](Snapshot::files) the files
+/// instead of copying their data. The server manages the files:
+///
+/// - It deletes files that no checkpoint lists.
+/// - It sends another member only the files that the member is missing.
+/// - It scrubs the files, which means that it reads them in the background to detect corruption.
+/// - It replaces the state if a file is [reported as corrupt](crate::StateFile::report_damage).
+///
+/// The files differ from member to member, so responses and the [state hash](Snapshot::hash) must
+/// not depend on how the data is laid out in files.
 pub trait FileStorage: StateMachine {
-    /// Lets the state machine create files in this place. The server calls it on a new state before the first entry, and
-    /// again after each restore and whenever the place changes.
+    /// Gives the state machine the directory in which to create its files. The server calls this on
+    /// a new state machine before the first entry, after each restore, and whenever the directory
+    /// changes.
     fn use_files(&mut self, files: StateFiles);
 
-    /// Captures the state for a snapshot file. Unlike [`StateMachine::snapshot`], the result may list files. The server
-    /// writes such snapshots in the order of these calls, and drops one for which the disk has no room.
+    /// Captures the current state for a snapshot file. Unlike the result of
+    /// [`StateMachine::snapshot`], the checkpoint may list files.
+    ///
+    /// The server writes checkpoints in the order in which they were captured. It discards a
+    /// checkpoint if there is not enough disk space to write it.
     ///
     /// # Errors
-    /// The same as for [`StateMachine::snapshot`].
+    /// See [`StateMachine::snapshot`].
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Takes the place of [`StateMachine::restore`], with the files that the snapshot lists.
+    /// Replaces the state with that of a snapshot. `files` contains the files that the snapshot
+    /// lists. The server calls this method instead of [`StateMachine::restore`].
     ///
     /// # Errors
-    /// The same as for [`StateMachine::restore`].
+    /// See [`StateMachine::restore`].
     fn restore_checkpoint(&mut self, from: &mut dyn Read, files: Vec<ListedFile>)
     -> io::Result<()>;
 
-    /// Returns what the files need from the server. It is called after each batch of commands, and after each
-    /// checkpoint and step of work, each time after [`Maintenance::reclaim`](super::Maintenance::reclaim). Must be fast.
+    /// Reports what the state machine needs from the server: a checkpoint, disk space, or
+    /// background work. Must be fast.
+    ///
+    /// The server calls this after each batch of commands, each checkpoint and each step of
+    /// background work. In each case it calls [`Maintenance::reclaim`](super::Maintenance::reclaim)
+    /// first.
     fn file_needs(&self) -> FileNeeds;
 
-    /// Returns `true` if a command may add data, and so must leave [`FileNeeds::reserved_bytes`] free.
+    /// Returns `true` if the command may add data. Such a command must leave
+    /// [`FileNeeds::reserved_bytes`] of disk space free.
     fn adds_data(command: &Self::Command) -> bool;
 }
 
-/// What the files of a state machine need from its server.
+/// What a [`FileStorage`] state machine currently needs from its server.
 #[derive(Clone, Debug, Default)]
 pub struct FileNeeds {
-    /// A checkpoint would free memory or disk space.
+    /// `true` if a checkpoint would free memory or disk space.
     pub wants_checkpoint: bool,
-    /// Disk space that checkpoints and background work need to free space, in bytes.
+    /// Disk space to keep free, in bytes. Checkpoints and background work need this space to write
+    /// new files before old files can be deleted.
     pub reserved_bytes: u64,
-    /// Background work that is due.
+    /// Background work that is ready to run, if any.
     pub work: Option<Arc<dyn FileWork>>,
 }
 
-/// Background work on the files of a state machine, such as a merge. It runs on a thread of its own, beside `apply`.
+/// Background work on a state machine's files, such as LSM compaction. It runs on a separate
+/// thread, concurrently with [`StateMachine::apply`].
 pub trait FileWork: fmt::Debug + Send + Sync {
-    /// Does a step that takes a fraction of a second.
+    /// Runs one step of the work. A step should take a fraction of a second.
     ///
     /// # Errors
-    /// After a full disk or a damaged file, the server tries again later. Any other error ends it.
+    /// If the disk is full or a file is corrupt, the server retries later. Any other error stops
+    /// the server.
     fn step(&self) -> io::Result<()>;
 }

@@ -1,4 +1,18 @@
-//! [`Hosted`] wraps a [`StateMachine`] for the replica: it decodes commands, and shares the state with the program.
+//! The adapter between an application's [`StateMachine`] and the replica that drives it.
+//!
+//! The replica works with encoded bytes and is not generic over the state machine's type.
+//! [`Hosted`] bridges the gap: it decodes commands, encodes responses, and implements the
+//! type-erased [`DynStateMachine`].
+//!
+//! The application reads the same state from its own threads through a [`StateView`]. Unless the
+//! state is in a database, restoring a snapshot creates a new state machine instance, so the view
+//! has to follow the replacement:
+//!
+//! 1. The view points to instance A, and the replica applies commands to A.
+//! 2. A snapshot arrives from the leader. [`DynStateMachine::fresh`] creates an empty instance B,
+//!    and the snapshot is restored into B on another thread. The application still reads A.
+//! 3. [`DynStateMachine::make_current`] points the view to B. Reads that have already started
+//!    finish on A.
 
 use std::any::Any;
 use std::io::{self, Read};
@@ -19,166 +33,189 @@ use super::{
 };
 use crate::users::Users;
 
-/// Reason why a committed command was not applied. This member must not skip it.
+/// The reason why a committed command could not be applied. The member must stop, because skipping
+/// the command would make its state diverge.
 #[derive(Debug)]
 pub enum NotApplied {
-    /// The bytes are not a command of this version of the state machine.
+    /// This version of the state machine cannot decode the command.
     Unknown(CodecError),
     /// The state machine returned this error.
     Failed(io::Error),
 }
 
-/// A type-erased state machine, as the replica uses it. See [`StateMachine`] for the meaning of each function.
+/// The type-erased form of a state machine, which the replica uses. Commands, queries and responses
+/// are encoded bytes. See [`StateMachine`] and its extension traits for the contract of each
+/// method.
 pub trait DynStateMachine: Send {
     /// Returns the name of the state machine.
     fn name(&self) -> &'static str;
 
-    /// Wakes the state machine if it is due, then applies a committed command. Returns the encoded
-    /// response.
+    /// Applies a committed command and returns the encoded response. If the state machine's timer
+    /// is due, calls [`StateMachine::wake`] first.
     ///
     /// # Errors
-    /// The reason why this member must stop.
+    /// Fails if the command cannot be decoded or the state machine returns an error. The member
+    /// must then stop.
     fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied>;
 
-    /// Returns the cluster time at which the state machine is due to be woken.
+    /// Returns the cluster time at which the state machine's timer is due, in milliseconds.
     fn next_wake(&self) -> Option<u64>;
 
-    /// Wakes the state machine if it is due.
+    /// Calls [`StateMachine::wake`] if the state machine's timer is due at the entry's cluster
+    /// time.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
 
-    /// Returns the command that the leader proposes by itself, unless it needs a newer version of the commands than
-    /// `version`.
+    /// Returns the encoded maintenance command that the leader should propose, if any. A command is
+    /// skipped if it needs a newer commands version than `version`, the version that the cluster
+    /// has agreed on.
     ///
     /// # Errors
-    /// The command cannot be encoded, or not be decoded again.
+    /// Fails if the command cannot be encoded, or if its encoding cannot be decoded again.
     fn leader_proposal(&self, time_ms: u64, version: u32) -> Result<Option<Bytes>, CodecError>;
 
-    /// Does a slice of [`Maintenance::reclaim`](super::Maintenance::reclaim). Returns `true` if more work is left.
+    /// Runs [`Maintenance::reclaim`](super::Maintenance::reclaim) once. Returns `true` if more work
+    /// remains.
     fn reclaim(&mut self) -> bool;
 
     /// Returns the revision of the state.
     fn revision(&self) -> u64;
 
-    /// Bumps the revision of a restored state. From then on, the program may read it.
+    /// Raises the revision of a state that was restored from a backup or recovered, and then lets
+    /// the application read the state.
     fn bump_revision(&mut self, date_ms: u64);
 
-    /// Calls `edit` with the state, outside of any command. This is only for the first state of a new cluster.
+    /// Calls `edit` to modify the state directly, bypassing the log. Use this only to build the
+    /// initial state of a new cluster.
     fn edit(&mut self, edit: &mut dyn FnMut(&mut dyn Any));
 
-    /// Captures the current state.
+    /// Captures the complete current state.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Captures the current state for a snapshot file.
+    /// Captures the current state for a snapshot file. With file storage, the result lists the
+    /// state's files instead of containing their data.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Returns the check that a snapshot must pass before it is stored. A state in a database or in files has none,
-    /// because there is no room for a second copy of it.
+    /// Returns the check that a snapshot must pass before it is stored. Returns `None` for a state
+    /// in a database or in files, because the check needs a second copy of the state and there is
+    /// no room for one.
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
-    /// Lets the state machine create files in this place.
+    /// Gives the state machine the directory in which to create its files.
     fn use_files(&mut self, files: StateFiles);
 
-    /// Returns what the state machine's files need from the server.
+    /// Reports whether the state machine needs a checkpoint, disk space or background work.
     fn file_needs(&self) -> FileNeeds;
 
-    /// Returns `true` if a command may add data.
+    /// Returns `true` if the command may add data.
     fn adds_data(&self, command: &Bytes) -> bool;
 
-    /// Replaces the state by that of a snapshot, which lists these files.
+    /// Replaces the state with that of a snapshot. `files` contains the files that the snapshot
+    /// lists.
     ///
     /// # Errors
-    /// Any error of the state machine or of `from`.
+    /// Returns any error from the state machine or from reading `from`.
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()>;
 
-    /// Checks that the command is valid, and may be appended to the log now. The cluster has agreed on
-    /// `version` of the commands.
+    /// Checks that the command is valid and may be appended to the log now. `version` is the
+    /// commands version that the cluster has agreed on, and `ahead` is the size in bytes of the
+    /// entries that are accepted but not yet applied.
     ///
     /// # Errors
-    /// The reason why it is not admitted.
+    /// Returns the reason for rejecting the command.
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted>;
 
-    /// Returns `true` if the time to apply the command depends on the state.
+    /// Returns `true` if the command could be slow to apply, depending on the state.
     fn may_be_costly(&self, command: &Bytes) -> bool;
 
-    /// Returns the units of work of a command; `None` while the state is being changed.
+    /// Estimates the cost of a command in units of work. Returns `None` while the state is being
+    /// modified.
     fn cost(&self, command: &Bytes) -> Option<u32>;
 
-    /// Returns `true` if a user with these permissions may apply the command.
+    /// Returns `true` if a user with these permissions may run the command.
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
-    /// Returns `true` if [`Self::permits`] and the present state both allow the command.
+    /// Like [`Self::permits`], but also checks the permissions that depend on the current state.
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
-    /// Returns `true` if a user with these permissions may ask the query.
+    /// Returns `true` if a user with these permissions may run the query.
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool;
 
-    /// Answers a query, or returns the work that does.
+    /// Starts a query. Returns either the encoded response or a closure that computes it.
     fn begin_query(&self, query: &[u8]) -> Answering<Bytes>;
 
-    /// Returns the version of the state after the entry at `applied`.
+    /// Returns the version of the state, given that `applied` is the index of the last applied
+    /// entry.
     fn version(&self, applied: Index) -> u64;
 
-    /// Returns `true` if the answer to `query` may have changed after the version `since`.
+    /// Returns `true` if the result of `query` may have changed after version `since`.
     fn has_changes(&self, query: &Bytes, since: u64) -> bool;
 
     /// Returns the usage of each part of the state that has a limit.
     fn usage(&self) -> Vec<Usage>;
 
-    /// Returns `true` if the state refuses commands for lack of room; `None` while it is being changed.
+    /// Returns whether commands are being rejected for lack of space, or `None` while the state is
+    /// being modified.
     fn is_full(&self) -> Option<bool>;
 
-    /// Returns how the state is kept on disk.
+    /// Returns how the state is stored on disk.
     fn persistence(&self) -> Persistence;
 
-    /// Returns the commit record of the last commit; `None` if there is no database.
+    /// Returns the commit record that the database stored with its last commit. Returns `None` if
+    /// the state machine has no database or the database is new.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     fn committed(&self) -> io::Result<Option<Bytes>>;
 
-    /// Commits the database, if there is one.
+    /// Commits the database together with `record`. Does nothing if the state machine has no
+    /// database.
     ///
     /// # Errors
-    /// Any error of the state machine.
+    /// Returns any error from the state machine.
     fn commit(&self, record: &[u8]) -> io::Result<()>;
 
-    /// Returns another handle of the same state machine.
+    /// Returns another handle to the same state machine instance.
     fn share(&self) -> Box<dyn DynStateMachine>;
 
-    /// Returns a state machine into which a snapshot can be restored: an empty one, or the same one if it has a database.
+    /// Returns a state machine into which a snapshot can be restored. This is a new, empty
+    /// instance, except that a state machine with a database returns a handle to itself.
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
-    /// Makes this the state machine that the program reads, with these users. The current one changes over time,
-    /// because each snapshot is restored into a new state machine. If `is_hidden`, the program cannot read the state
-    /// before [`Self::bump_revision`] or the next call.
+    /// Makes this instance the one that the application reads, and publishes `users` with it. This
+    /// is needed because each snapshot is restored into a new instance.
+    ///
+    /// If `is_hidden` is `true`, the application cannot read the state until
+    /// [`Self::bump_revision`] or the next call of this method makes it visible.
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool);
 
-    /// Publishes changed users to the program, if this is still the current state machine.
+    /// Publishes updated users to the application, unless another instance has replaced this one.
     fn set_users(&self, users: &Arc<Users>);
 }
 
-/// A [`StateMachine`] that a server runs, behind a lock that lets the program read it.
+/// A [`StateMachine`] that a server runs. The state is behind a read-write lock so that the
+/// application can read it concurrently.
 #[derive(derive_more::Debug)]
 #[debug("Hosted")]
 pub struct Hosted<M> {
     state: Arc<StateLock<M>>,
     view: StateView<M>,
-    home: Arc<Home<M>>,
+    backend: Arc<Backend<M>>,
 }
 
 type Create<M> = Arc<dyn Fn() -> M + Send + Sync>;
 
-/// A [`Persistence`], with the functions that only this kind of state machine has.
-enum Home<M> {
+/// The state machine's kind of [`Persistence`], together with the functions that are specific to
+/// that kind.
+enum Backend<M> {
     Snapshot(Create<M>),
     Files(Create<M>),
     Database {
@@ -187,12 +224,13 @@ enum Home<M> {
     },
 }
 
-/// Access to the state machine that a server currently uses, and to the users.
+/// A handle through which the application reads the server's current state machine and the
+/// cluster's users.
 #[derive(derive_more::Debug)]
 #[debug("StateView")]
 pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 
-/// The state and the users that the program currently reads.
+/// The state machine instance and the users that the application currently reads.
 struct Current<M> {
     /// `None` after [`StateView::close`].
     state: Option<Arc<StateLock<M>>>,
@@ -200,52 +238,58 @@ struct Current<M> {
 }
 
 impl<M: StateMachine> Hosted<M> {
-    /// Creates a state machine with `create`, which must return an empty one each time. It is also
-    /// called for each snapshot that is taken or restored.
+    /// Creates a hosted state machine from a factory function. `create` must return an empty state
+    /// machine on every call. The server calls it again whenever it restores a snapshot or verifies
+    /// a new snapshot.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         if M::EXTENSIONS.checkpoint.is_none() {
             return Self::without_files(create);
         }
-        Self::at_home(create(), Home::Files(Arc::new(create)))
+        Self::with_backend(create(), Backend::Files(Arc::new(create)))
     }
 
-    /// Like [`Self::new`], but each snapshot has the whole state, even if the state machine has a
-    /// [`FileStorage`](super::FileStorage).
+    /// Like [`Self::new`], but every snapshot contains the complete state, even if the state
+    /// machine implements [`FileStorage`](super::FileStorage).
     #[must_use]
     pub fn without_files(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        Self::at_home(create(), Home::Snapshot(Arc::new(create)))
+        Self::with_backend(create(), Backend::Snapshot(Arc::new(create)))
     }
 
-    /// Takes a state machine that keeps its state in a database.
+    /// Creates a hosted state machine that keeps its state in its own database.
     #[must_use]
     pub fn on_disk(machine: M) -> Self
     where
         M: DiskStateMachine,
     {
-        Self::at_home(machine, Home::Database { committed: M::committed, commit: M::commit })
+        Self::with_backend(
+            machine,
+            Backend::Database { committed: M::committed, commit: M::commit },
+        )
     }
 
-    fn at_home(machine: M, home: Home<M>) -> Self {
+    fn with_backend(machine: M, backend: Backend<M>) -> Self {
         let state = Arc::new(StateLock::new(machine));
         let current = Current { state: Some(Arc::clone(&state)), users: Arc::default() };
         let view = StateView(Arc::new(Mutex::new(current)));
-        Self { state, view, home: Arc::new(home) }
+        Self { state, view, backend: Arc::new(backend) }
     }
 
-    /// Returns this state machine with a state that was built elsewhere, as the beginning of a new cluster.
+    /// Replaces the state with one that was built elsewhere. Use this for the initial state of a
+    /// new cluster.
     #[must_use]
     pub fn with_state(self, state: M) -> Self {
         *self.state.write() = state;
         self
     }
 
-    /// Hides this empty state from the program, until the server has loaded its data directory.
+    /// Prevents the application from reading the state until the server has loaded it from the data
+    /// directory. Otherwise a read could see the initial empty state.
     pub fn hide_until_loaded(&self) {
         self.state.set_hidden(true);
     }
 
-    /// Returns access to the state that the server currently uses.
+    /// Returns a handle for reading the server's current state.
     #[must_use]
     pub fn view(&self) -> StateView<M> {
         self.view.clone()
@@ -253,32 +297,34 @@ impl<M: StateMachine> Hosted<M> {
 }
 
 impl<M> Hosted<M> {
-    /// Returns a state machine of the same kind and the same server, with this state.
-    fn beside(&self, state: Arc<StateLock<M>>) -> Self {
+    /// Wraps `state` in another `Hosted` that shares this one's view and backend.
+    fn sibling(&self, state: Arc<StateLock<M>>) -> Self {
         let view = self.view.clone();
-        let home = Arc::clone(&self.home);
-        Self { state, view, home }
+        let backend = Arc::clone(&self.backend);
+        Self { state, view, backend }
     }
 }
 
 impl<M> StateView<M> {
-    /// Calls `read` with the current state, without waiting.
+    /// Calls `read` with the current state. Never waits for the state's lock.
     ///
     /// # Errors
-    /// Returns `read`, uncalled, if the state is being changed, has failed, or is not ready to be read.
+    /// Returns `read` without calling it if the state is being modified, has failed, or is not
+    /// ready to be read.
     pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
         let Some(current) = lock(&self.0).state.clone() else { return Err(read) };
         let Some(state) = current.try_read_unless_hidden() else { return Err(read) };
         Ok(read(&state))
     }
 
-    /// Releases the state of a server that has ended, in all clones of this view.
+    /// Releases the state after the server has stopped. This affects all clones of the view.
     pub fn close(&self) {
-        // The binding makes the state drop after the mutex is unlocked.
+        // Binding the state to a variable delays dropping it until the mutex has been unlocked.
         let _state = lock(&self.0).state.take();
     }
 
-    /// Returns the users. They are never older than data that was read before this call.
+    /// Returns the users and their permissions. They are at least as recent as any state that was
+    /// read before this call.
     #[must_use]
     pub fn users(&self) -> Arc<Users> {
         Arc::clone(&lock(&self.0).users)
@@ -291,12 +337,13 @@ impl<M> Clone for StateView<M> {
     }
 }
 
-/// Locks the mutex, even if it is poisoned: a panic cannot leave its contents partly changed.
+/// Locks the mutex and ignores poisoning. This is safe because a panic cannot leave the contents
+/// partially updated.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Wakes the state machine if it asked for that by this time.
+/// Calls [`StateMachine::wake`] if the state machine's timer is due at the entry's cluster time.
 fn wake_if_due<M: StateMachine>(state: &mut M, entry: Entry<'_, ()>) -> io::Result<()> {
     match state.next_wake() {
         Some(wake) if wake <= entry.time_ms => state.wake(entry),
@@ -306,7 +353,7 @@ fn wake_if_due<M: StateMachine>(state: &mut M, entry: Entry<'_, ()>) -> io::Resu
 
 #[deny(
     clippy::missing_trait_methods,
-    reason = "a default would run in place of the wrapped method"
+    reason = "a default implementation would run instead of the wrapped method"
 )]
 impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn name(&self) -> &'static str {
@@ -335,7 +382,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         let Some(state) = self.state.try_read() else { return Ok(None) };
         match (M::EXTENSIONS.leader_proposal)(&state, time_ms) {
             Some(command) if M::needed_version(&command) <= version => {
-                // This command bypasses `admits`, and one that cannot be decoded would stop every member.
+                // A command that cannot be decoded would stop every member. `admits` catches that
+                // for client commands, but this command bypasses `admits`, so check it here.
                 let bytes = command.encode()?;
                 M::Command::decode(&bytes)?;
                 Ok(Some(bytes))
@@ -345,8 +393,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn reclaim(&mut self) -> bool {
-        // This runs after every job, even a job that only lets a read begin. So it must not wait for other readers.
-        self.state.try_write().is_none_or(|mut state| M::EXTENSIONS.reclaim(&mut state))
+        // This runs after every job, even a job that only starts a read, so it must not wait for
+        // readers. If the lock is taken, report that work remains so that the caller tries again.
+        let Some(mut state) = self.state.try_write() else { return true };
+        M::EXTENSIONS.reclaim(&mut state)
     }
 
     fn revision(&self) -> u64 {
@@ -368,7 +418,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             Ok(snapshot) => return Ok(snapshot),
             Err(error) => error,
         };
-        // A state that cannot be encoded is still intact. Other errors of a database or of files may mean that it is not.
+        // An encoding error leaves the state intact, so only the snapshot fails and the member
+        // keeps running. Other errors from a database or from files may mean that the state is
+        // corrupt, so they stop the member.
         let is_intact = match self.persistence() {
             Persistence::Snapshot => true,
             Persistence::Database => CodecError::inside(&error).is_some(),
@@ -378,12 +430,12 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn snapshot_check(&self) -> Option<SnapshotCheck> {
-        match &*self.home {
-            Home::Snapshot(create) => {
+        match &*self.backend {
+            Backend::Snapshot(create) => {
                 let create = Arc::clone(create);
                 Some(Box::new(move |snapshot| snapshot_check::check(snapshot, &*create)))
             }
-            Home::Files(_) | Home::Database { .. } => None,
+            Backend::Files(_) | Backend::Database { .. } => None,
         }
     }
 
@@ -403,7 +455,8 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn adds_data(&self, command: &Bytes) -> bool {
-        M::Command::decode(command).ok().is_none_or(|command| (M::EXTENSIONS.adds_data)(&command))
+        let Ok(command) = M::Command::decode(command) else { return true };
+        (M::EXTENSIONS.adds_data)(&command)
     }
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
@@ -412,17 +465,19 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {
         let command = M::Command::decode(command).map_err(|error| {
-            NotAdmitted::Invalid(format!("not a command of this state machine: {error}"))
+            NotAdmitted::Invalid(format!("invalid command for this state machine: {error}"))
         })?;
-        if M::needed_version(&command) > version {
-            let what =
-                "members may still run an older version: finish the upgrade of the cluster first";
-            return Err(NotAdmitted::Invalid(what.into()));
+
+        let needed = M::needed_version(&command);
+        if needed > version {
+            return Err(NotAdmitted::Invalid(format!(
+                "the command needs version {needed}, but members may still run version {version}; \
+                 finish the upgrade of the cluster first"
+            )));
         }
+
         let Some(state) = self.state.try_read() else {
-            return Err(NotAdmitted::Undecided(
-                "the state machine of the leader is at work".into(),
-            ));
+            return Err(NotAdmitted::Undecided("the leader's state machine is busy".into()));
         };
         (M::EXTENSIONS.admits)(&state, &command, ahead)
     }
@@ -436,15 +491,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        let command = M::Command::decode(command);
-        command.is_ok_and(|command| (M::EXTENSIONS.permits)(permissions, &command))
+        let Ok(command) = M::Command::decode(command) else { return false };
+        (M::EXTENSIONS.permits)(permissions, &command)
     }
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
-        M::Command::decode(command).is_ok_and(|command| {
-            (M::EXTENSIONS.permits)(permissions, &command)
-                && (M::EXTENSIONS.permits_now)(&self.state.read(), permissions, &command)
-        })
+        let Ok(command) = M::Command::decode(command) else { return false };
+        (M::EXTENSIONS.permits)(permissions, &command)
+            && (M::EXTENSIONS.permits_now)(&self.state.read(), permissions, &command)
     }
 
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool {
@@ -461,11 +515,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        self.state.try_read().is_none_or(|state| (M::EXTENSIONS.has_changes)(&state, query, since))
+        let Some(state) = self.state.try_read() else { return true };
+        (M::EXTENSIONS.has_changes)(&state, query, since)
     }
 
     fn usage(&self) -> Vec<Usage> {
-        self.state.try_read().map_or_else(Vec::new, |state| (M::EXTENSIONS.usage)(&state))
+        let Some(state) = self.state.try_read() else { return Vec::new() };
+        (M::EXTENSIONS.usage)(&state)
     }
 
     fn is_full(&self) -> Option<bool> {
@@ -473,32 +529,32 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn persistence(&self) -> Persistence {
-        match *self.home {
-            Home::Snapshot(_) => Persistence::Snapshot,
-            Home::Files(_) => Persistence::Files,
-            Home::Database { .. } => Persistence::Database,
+        match *self.backend {
+            Backend::Snapshot(_) => Persistence::Snapshot,
+            Backend::Files(_) => Persistence::Files,
+            Backend::Database { .. } => Persistence::Database,
         }
     }
 
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        let Home::Database { committed, .. } = &*self.home else { return Ok(None) };
+        let Backend::Database { committed, .. } = &*self.backend else { return Ok(None) };
         committed(&self.state.read())
     }
 
     fn commit(&self, record: &[u8]) -> io::Result<()> {
-        let Home::Database { commit, .. } = &*self.home else { return Ok(()) };
+        let Backend::Database { commit, .. } = &*self.backend else { return Ok(()) };
         self.state.change(|state| commit(state, record))
     }
 
     fn share(&self) -> Box<dyn DynStateMachine> {
-        Box::new(self.beside(Arc::clone(&self.state)))
+        Box::new(self.sibling(Arc::clone(&self.state)))
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let (Home::Snapshot(create) | Home::Files(create)) = &*self.home else {
+        let (Backend::Snapshot(create) | Backend::Files(create)) = &*self.backend else {
             return self.share();
         };
-        Box::new(self.beside(Arc::new(StateLock::new(create()))))
+        Box::new(self.sibling(Arc::new(StateLock::new(create()))))
     }
 
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {
@@ -509,7 +565,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn set_users(&self, users: &Arc<Users>) {
         let mut current = lock(&self.view.0);
-        // A snapshot may have replaced this state machine during its job.
+        // A snapshot may have replaced this instance while it was applying entries.
         if current.state.as_ref().is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             current.users = Arc::clone(users);
         }

@@ -1,8 +1,13 @@
-//! A [`Codec`](super::Codec) for serde types.
+//! A JSON [`Codec`](super::Codec) for types that implement the serde traits.
 //!
-//! `serde_json` writes many values that it cannot read back, or reads back as other values. Some of those losses, such
-//! as a skipped field or the variant of an untagged enum, are invisible to a serializer. So each encoding is decoded
-//! again, and the result is compared with `==`. That also ignores the order of a `HashMap` or `HashSet`.
+//! `serde_json` serializes some values that it then fails to deserialize, or deserializes as a
+//! different value. For example, `Some(None)` is written as `null` and read back as `None`. A
+//! serializer cannot detect all of these cases: it does not see a skipped field, or which variant
+//! of an untagged enum will match.
+//!
+//! This codec therefore decodes everything that it encodes and compares the result with the
+//! original. It compares values with `==` instead of comparing bytes, so the iteration order of a
+//! `HashMap` or `HashSet` does not matter.
 
 use std::any::type_name;
 
@@ -12,10 +17,12 @@ use serde::de::DeserializeOwned;
 
 use super::CodecError;
 
-/// Encodes a value as JSON, for [`json_codec`](crate::json_codec).
+/// Encodes a value as JSON and verifies that it round-trips. Used by
+/// [`json_codec`](crate::json_codec).
 ///
 /// # Errors
-/// The value cannot be written as JSON, or that JSON does not decode to an equal value.
+/// Fails if the value cannot be serialized as JSON, or if the JSON does not decode to an equal
+/// value.
 pub fn to_json<T: Serialize + DeserializeOwned + PartialEq>(
     value: &T,
 ) -> Result<Bytes, CodecError> {
@@ -26,8 +33,9 @@ pub fn to_json<T: Serialize + DeserializeOwned + PartialEq>(
     match serde_json::from_slice::<T>(&json) {
         Ok(decoded) if decoded == *value => Ok(json.into()),
         Ok(_) => Err(CodecError::new(format!(
-            "{}: it would be decoded as a different value; look for Some(None), Some(()) or Some(Value::Null), \
-             a float that is NaN or infinite, a skipped field, or an ambiguous untagged enum",
+            "{}: it would be decoded as a different value; look for Some(None), Some(()) or \
+             Some(Value::Null), a float that is NaN or infinite, a skipped field, or an ambiguous \
+             untagged enum",
             context()
         ))),
         Err(error) => {
@@ -37,18 +45,19 @@ pub fn to_json<T: Serialize + DeserializeOwned + PartialEq>(
     }
 }
 
-/// Decodes a value from JSON, for [`json_codec`](crate::json_codec).
+/// Decodes a value from JSON. Used by [`json_codec`](crate::json_codec).
 ///
 /// # Errors
-/// The bytes are not the JSON of a `T`.
+/// Fails if the bytes are not a valid JSON encoding of `T`.
 pub fn from_json<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, CodecError> {
     serde_json::from_slice(bytes).map_err(|error| {
         CodecError::with_source(&format!("cannot decode {} from JSON", type_name::<T>()), error)
     })
 }
 
-/// Implements [`Codec`](crate::Codec) for types that implement `Serialize`, `Deserialize` and `PartialEq`. The encoding
-/// is JSON, so a field with a default value may be added later.
+/// Implements [`Codec`](crate::Codec) for types that implement `Serialize`, `Deserialize` and
+/// `PartialEq`. The encoding is JSON, so a later version of the type can add fields that have
+/// default values.
 ///
 /// ```
 /// #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
@@ -60,13 +69,15 @@ pub fn from_json<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, CodecError> {
 /// raftwright_server::json_codec!(Command);
 /// ```
 ///
-/// `encode` decodes its result, and returns an error unless that equals the value. So a value either comes back as it
-/// was, or is not encoded at all. Derive `PartialEq`: a field that `==` ignores, such as a cache, is not protected.
+/// The generated `encode` decodes its own output and returns an error unless the result equals the
+/// original value. A value therefore either round-trips unchanged or is not encoded at all. Prefer
+/// a derived `PartialEq`, because this check does not cover fields that a hand-written `==`
+/// ignores, such as a cache.
 ///
-/// These values are errors:
+/// Encoding fails for the following values:
 /// - a map whose keys are tuples, structs or other values that JSON cannot use as keys;
 /// - a float that is NaN or infinite;
-/// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which JSON cannot tell from `None`;
+/// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which JSON cannot distinguish from `None`;
 /// - arrays and objects that are nested 128 or more levels deep;
 /// - a variant of an untagged enum that an earlier variant also matches;
 /// - a skipped field that does not have its default value;

@@ -1,11 +1,13 @@
-//! The interface of replicated state machines.
+//! The interface between the server and the application's replicated state machine.
 //!
-//! [`StateMachine`] is the interface that programs implement. [`Hosted`] wraps one for a server: it decodes commands,
-//! and lets the program read the state. The replica sees it as a type-erased [`DynStateMachine`].
+//! An application implements [`StateMachine`]. [`Hosted`] wraps that implementation for the server:
+//! it decodes commands and lets the application read the state concurrently. The replica uses the
+//! wrapper through the type-erased trait [`DynStateMachine`].
 //!
-//! **Invariant:** `apply` is deterministic. It receives every committed command exactly once and in
-//! the same order on every member. It must not depend on a clock or on randomness. Two members that
-//! applied the same commands have snapshots with the same [hash](Snapshot::hash).
+//! **Invariant:** [`StateMachine::apply`] is deterministic. Every member passes it each committed
+//! command exactly once and in the same order, and it must not depend on a clock or on randomness.
+//! Two members that have applied the same commands therefore have the same [state
+//! hash](Snapshot::hash).
 
 mod codec;
 mod extensions;
@@ -35,20 +37,27 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 pub use json::{from_json, to_json};
 pub use snapshot_check::SnapshotCheck;
 
-/// How a member keeps the state of its state machine on disk. It follows from the state machine's type, and never changes
-/// while the member runs.
+/// How a member stores its state machine's state on disk. This is determined by the state machine's
+/// type and never changes while the member is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Persistence {
-    /// The state is in memory, and each snapshot has all of it.
+    /// The state is in memory, and each snapshot contains a complete copy of it.
     Snapshot,
-    /// The state is in the database of a [`DiskStateMachine`]. Each commit stores a *commit record*, and takes the place of
-    /// a snapshot. A snapshot file is written only for a peer or a backup.
+    /// The state is in the database of a [`DiskStateMachine`]. Each database commit also stores a
+    /// *commit record* and serves as the member's snapshot. A snapshot file is only written when a
+    /// peer or a backup needs one.
     Database,
-    /// The state is in the immutable files of a [`FileStorage`]. Each snapshot is a *checkpoint*, which lists those files.
+    /// The state is in the immutable files of a [`FileStorage`]. Each snapshot is a *checkpoint*,
+    /// which lists those files instead of copying them.
     Files,
 }
 
-/// A replicated state machine: a state, and the effect of each command on it.
+/// A replicated state machine: the application's state and the commands that modify it.
+///
+/// Every member of the cluster has its own instance and applies the same commands to it in the same
+/// order (section 2 of the Raft paper). An implementation needs three methods: [`Self::apply`]
+/// executes a command, and [`Self::snapshot`] and [`Self::restore`] save and load the state so that
+/// the log can be compacted (section 7).
 ///
 /// ```
 /// use std::io::{self, Read};
@@ -79,145 +88,193 @@ pub enum Persistence {
 /// }
 /// ```
 ///
-/// The functions that take `&self` run concurrently with the reads of the program. Those that must be fast must not
-/// wait for a lock that a read may hold.
+/// Methods that take `&self` run concurrently with the application's reads. If a method's
+/// documentation says that it must be fast, the method must not wait for a lock that such a read
+/// may hold.
 pub trait StateMachine: Sized + Send + Sync + 'static {
-    /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
-    /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
-    /// must stay the same in all releases.
+    /// The name of this type of state machine: 1 to 64 printable ASCII characters, without spaces.
+    ///
+    /// The name is stored in data directories and snapshots and is sent when a connection is
+    /// opened. A server rejects data and connections that carry a different name, so the name must
+    /// stay the same across all releases of the application.
     const NAME: &'static str;
 
-    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`], [`Queries`],
-    /// [`Maintenance`] and [`FileStorage`]. One that is implemented and not named here has no effect.
+    /// The optional traits that this state machine uses: [`Admission`], [`Authorization`],
+    /// [`Queries`], [`Maintenance`] and [`FileStorage`]. Implementing one of these traits has no
+    /// effect unless it is also enabled here.
     const EXTENSIONS: Extensions<Self> = Extensions::NONE;
 
-    /// Command that a client sends.
+    /// The command that a client sends to modify the state.
     type Command: Codec;
-    /// Response to a command. It is stored, so that a repeated request gets the same response.
+    /// The response to a command. The cluster stores it, so that a retried request receives the
+    /// same response.
     type Response: Codec;
 
-    /// Applies a committed command. Every member applies the same commands in the same order, and
-    /// must come to the same state and response. An error in the command itself is a response.
+    /// Applies a committed command and returns the response for the client.
+    ///
+    /// This method must be deterministic: every member applies the same commands in the same order
+    /// and must arrive at the same state and the same response. If the command itself is invalid,
+    /// for example because it violates a constraint, report that in the response and return `Ok`.
     ///
     /// # Errors
-    /// A problem of this member, such as a full disk; [`io::ErrorKind::Unsupported`] for a command of a
-    /// newer version. The member then stops, and applies the command again at its next start.
+    /// Return an error only for a local problem of this member, such as a full disk. Use
+    /// [`io::ErrorKind::Unsupported`] for a command that needs a newer version of the application.
+    /// The member then stops, and it applies the command again when it restarts.
     fn apply(&mut self, entry: Entry<'_, Self::Command>) -> io::Result<Self::Response>;
 
-    /// Captures the current state, so that another thread can write it while `apply` goes on. Share
-    /// data instead of copying it where possible.
+    /// Captures the current state so that another thread can write it out while `apply` continues.
+    /// Where possible, share data with the snapshot instead of copying it, for example through an
+    /// `Arc`.
     ///
-    /// Before a snapshot of a state in memory is stored, the node restores it into a new state machine and compares the
-    /// two states by [`Snapshot::hash`], in which the order of bytes may differ. If that fails, so does the snapshot.
+    /// If the state is in memory, the node verifies each snapshot before storing it. It restores
+    /// the snapshot into a new state machine and compares the bytes that [`Snapshot::hash`] writes
+    /// for both states, ignoring their order. If the restore or the comparison fails, the snapshot
+    /// fails.
     ///
     /// # Errors
-    /// The state cannot be encoded. The member then keeps its log, reports a problem, goes on serving, and tries again
-    /// later. A member with a database does so only for a [`CodecError`]. After any other error of a database, and
-    /// any error of a state with [files](FileStorage), the member stops as after an error of `apply`.
+    /// Return an error if the state cannot be encoded. What happens next depends on where the state
+    /// is stored:
+    ///
+    /// - In memory: the member keeps its log, reports a problem, continues to serve, and retries
+    ///   later.
+    /// - In a [database](DiskStateMachine): a [`CodecError`] is handled in the same way. Any other
+    ///   error stops the member, like an error from `apply`.
+    /// - In [files](FileStorage): every error stops the member.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Replaces the state by that of a snapshot. `from` has the bytes that [`Snapshot::write`] wrote, and ends
-    /// after them.
+    /// Replaces the state with that of a snapshot. `from` yields exactly the bytes that
+    /// [`Snapshot::write`] wrote.
+    ///
+    /// The data may be corrupt. Corrupt data must not cause a panic, or an allocation larger than
+    /// the bytes read so far justify. For example, do not preallocate a buffer from an unchecked
+    /// length field.
     ///
     /// # Errors
-    /// Any error of `from`; [`io::ErrorKind::InvalidData`] if the data is no snapshot of this kind;
-    /// [`io::ErrorKind::Unsupported`] for an unknown version, which the error names. The data may be
-    /// damaged: it must not cause a panic, nor the allocation of more memory than the received bytes
-    /// account for.
+    /// Return any error from reading `from`. Use [`io::ErrorKind::InvalidData`] if the data is not
+    /// a snapshot of this state machine. Use [`io::ErrorKind::Unsupported`] if the snapshot has an
+    /// unknown format version, and include that version in the message.
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
 
-    /// Returns the version of the program's commands that a member needs to apply this one. The leader
-    /// refuses the command until the cluster has agreed on it.
+    /// Returns the lowest *commands version* that a member needs in order to apply this command.
+    /// The default is 0.
+    ///
+    /// An application raises its commands version in each release that adds commands. The leader
+    /// rejects a command until the cluster has agreed on the required version, so that a rolling
+    /// upgrade never sends it to a member that cannot apply it.
     fn needed_version(command: &Self::Command) -> u32 {
         let _ = command;
         0
     }
 
-    /// Returns the cluster time in milliseconds from which [`Self::wake`] must be called, if any. Must be
-    /// fast.
+    /// Returns the [cluster time](Entry::time_ms), in milliseconds, at which [`Self::wake`] should
+    /// be called next, or `None` if no timer is pending. Must be fast.
     fn next_wake(&self) -> Option<u64> {
         None
     }
 
-    /// Changes the state because time has passed, for example ends leases. All members call this at the
-    /// same place in the log, with the same cluster time: before a command, or for an entry that contains
-    /// only the time. Afterwards, [`Self::next_wake`] must return a
-    /// later time.
+    /// Updates the state because the time returned by [`Self::next_wake`] has been reached, for
+    /// example to expire leases. Afterwards, `next_wake` must return a later time or `None`.
+    ///
+    /// All members call this method at the same position in the log and with the same cluster time.
+    /// The call happens either just before a command is applied, or for a log entry that only
+    /// advances the time.
     ///
     /// # Errors
-    /// The same as for [`Self::apply`].
+    /// See [`Self::apply`].
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
         let _ = entry;
         Ok(())
     }
 
-    /// Returns the number by which clients name the present state, if there is one. A backup can be restored to it. Must
+    /// Returns the revision number by which clients identify the current state. A backup can be
+    /// restored to a given revision. The default of 0 is for state machines without revisions. Must
     /// be fast.
     fn revision(&self) -> u64 {
         0
     }
 
-    /// Raises the numbers that clients keep, such as revisions and fencing tokens, above every value that a client
-    /// may have seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
+    /// Raises the counters that clients remember, such as revisions and fencing tokens, above every
+    /// value that a client may have seen.
     ///
-    /// All members of the new cluster call this once, before any command and any read, with the date of the
-    /// first leader in milliseconds since 1970. That date may be wrong.
+    /// This method is called when a new cluster is created from a backup or by disaster recovery.
+    /// Such a state may be missing acknowledged writes, so without the bump the cluster could hand
+    /// out the same numbers twice.
+    ///
+    /// Each member of the new cluster calls it once, before any command or read. `date_ms` is the
+    /// wall-clock time of the cluster's first leader, in milliseconds since the Unix epoch. That
+    /// clock may be wrong.
     fn bump_revision(&mut self, date_ms: u64) {
         let _ = date_ms;
     }
 }
 
-/// A state machine that keeps its state in a database of its own. The database takes the place of the newest
-/// snapshot: a restart applies only the commands after the last [`Self::commit`].
+/// A state machine that stores its state in its own database, such as SQLite. The database serves
+/// as the member's latest snapshot, so a restart only replays the commands after the last
+/// [`Self::commit`].
 ///
-/// `apply`, `wake`, `bump_revision` and `restore` write into one open transaction. Reads see these changes at
-/// once, and a crash or a drop undoes them until `commit` has stored them. `snapshot` is called directly after
-/// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds;
-/// `commit` follows it, before any command, read or snapshot.
+/// An implementation must follow these rules:
 ///
-/// Each member chooses its own times for commits, so no response and no state may depend on where they fall.
+/// - `apply`, `wake`, `bump_revision` and `restore` all write into one open transaction. Reads must
+///   see those changes immediately. If the process crashes or the state machine is dropped before
+///   `commit`, the changes must be rolled back.
+/// - `snapshot` is only called directly after `commit`, so it can simply open a read transaction.
+/// - `restore` must first remove everything that the database contains. The server calls `commit`
+///   directly after `restore`, before any command, read or snapshot.
+/// - Each member decides for itself when to commit, so responses and state must not depend on where
+///   the transaction boundaries fall.
 pub trait DiskStateMachine: StateMachine {
-    /// Returns the argument of the last [`Self::commit`]; `None` for a new database.
+    /// Returns the `record` that was passed to the last [`Self::commit`], or `None` if the database
+    /// is new.
     ///
     /// # Errors
-    /// The database cannot be read. The member then does not start.
+    /// Return an error if the database cannot be read. The member then fails to start.
     fn committed(&self) -> io::Result<Option<Bytes>>;
 
-    /// Stores `record` and all changes since the last call, atomically, and returns when they are durable.
-    /// The *commit record* is opaque: it has the cluster, the last applied entry, and the stored responses.
+    /// Atomically stores `record` and all changes since the previous commit. Must not return until
+    /// they are durable.
+    ///
+    /// Treat `record`, the *commit record*, as opaque bytes. The server uses it to store the
+    /// cluster ID, the last applied entry, and the responses that it keeps for client retries.
     ///
     /// # Errors
-    /// The same as for [`StateMachine::apply`].
+    /// See [`StateMachine::apply`].
     fn commit(&mut self, record: &[u8]) -> io::Result<()>;
 }
 
-/// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.
+/// A committed command together with its log position and time. [`StateMachine::wake`] receives an
+/// entry whose command is `()`.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Entry<'a, C = Bytes> {
     /// Position of the command in the log.
     pub id: LogId,
-    /// Cluster time in milliseconds. Only the leader's monotonic clock advances it, and it never goes
-    /// back. It is the same on all members, and stands still while the cluster cannot take commands.
+    /// The *cluster time* in milliseconds. Use this instead of a local clock, because it is the
+    /// same on all members for a given entry.
+    ///
+    /// Cluster time is advanced only by the leader's monotonic clock and never goes backwards. It
+    /// pauses while the cluster cannot accept commands.
     pub time_ms: u64,
-    /// Date of the leader in milliseconds since 1970, for display. It may jump.
+    /// The leader's wall-clock time in milliseconds since the Unix epoch. It can jump, so use it
+    /// only for display.
     pub date_ms: u64,
     /// The command.
     pub command: C,
-    /// Output of this server.
+    /// Collects the lines that the state machine prints for this entry.
     pub output: &'a mut Output,
 }
 
 impl<'a, C> Entry<'a, C> {
-    /// Creates an entry without a time, for tests of a state machine.
+    /// Creates an entry with both timestamps set to zero, for testing a state machine.
     pub const fn new(id: LogId, command: C, output: &'a mut Output) -> Self {
         Self { id, time_ms: 0, date_ms: 0, command, output }
     }
 }
 
-/// Lines that a state machine writes to the output of its server when it applies a command. A node passes them to its
-/// callback for lines, or drops them if it has none. No line is repeated when the server applies the command again
-/// after a restart. After a crash, the last lines may be missing.
+/// The lines that a state machine prints while it applies a command.
+///
+/// The node passes the lines to the callback that was set with `Builder::lines`, or discards them
+/// if there is no callback. Each line is delivered at most once: lines are not repeated when
+/// commands are replayed after a restart, and the last lines before a crash may be lost.
 #[derive(Debug, Default)]
 pub struct Output {
     is_wanted: bool,
@@ -225,54 +282,62 @@ pub struct Output {
 }
 
 impl Output {
-    /// Creates an output. Lines are dropped if they are not wanted, because they were written before a
-    /// restart.
+    /// Creates an empty output. If `is_wanted` is `false`, all lines are discarded. The server uses
+    /// that when it replays commands whose lines were printed before a restart.
     #[must_use]
     pub const fn new(is_wanted: bool) -> Self {
         Self { is_wanted, lines: Vec::new() }
     }
 
-    /// Writes the line that `line` returns, unless it was written before.
+    /// Prints the line that `line` returns. If this entry's lines were already printed before a
+    /// restart, the closure is not called.
     pub fn show(&mut self, line: impl FnOnce() -> Show) {
         if self.is_wanted {
             self.lines.push(line());
         }
     }
 
-    /// Returns the lines.
+    /// Returns the collected lines.
     #[must_use]
     pub fn into_lines(self) -> Vec<Show> {
         self.lines
     }
 }
 
-/// State of a machine at one point of the log. A small state is simply encoded, as [`Bytes`].
+/// The state of a state machine at one position in the log. [`Bytes`] implements this trait, so a
+/// small state can simply be encoded and returned as its own snapshot.
 ///
-/// The whole state is written each time. To keep that affordable, a large state gets its snapshots less often: see
-/// [`SnapshotLimits::bytes`](crate::replica::SnapshotLimits::bytes). Data that never changes again need not be written again if
-/// it is in the files of a [`FileStorage`].
+/// Every snapshot writes the complete state. To limit that cost, the server takes snapshots less
+/// often as the state grows; see [`SnapshotLimits::bytes`](crate::replica::SnapshotLimits::bytes).
+/// To avoid rewriting data that never changes, keep that data in the files of a [`FileStorage`].
 pub trait Snapshot: Send {
-    /// Writes the bytes that [`StateMachine::restore`] reads. It may be called more than once.
+    /// Writes the bytes that [`StateMachine::restore`] reads. This method may be called more than
+    /// once.
     ///
     /// # Errors
-    /// Any error of `to`.
+    /// Return any error from writing to `to`.
     fn write(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Returns the files that belong to a [checkpoint](FileStorage::checkpoint), and first creates in `place` those that
-    /// it still lacks. It is called before [`Self::write`]. By default there are none.
+    /// Returns the files that belong to a [checkpoint](FileStorage::checkpoint), after creating any
+    /// that do not exist yet in `dir`. The server calls this before [`Self::write`]. The default
+    /// returns no files.
     ///
     /// # Errors
-    /// Any error of the files.
-    fn files(&self, place: &StateFiles) -> io::Result<Vec<ListedFile>> {
-        let _ = place;
+    /// Return any error from reading or writing the files.
+    fn files(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
+        let _ = dir;
         Ok(Vec::new())
     }
 
-    /// Writes the bytes whose hash the members compare: equal states must give equal bytes. By default these are the bytes
-    /// of [`Self::write`]. A snapshot whose bytes differ between members, such as the file of a database, writes its rows in order.
+    /// Writes the input for the *state hash*, which members compare to detect divergence. Equal
+    /// states must produce equal bytes.
+    ///
+    /// The default writes the same bytes as [`Self::write`]. Override it if those bytes can differ
+    /// between members with the same state. For example, a snapshot that copies a database file
+    /// should write the rows here, in sorted order.
     ///
     /// # Errors
-    /// The state cannot be read.
+    /// Return an error if the state cannot be read.
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
         self.write(hasher)
     }
@@ -284,7 +349,7 @@ impl fmt::Debug for dyn Snapshot {
     }
 }
 
-/// Snapshot of a small state that is already encoded.
+/// A small state that is already encoded can serve as its own snapshot.
 impl Snapshot for Bytes {
     fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(self)
@@ -294,19 +359,20 @@ impl Snapshot for Bytes {
 /// A line of output that the state machine produces when it applies a command.
 #[derive(Clone, Debug)]
 pub enum Show {
-    /// Ready text, without a line feed.
+    /// The text of the line, without a trailing newline.
     Text(Bytes),
-    /// Text that is rendered only when the line is written, from a cheap view of the state as it
-    /// was after this command.
+    /// A line that is rendered later, when it is printed. The value should be a cheap view of the
+    /// state as it was after this command.
     View(Arc<dyn Render>),
 }
 
-/// Writes the text of a [`Show::View`], a line of the state machine's output, on the output thread.
+/// Renders a [`Show::View`] line of the state machine's output. Rendering runs on the output
+/// thread.
 pub trait Render: Send + Sync {
-    /// Writes one line of the state machine's output, without a line feed.
+    /// Writes the line, without a trailing newline.
     ///
     /// # Errors
-    /// Any error of `to`.
+    /// Return any error from writing to `to`.
     fn render(&self, to: &mut dyn Write) -> io::Result<()>;
 }
 

@@ -1,19 +1,25 @@
-//! Proof that a snapshot can be restored, before it replaces any part of the log.
+//! Verifies that a snapshot can be restored before the log is compacted in its favor.
 //!
-//! Checksums show that the disk returns the bytes that were written. They do not show that `restore` understands
-//! those bytes. A state machine whose `snapshot` and `restore` disagree works until the first restart after a
-//! compaction, and then fails on all members at once. The fault may depend on the data, so every snapshot is checked.
+//! Checksums prove that the disk returns the bytes that were written, but not that `restore`
+//! understands those bytes. Suppose `snapshot` writes a field that `restore` cannot parse. The
+//! cluster runs normally and compacts its logs, and then every member fails at its next restart,
+//! when the original commands are already gone.
+//!
+//! To catch such bugs, each snapshot is restored into a new state machine, and the two states are
+//! compared. Every snapshot is checked because the bug may only appear with certain data.
 
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::{CodecError, Snapshot, StateMachine};
 
-/// Restores a snapshot into a new state machine, and returns an error unless that gives the same state.
+/// A function that restores a snapshot into a new state machine and fails unless the result is the
+/// same state.
 pub type SnapshotCheck = Box<dyn Fn(&dyn Snapshot) -> Result<(), CodecError> + Send>;
 
-/// Takes the place of a snapshot that the state machine could not take. It fails when it is written or hashed, so
-/// that the failure is handled like that of a snapshot which is encoded only then.
+/// A placeholder for a snapshot that the state machine failed to capture. It returns the error when
+/// it is written or hashed. The server therefore needs only one error path, whether a state machine
+/// encodes its state in `snapshot` or later in `write`.
 pub(super) struct FailedSnapshot(pub(super) CodecError);
 
 impl Snapshot for FailedSnapshot {
@@ -22,19 +28,18 @@ impl Snapshot for FailedSnapshot {
     }
 }
 
-/// Checks a snapshot by restoring it into an empty state machine from `create`.
+/// Checks a snapshot by restoring it into an empty state machine returned by `create`.
 pub(super) fn check<M: StateMachine>(
     snapshot: &dyn Snapshot,
     create: &dyn Fn() -> M,
 ) -> Result<(), CodecError> {
-    // A panic leaves nothing half changed, because only the new state machine is modified.
-    catch_unwind(AssertUnwindSafe(|| restore_and_compare(snapshot, create()))).unwrap_or_else(
-        |_| {
-            Err(CodecError::new(
-                "the state machine panicked while its snapshot was written or restored",
-            ))
-        },
-    )
+    // It is safe to continue after a panic, because only the temporary state machine is modified.
+    match catch_unwind(AssertUnwindSafe(|| restore_and_compare(snapshot, create()))) {
+        Ok(result) => result,
+        Err(_panic) => Err(CodecError::new(
+            "the state machine panicked while its snapshot was written or restored",
+        )),
+    }
 }
 
 fn restore_and_compare<M: StateMachine>(
@@ -51,21 +56,22 @@ fn restore_and_compare<M: StateMachine>(
     let restored = machine.snapshot().map_err(as_codec_error)?;
     if ByteCounts::of(&*restored)? != ByteCounts::of(snapshot)? {
         return Err(CodecError::new(
-            "restoring the snapshot gives a different state; `restore` must read all that `snapshot` writes",
+            "restoring the snapshot produces a different state; `restore` must read everything \
+             that `snapshot` writes",
         ));
     }
     Ok(())
 }
 
-/// Converts the error with which a state machine failed to take or write a snapshot.
+/// Converts an error from capturing or writing a snapshot into a [`CodecError`].
 pub(super) fn as_codec_error(error: io::Error) -> CodecError {
     error
         .downcast()
         .unwrap_or_else(|error| CodecError::with_source("the state cannot be encoded", error))
 }
 
-/// How often each byte value occurs in what [`Snapshot::hash`] writes. Unlike a hash, this does not depend on the
-/// order of a `HashMap`, which changes with each restore.
+/// A histogram of the byte values that [`Snapshot::hash`] writes. Unlike a hash, the histogram does
+/// not depend on the iteration order of a `HashMap`, which changes with every restore.
 #[derive(PartialEq, Eq)]
 struct ByteCounts([u64; 256]);
 

@@ -1,52 +1,60 @@
-//! The lock between a state machine and the program that reads it.
+//! The read-write lock that lets the application read a state machine while the server applies
+//! commands to it.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
-/// A state with any number of readers, and one writer: the job of the state machine.
+/// A read-write lock around a state machine. There can be many readers, but the only writer is the
+/// state machine's current *job*, such as applying a batch of entries.
 pub(super) struct StateLock<M> {
     state: RwLock<M>,
-    /// A writer waits. `RwLock` alone lets new readers in while it wakes the writer, so they could starve it.
-    is_wanted: AtomicBool,
-    /// The program must not read the state: it is not loaded, awaits a revision bump, has diverged, or has failed.
+    /// Set while the writer is waiting for the lock. `RwLock` alone can admit new readers while it
+    /// is waking the writer, which could starve the writer.
+    is_writer_waiting: AtomicBool,
+    /// Set while the application must not read the state, because the state is not loaded yet, is
+    /// waiting for a revision bump, has diverged, or has failed.
     is_hidden: AtomicBool,
 }
 
 impl<M> StateLock<M> {
     pub(super) const fn new(state: M) -> Self {
-        let is_wanted = AtomicBool::new(false);
+        let is_writer_waiting = AtomicBool::new(false);
         let is_hidden = AtomicBool::new(false);
-        Self { state: RwLock::new(state), is_wanted, is_hidden }
+        Self { state: RwLock::new(state), is_writer_waiting, is_hidden }
     }
 
     pub(super) fn set_hidden(&self, is_hidden: bool) {
         self.is_hidden.store(is_hidden, Ordering::Release);
     }
 
-    /// Locks the state for a read by the program, unless it is hidden. The flag is checked under the lock, so the
-    /// program sees no change that was made after the flag was set.
+    /// Tries to lock the state for a read by the application. Returns `None` if the state is hidden
+    /// or being modified.
+    ///
+    /// The hidden flag is checked while holding the lock, so the application never sees a change
+    /// that was made after the flag was set.
     pub(super) fn try_read_unless_hidden(&self) -> Option<RwLockReadGuard<'_, M>> {
         self.try_read().filter(|_| !self.is_hidden.load(Ordering::Acquire))
     }
 
-    /// Changes the state. An error hides the state from the program, because it may contain part of a command, or
-    /// have lost earlier commands.
+    /// Runs `change` under the write lock. If it fails, the state is hidden from the application,
+    /// because the state may contain a partially applied command or may have lost earlier commands.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut M) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.write();
         change(&mut state).inspect_err(|_| self.set_hidden(true))
     }
 
-    /// Locks the state for writing, after the current readers have finished. The program cannot begin a read
-    /// meanwhile.
+    /// Takes the write lock after the current readers have finished. The application cannot start
+    /// new reads in the meantime.
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, M> {
-        self.is_wanted.store(true, Ordering::Relaxed);
+        self.is_writer_waiting.store(true, Ordering::Relaxed);
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        self.is_wanted.store(false, Ordering::Relaxed);
+        self.is_writer_waiting.store(false, Ordering::Relaxed);
         state
     }
 
-    /// Locks the state for work that can be postponed. Returns `None` if a reader has the lock.
+    /// Tries to take the write lock for work that can be postponed. Returns `None` if a reader
+    /// holds the lock.
     pub(super) fn try_write(&self) -> Option<RwLockWriteGuard<'_, M>> {
         match self.state.try_write() {
             Ok(state) => Some(state),
@@ -55,18 +63,20 @@ impl<M> StateLock<M> {
         }
     }
 
-    /// Locks the state for a read by the job. This never waits, because the job is the only writer.
+    /// Takes the read lock on behalf of the job. This never blocks, because the job is the only
+    /// writer.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, M> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the state for a read by the program or the consensus thread. Returns `None` if the state is being
-    /// changed, or a writer waits.
+    /// Tries to take the read lock on behalf of the application or the consensus thread. Returns
+    /// `None` if the writer holds the lock or is waiting for it.
     pub(super) fn try_read(&self) -> Option<RwLockReadGuard<'_, M>> {
-        if self.is_wanted.load(Ordering::Relaxed) {
+        if self.is_writer_waiting.load(Ordering::Relaxed) {
             return None;
         }
-        // A poisoned lock is refused, too: a command that panicked may have left half of its changes.
+        // A poisoned lock also returns `None`, because a command that panicked may have been
+        // applied only partially.
         self.state.try_read().ok()
     }
 }

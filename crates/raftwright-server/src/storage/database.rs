@@ -1,8 +1,21 @@
-//! Loading of the state when a member starts. The database of a [state machine on disk](crate::DiskStateMachine) must
-//! match the log.
+//! Loads a member's state at startup, and checks that the database of a
+//! [`DiskStateMachine`](crate::DiskStateMachine) matches the log.
 //!
-//! The database is used as it is, unless a snapshot file is newer. Such a file is a leader's snapshot whose
-//! installation was interrupted, or the first snapshot of a restored or recovered cluster.
+//! A state machine without a database is restored from its newest usable snapshot. A database is
+//! normally used as it is, but it is stored separately from the log, so the operator may have
+//! paired it with the wrong data directory. The log must continue where the database ends. For
+//! example, if the log begins after entry 100 and ends at entry 150:
+//!
+//! ```text
+//! database ends at   result
+//! entry 120          entries 121 to 150 can be replayed, if the log has the same term at 120
+//! entry 80           Mismatch::Behind: entries 81 to 100 are no longer in the log
+//! entry 170          Mismatch::Ahead: the log is missing entries that were already applied
+//! ```
+//!
+//! If a snapshot file is newer than the database, the database is first restored from that file.
+//! This happens when the installation of a leader's snapshot was interrupted, and at the first
+//! startup of a restored or recovered cluster.
 
 use std::io;
 
@@ -17,11 +30,11 @@ use crate::storage::snapshots::{
     notices_of_unusable_snapshots, restore_first_usable_snapshot, restore_without_state,
 };
 
-/// Remedy for a database that does not fit its log.
-const REMEDY: &str = "start with the database and the data directory that belong together; if one of \
-                      them is lost, remove both, and let the new node replace this member";
+/// Advice for the operator when the database does not match the log.
+const REMEDY: &str = "start the node with a matching database and data directory; if either is \
+                      lost, remove both and replace this member with the new node";
 
-/// Reason why a state machine cannot continue from the data of its member.
+/// The reason why a member's state cannot be loaded.
 #[derive(Debug, Error)]
 pub enum LoadError {
     /// No snapshot can be used.
@@ -30,19 +43,20 @@ pub enum LoadError {
     /// The state machine returned an error, or its commit record cannot be read.
     #[error("cannot use the database: {0}")]
     StateMachine(#[from] io::Error),
-    /// The database does not belong to the data directory. It was not changed.
+    /// The database does not belong to the data directory. The database was not modified.
     #[error("{0}; {REMEDY}")]
     Mismatch(#[from] Mismatch),
-    /// The database was changed by a recovery, and the data directory was not.
+    /// Disaster recovery has modified the database, but the data directory predates that recovery.
     #[error(
-        "the database was changed by a recovery, and this data directory is from before it; start \
-         with the recovered directory, or run the recovery again"
+        "the database was modified by a disaster recovery, but this data directory predates the \
+         recovery; start the node with the recovered directory or run the recovery again"
     )]
     Recovered,
 }
 
 impl LoadError {
-    /// Returns `true` if the cause is damage in the data directory with this log, which a repair mends.
+    /// Returns `true` if the error is caused by corruption in the data directory, which a repair
+    /// can fix. `log` is the log that was recovered from that directory.
     #[must_use]
     pub const fn is_damage(&self, log: &RecoveredLog) -> bool {
         match self {
@@ -55,34 +69,36 @@ impl LoadError {
     }
 }
 
-/// The way in which a database does not belong to a data directory.
+/// Describes how a database fails to match a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The data directory is new, and the database is not.
-    #[error("the database has the state of a cluster, and the data directory is new")]
+    /// The data directory is new, but the database already contains state.
+    #[error("the database contains the state of a cluster, but the data directory is new")]
     NewDirectory,
-    /// The database and the data directory belong to different clusters, in this order.
-    #[error("the database belongs to cluster {0:032x}, and the data directory to {1:032x}")]
+    /// The database (first ID) and the data directory (second ID) belong to different clusters.
+    #[error("the database belongs to cluster {0:032x}, but the data directory to {1:032x}")]
     OtherCluster(u128, u128),
-    /// The database has this entry, but the log ends earlier, at this index.
-    #[error("the database is ahead of the log: it has entry {0}, and the log ends at index {1}")]
+    /// The database has applied the given entry, but the log ends at the given, lower index.
+    #[error("the database is ahead of the log: it has entry {0}, but the log ends at index {1}")]
     Ahead(LogId, Index),
-    /// The database ends at the first entry, but the log begins after the second, later one.
-    #[error("the database is behind the log: it ends at entry {0}, and the log begins after {1}")]
+    /// There is a gap: the database ends at the first given entry, but the log only begins after
+    /// the second.
+    #[error("the database is behind the log: it ends at entry {0}, but the log begins after {1}")]
     Behind(LogId, LogId),
-    /// The database has no commit record, and the log begins after this entry.
-    #[error("the database is empty, and the log begins after entry {0}")]
+    /// The database has no commit record, but the log has been compacted up to the given entry.
+    #[error("the database is empty, but the log has been compacted up to entry {0}")]
     Empty(LogId),
-    /// The database ends at this entry, but the log has another term at its index.
-    #[error("the database ends at entry {0}, and the log has another entry there")]
+    /// The database ends at the given entry, but the log has a different term at that index.
+    #[error("the database ends at entry {0}, but the log has a different term at that index")]
     OtherHistory(LogId),
 }
 
-/// Tells a data directory whether a database takes the place of the snapshot for the compacted log. Must be called
-/// before the log is opened.
+/// Tells the data directory whether the state machine has a database. If it does, the database
+/// covers the compacted part of the log, so no snapshot file is required. Must be called before the
+/// log is opened.
 ///
 /// # Errors
-/// The directory is new, and the database is not.
+/// Fails if the directory is new but the database is not.
 pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), LoadError> {
     dir.set_has_database(machine.persistence() == Persistence::Database);
     if matches!(dir.identity(), NodeState::New { .. }) && machine.committed()?.is_some() {
@@ -91,11 +107,12 @@ pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), Lo
     Ok(())
 }
 
-/// Loads the state with which a member starts: from its database or its newest usable snapshot.
-/// Returns notices about newer snapshots that cannot be used.
+/// Loads a member's state at startup, from its database or its newest usable snapshot. Returns a
+/// warning for each newer snapshot that could not be used.
 ///
 /// # Errors
-/// Neither the database nor a snapshot reaches the beginning of the log, or the database does not belong to the log.
+/// Fails if neither the database nor a snapshot reaches the beginning of the log, or if the
+/// database does not match the log.
 pub fn load_state(
     log: &RecoveredLog,
     snapshots: &Snapshots,
@@ -105,23 +122,26 @@ pub fn load_state(
     load(log, snapshots, machine, false)
 }
 
-/// Like [`load_state`]. If `recovers`, the database may come from a recovery that was interrupted.
+/// Like [`load_state`]. If `is_recovery` is `true`, this also accepts a database that an
+/// interrupted disaster recovery has already modified.
 pub(super) fn load(
     log: &RecoveredLog,
     snapshots: &Snapshots,
     machine: &mut Machine,
-    recovers: bool,
+    is_recovery: bool,
 ) -> Result<Vec<Notice>, LoadError> {
     if machine.persistence() != Persistence::Database {
         return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
     }
+
     let cluster = snapshots.cluster();
     let record = own_commit_record(log, snapshots, machine)?;
-    if !recovers && record.as_ref().is_some_and(|record| record.is_recovered) {
+    if !is_recovery && record.as_ref().is_some_and(|record| record.is_recovered) {
         return Err(LoadError::Recovered);
     }
 
-    // A member that was removed and added again continues with its open transaction.
+    // Resume from the database's last commit. A member that was removed and added again already has
+    // its database loaded, and continues with its open transaction instead.
     if machine.database.is_none() {
         let at = record.as_ref().map_or_else(LogId::default, |record| record.at);
         if let Some(CommitRecord { own, .. }) = &record {
@@ -130,6 +150,7 @@ pub(super) fn load(
         machine.database = Some(Database { cluster, at, record_bytes: 0 });
     }
 
+    // If a snapshot file is newer than the database, restore the database from that file.
     let mut faults = Vec::new();
     if let Some((mut newer, file)) = newer_snapshot(log, snapshots, machine, &mut faults) {
         newer.fill_database(&file).map_err(io::Error::other)?;
@@ -137,15 +158,21 @@ pub(super) fn load(
     }
 
     let at = machine.database.map_or_else(LogId::default, |database| database.at);
-    if let Err(mismatch) = check_fit(at, log) {
-        // An unusable snapshot file is the real cause, so it is reported. It may be readable at the next start.
-        return Err(faults.into_iter().next().map_or(mismatch.into(), LoadError::Snapshot));
+    if let Err(mismatch) = check_log_continues(at, log) {
+        // If a newer snapshot file could not be used, report that error, because it is the real
+        // cause of the mismatch. The file may be readable at the next startup.
+        return Err(match faults.into_iter().next() {
+            Some(fault) => LoadError::Snapshot(fault),
+            None => LoadError::Mismatch(mismatch),
+        });
     }
     machine.refresh();
     Ok(notices_of_unusable_snapshots(&faults))
 }
 
-/// Returns the commit record of the database; `None` if it has none, or if this cluster's first snapshot replaces it.
+/// Returns the database's commit record if it belongs to this cluster. Returns `None` if the
+/// database has no record, or if this cluster was recovered from that database and its first
+/// snapshot will replace it.
 fn own_commit_record(
     log: &RecoveredLog,
     snapshots: &Snapshots,
@@ -162,7 +189,8 @@ fn own_commit_record(
     Err(Mismatch::OtherCluster(record.cluster, cluster).into())
 }
 
-/// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this commit record.
+/// Returns `true` if the log's snapshot is the first snapshot of a cluster that was recovered from
+/// the database with this commit record.
 fn is_superseded(
     record: &CommitRecord,
     log: &RecoveredLog,
@@ -173,8 +201,11 @@ fn is_superseded(
     Ok(decode_superseded(&own)? == Some(record.hash))
 }
 
-/// Returns the newest intact snapshot beyond the applied index, with a machine that has everything of it but the
-/// state machine's data. The file is verified first, because a restore into the database cannot be undone.
+/// Finds the newest intact snapshot that is ahead of the applied index. Returns the open file, and
+/// a `Machine` into which everything except the state machine's own data has been restored. Errors
+/// from unusable snapshots are added to `faults`.
+///
+/// The whole file is verified first, because a restore into the database cannot be undone.
 fn newer_snapshot(
     log: &RecoveredLog,
     snapshots: &Snapshots,
@@ -198,14 +229,21 @@ fn newer_snapshot(
     None
 }
 
-/// Checks that the log continues a database that ends with the entry `at`.
-fn check_fit(at: LogId, log: &RecoveredLog) -> Result<(), Mismatch> {
-    let run = log.term_starts.iter().rfind(|(first, _)| *first <= at.index);
-    match at.index {
-        index if index > log.last_index => Err(Mismatch::Ahead(at, log.last_index)),
-        Index(0) if at.index < log.start.index => Err(Mismatch::Empty(log.start)),
-        index if index < log.start.index => Err(Mismatch::Behind(at, log.start)),
-        _ if run.is_some_and(|(_, term)| *term != at.term) => Err(Mismatch::OtherHistory(at)),
-        _ => Ok(()),
+/// Checks that the log continues from a database whose last applied entry is `at`.
+fn check_log_continues(at: LogId, log: &RecoveredLog) -> Result<(), Mismatch> {
+    if at.index > log.last_index {
+        return Err(Mismatch::Ahead(at, log.last_index));
     }
+    if at.index < log.start.index {
+        if at.index == Index(0) {
+            return Err(Mismatch::Empty(log.start));
+        }
+        return Err(Mismatch::Behind(at, log.start));
+    }
+    if let Some((_, term)) = log.term_starts.iter().rfind(|(first, _)| *first <= at.index)
+        && *term != at.term
+    {
+        return Err(Mismatch::OtherHistory(at));
+    }
+    Ok(())
 }

@@ -1,4 +1,5 @@
-//! Work on the data directory, which the runtime does on other threads or before a start.
+//! Operations on the data directory. They can block on the disk, so the runtime runs them on
+//! background threads or before the server starts.
 
 pub mod database;
 pub mod group_commit;

@@ -1,17 +1,25 @@
-//! Creation of a new cluster from the data of another one: from a saved snapshot, or from the data directory of a
-//! surviving member.
+//! Disaster recovery: creates a new cluster from an old cluster's data, which comes either from a
+//! saved snapshot or from the data directory of a surviving member.
 //!
-//! The new cluster has another id and other incarnations, because its members must never connect to
-//! those of the old one: after the copy was made, the old cluster may have committed other entries.
-//! Index and term continue from the copy. The only exception is a term too high to result from
-//! elections: it would leave no terms for the new cluster.
+//! The old cluster may have committed more entries after the data was copied, so members of the two
+//! clusters must never connect to each other. The new cluster therefore gets a new cluster ID, and
+//! its members get new incarnations (data directory IDs). Its log index and term continue from the
+//! copy. The exception is a term that is too high to have resulted from real elections: it is
+//! reset, because it would leave the new cluster no terms to use.
 //!
-//! Clients may have seen revisions that the copy lacks. The members are created independently, and must agree on a
-//! higher revision. So the first snapshot only says that the state awaits a bump. The first leader commits its date,
-//! and each member passes that to [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). Until then,
-//! the state answers no read.
+//! Clients may have seen revisions that are missing from the copy, so the new cluster must skip
+//! ahead to a higher revision. Its members are created independently of each other, but they must
+//! all pick the same revision. For example:
 //!
-//! All functions here require that no server runs in the directory.
+//! 1. A backup is taken at revision 500. The old cluster reaches revision 520 and is then lost.
+//! 2. Each new member is created from the backup. Its first snapshot contains the state at revision
+//!    500, and a flag that a revision bump is pending. The member serves no reads yet.
+//! 3. The first leader commits an entry that contains its wall-clock time.
+//! 4. Each member passes that time to
+//!    [`StateMachine::bump_revision`](crate::StateMachine::bump_revision), which derives the same,
+//!    much higher revision on all of them. The members can now serve reads.
+//!
+//! No server may be running in the data directory while these functions are called.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -32,42 +40,46 @@ use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
 use crate::storage::snapshots::write;
 
-/// Prefix of the hashed bytes. It keeps this hash distinct from other hashes, and from other versions of this one.
+/// Domain separation prefix. It keeps this hash distinct from other hashes and from other versions
+/// of this hash.
 const INCARNATION_DOMAIN: &[u8] = b"raft restored incarnation, version 1\0";
 
-/// Highest term in which a new cluster begins. New members, which begin in term 0, still accept it.
+/// The highest term in which a new cluster may start. It is low enough that members that join
+/// later, and start in term 0, still accept it.
 const TERM_MAX: Term = Term(1 << 31);
 
-/// Initial members of a new cluster, with the identity of this member among them.
+/// The initial members of a new cluster, and this member's identity as one of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembers {
     me: MemberIdentity,
     revisions: Revisions,
 }
 
-/// Identifies the state with which a new cluster begins. Members with different origins would diverge, so they get
-/// different cluster ids, and refuse each other.
+/// Identifies the state from which a new cluster starts. Members that started from different states
+/// would diverge, so the origin is an input to the cluster ID. Members with different origins then
+/// reject each other's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Id of the old cluster.
+    /// ID of the old cluster.
     pub cluster: u128,
-    /// Last entry that was taken from the old cluster.
+    /// The last entry that was taken from the old cluster.
     pub at: LogId,
-    /// Number that tells apart the data of different members at that entry.
+    /// A fingerprint that distinguishes copies of the data that end at the same entry, such as the
+    /// data of different members.
     pub mark: u128,
-    /// Revisions with which the new cluster continues.
+    /// Whether the new cluster bumps its revision or keeps it.
     pub revisions: Revisions,
 }
 
-/// Source of the state machine's own data for a new cluster.
+/// Where the state machine's data for the new cluster's first snapshot comes from.
 pub enum FirstState<'a> {
-    /// A snapshot of the machine.
+    /// Take a snapshot of the loaded state machine.
     Snapshot,
-    /// The contents of a snapshot that the machine has not loaded.
+    /// Copy the data from an existing snapshot, without loading it into the state machine.
     Copy(&'a mut dyn Read),
 }
 
-/// Reason why a new cluster could not be created from the data of an old one.
+/// The reason why a new cluster could not be created from an old cluster's data.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// The directory could not be created or read.
@@ -76,14 +88,14 @@ pub enum RecoveryError {
     /// A snapshot could not be read or written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The database does not belong to the directory, or cannot be used.
+    /// The database does not belong to the data directory, or cannot be used.
     #[error(transparent)]
     Database(LoadError),
-    /// The beginning of the log could not be written.
+    /// The first record of the new log could not be written.
     #[error(transparent)]
     Log(#[from] WriteError),
-    /// The file NODE could not be written.
-    #[error("cannot write NODE: {0}")]
+    /// The identity file `NODE` could not be written.
+    #[error("cannot write the identity file NODE: {0}")]
     Node(io::Error),
     /// An entry cannot be applied.
     #[error(transparent)]
@@ -91,8 +103,8 @@ pub enum RecoveryError {
     /// The state machine could not be copied.
     #[error("cannot copy the state machine: {0}")]
     StateMachine(io::Error),
-    /// An entry is missing in the log.
-    #[error("entry {index} is missing in the log")]
+    /// An entry is missing from the log.
+    #[error("entry {index} is missing from the log")]
     Missing {
         /// Index of the entry.
         index: Index,
@@ -100,17 +112,20 @@ pub enum RecoveryError {
 }
 
 impl InitialMembers {
-    /// Computes the initial members at these addresses. Each member can do this on its own machine: the same origin
-    /// and the same `word`, which the operator chooses, give the same cluster everywhere. The word must not have been
-    /// used before. Returns `None` if `own` is not among the addresses.
+    /// Derives the identities of the initial members at `addresses`. Returns `None` if `own`, this
+    /// member's address, is not one of them.
+    ///
+    /// The result is deterministic, so each member can compute it on its own machine: the same
+    /// origin, addresses and `token` produce the same cluster everywhere. The operator chooses the
+    /// token, which must not have been used for an earlier restore.
     #[must_use]
-    pub fn of(own: &str, addresses: &[String], word: &str, origin: &Origin) -> Option<Self> {
+    pub fn of(own: &str, addresses: &[String], token: &str, origin: &Origin) -> Option<Self> {
         let mut addresses = addresses.to_vec();
         addresses.sort_unstable();
         let position = addresses.iter().position(|address| address == own)?;
         let initial_member = |address: &String| InitialMember {
             address: address.clone(),
-            incarnation: origin.derive_incarnation(word, &addresses, address),
+            incarnation: origin.derive_incarnation(token, &addresses, address),
         };
         let initial_members: Vec<InitialMember> = addresses.iter().map(initial_member).collect();
         let me = MemberIdentity {
@@ -123,13 +138,13 @@ impl InitialMembers {
         Some(Self { me, revisions: origin.revisions })
     }
 
-    /// Returns the identity of this member, which includes its cluster.
+    /// Returns this member's identity, which includes the cluster ID.
     #[must_use]
     pub const fn me(&self) -> &MemberIdentity {
         &self.me
     }
 
-    /// Returns the revisions with which these members continue.
+    /// Returns whether the new cluster bumps its revision or keeps it.
     #[must_use]
     pub const fn revisions(&self) -> Revisions {
         self.revisions
@@ -145,16 +160,16 @@ impl Origin {
         Self { cluster: snapshot.cluster(), at: info.id, mark, revisions }
     }
 
-    /// Computes the incarnation of a new cluster's initial member from the origin of the data, the
-    /// operator's word and the addresses.
-    fn derive_incarnation(&self, word: &str, all: &[String], own: &str) -> u128 {
+    /// Derives the incarnation of the initial member at address `own` from this origin, the
+    /// operator's token, and the addresses of all initial members.
+    fn derive_incarnation(&self, token: &str, all: &[String], own: &str) -> u128 {
         let mut hash = Xxh3::new();
         hash.update(INCARNATION_DOMAIN);
         for number in [self.cluster, self.at.index.0.into(), self.at.term.0.into(), self.mark] {
             hash.update(&number.to_le_bytes());
         }
         hash.update(&[self.revisions as u8]);
-        for text in [word, own].into_iter().chain(all.iter().map(String::as_str)) {
+        for text in [token, own].into_iter().chain(all.iter().map(String::as_str)) {
             hash.update(&(text.len() as u64).to_le_bytes());
             hash.update(text.as_bytes());
         }
@@ -162,15 +177,18 @@ impl Origin {
     }
 }
 
-/// Turns an empty directory into the data directory of a new cluster's member. Its log begins after
-/// `at`, and `machine` contains the state up to there. If the process stops before the end, the
-/// directory is unusable: create it under a temporary name, and rename it when it is complete.
+/// Turns an empty directory into the data directory of a member of a new cluster. `machine` must
+/// contain the state up to the entry `at`, and the new log begins after that entry.
 ///
-/// If `machine` has a database from [`apply_whole_log`], that is committed. From then on, only the new directory and
-/// another recovery accept it.
+/// This function is not atomic: if the process is interrupted, the directory is unusable. Create
+/// the directory under a temporary name and rename it when it is complete.
+///
+/// If `machine` comes from [`apply_whole_log`] and has a database, the database is committed. From
+/// then on it can only be used with the new directory or for another recovery, and the old data
+/// directory rejects it.
 ///
 /// # Errors
-/// The directory could not be read or written.
+/// Fails if the directory cannot be read or written.
 pub fn create_member_directory(
     disk: Arc<dyn Disk>,
     holder: LockHolder,
@@ -182,9 +200,11 @@ pub fn create_member_directory(
 ) -> Result<(), RecoveryError> {
     let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
 
-    // A start ignores a snapshot at index 0. So a survivor with an empty log writes its snapshot at index 1.
+    // Startup ignores a snapshot at index 0, so a survivor with an empty log writes its snapshot at
+    // index 1.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
-    // A term above `TERM_MAX` cannot result from elections, and would leave no terms for the new cluster.
+    // A term above `TERM_MAX` cannot result from real elections and would leave the new cluster no
+    // terms to use, so reset it.
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
 
@@ -197,8 +217,9 @@ pub fn create_member_directory(
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
 
-    let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
-    let mut frozen = frozen.map_err(RecoveryError::StateMachine)?;
+    let mut frozen = machine
+        .freeze_for_new_cluster(at, initial_membership(me), *revisions)
+        .map_err(RecoveryError::StateMachine)?;
     frozen.supersedes = supersedes;
     match state {
         FirstState::Snapshot => write(&log.snapshots, &frozen)?,
@@ -207,7 +228,8 @@ pub fn create_member_directory(
         }
     };
 
-    // The log may begin after `at` only now that the snapshot is durable.
+    // Write the log only now. A log that begins after `at` is only valid if the snapshot at `at` is
+    // durable.
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {
         hard_state: Some(hard_state),
@@ -220,12 +242,15 @@ pub fn create_member_directory(
     Ok(())
 }
 
-/// Applies all log entries in a data directory to a state machine, committed or not, to recover a
-/// cluster that lost its quorum. The caller must have opened the directory with the name of this state
-/// machine. The entries are not committed to a database.
+/// Applies every log entry in a surviving member's data directory to `machine`, including
+/// uncommitted entries. This is used to recover a cluster after permanent quorum loss. Returns the
+/// resulting state and warnings for the operator.
+///
+/// The caller must have opened the directory with this state machine's name. If the state machine
+/// has a database, the changes are not committed to it.
 ///
 /// # Errors
-/// A snapshot or an entry cannot be used, or the log is damaged.
+/// Fails if a snapshot or an entry cannot be used, or if the log is corrupt.
 pub fn apply_whole_log(
     inspection: &Inspection,
     snapshots: &Snapshots,
@@ -239,12 +264,12 @@ pub fn apply_whole_log(
 
     if let Some(at) = outvoted_at(inspection.identity.id, &inspection.log, machine.applied()) {
         notices.push(Notice::Warning(format!(
-            "its state may be wrong: a majority had another one at index {at}. If you can, recover \
-             another member, or restore a backup"
+            "this member's state may be wrong: its hash at index {at} differed from the \
+             majority's; if possible, recover a different member or restore a backup"
         )));
     }
     if inspection.log.lost_through.is_some() {
-        let what = "its last write is damaged, and may have had acknowledged entries";
+        let what = "this member's last log write is corrupt and may have held acknowledged entries";
         notices.push(Notice::Warning(what.into()));
     }
 
@@ -252,7 +277,7 @@ pub fn apply_whole_log(
     Ok((machine, notices))
 }
 
-/// Applies the entries from the end of the machine's state to the end of the log.
+/// Applies the log entries that follow the last entry that `machine` has applied.
 fn apply_remaining_entries(
     inspection: &Inspection,
     machine: &mut Machine,

@@ -1,11 +1,18 @@
-//! The repair of a member whose log or snapshots are damaged. The same server replaces the member, under a new id.
+//! Repairs a member whose log or snapshots are corrupt.
 //!
-//! 1. The server changes nothing, and refuses its peers with its [former id](raftwright_protocol::hello::PeerIdentity).
-//! 2. The leader adds it as a learner with a new id. That commits only if the others are a healthy majority.
-//! 3. The leader admits it. Only now the server moves its files aside, and begins an empty log.
-//! 4. When it has caught up, the new id replaces the old one.
+//! Such a member may have lost votes or entries that it had acknowledged, so it cannot safely
+//! continue under its ID. Instead, the same server rejoins the cluster under a new ID. For example,
+//! if member n2 of the cluster {n1, n2, n3} is corrupt:
 //!
-//! The old id never votes again, so it does not matter which votes and entries it has lost.
+//! 1. The server leaves its files untouched. It rejects connections from its peers and reports its
+//!    [former ID](raftwright_protocol::hello::PeerIdentity), n2, in the rejection.
+//! 2. The leader adds the server as a learner with the new ID n4. This change only commits if the
+//!    other members form a healthy majority.
+//! 3. The leader admits n4. Only now does the server move its corrupt files aside and start an
+//!    empty log.
+//! 4. When n4 has caught up, it replaces n2, and the voters are {n1, n3, n4}.
+//!
+//! The ID n2 never votes again, so it does not matter which votes and entries it lost.
 
 use std::io;
 
@@ -19,48 +26,54 @@ use crate::state_machine::Persistence;
 use crate::storage::database::LoadError;
 use crate::storage::snapshots;
 
-/// Number of repairs after which a server refuses another one, until an operator removes the damaged files.
+/// Maximum number of repairs of one server. Each repair keeps the corrupt files, and further
+/// repairs are rejected until an operator removes those files.
 const REPAIRS_MAX: usize = 3;
 
-/// A member that cannot use its files, and may be repaired.
+/// Describes a member that cannot use its files because they are corrupt, and that is eligible for
+/// a repair.
 #[derive(Clone, Debug)]
 pub struct Damage {
     pub(crate) me: MemberIdentity,
-    /// The file and its damage, for people.
+    /// A human-readable description of which file is corrupt and how.
     pub(crate) what: String,
-    /// The newest configuration that can still be read.
+    /// The newest cluster configuration that can still be read.
     pub(crate) membership: Membership,
-    /// The files show that there are, or were, other members.
+    /// `true` if the files show that the cluster has, or once had, other members.
     pub(crate) has_peers: bool,
 }
 
-/// Reason why a damaged member is not repaired.
+/// The reason why a corrupt member cannot be repaired.
 #[derive(Debug, Error)]
 pub enum NoRepair {
-    /// The member has diverged at this index. Its files may have the only copy of acknowledged writes.
-    #[error("it is not repaired, because a leader has contradicted its committed entry {0}")]
+    /// The member's log diverged from the leader's at this index. Its files may hold the only copy
+    /// of acknowledged writes.
+    #[error("cannot repair this member: its log diverged from a leader's at committed index {0}")]
     Diverged(Index),
-    /// The member was outvoted at this index. A repair would keep its wrong database, and discard the record of that.
+    /// The member's state hash differed from the majority's at this index. A repair would keep the
+    /// incorrect database but discard the log, which is the only record of the mismatch.
     #[error(
-        "it is not repaired, because a majority had another state than its database at index {0}"
+        "cannot repair this member: the state in its database differed from the majority's at \
+         index {0}"
     )]
     Outvoted(Index),
-    /// The member was repaired this many times already, so its disk is probably failing.
+    /// The member has already been repaired this many times, so its disk is probably failing.
     #[error(
-        "it is not repaired, because that was done {0} times already; replace the disk, or move the \
-         directories damaged-* out of the data directory"
+        "cannot repair this member: it has been repaired {0} times already; replace the disk, or \
+         move the damaged-* directories out of the data directory"
     )]
     TooOften(usize),
-    /// The directory cannot be read.
-    #[error("it is not repaired: {0}")]
+    /// The data directory cannot be read.
+    #[error("cannot repair this member: {0}")]
     Io(#[from] io::Error),
 }
 
 impl Damage {
-    /// Decides if the member `me` waits for a repair of the damage `what`. Changes nothing.
+    /// Decides whether the member `me` should wait for a repair. `what` describes the corruption.
+    /// This function does not modify the data directory.
     ///
     /// # Errors
-    /// The reason why it must end instead.
+    /// Returns the reason why the member cannot be repaired. The server must then exit.
     pub fn assess(dir: &DataDir, me: MemberIdentity, what: &str) -> Result<Self, NoRepair> {
         if let Some(at) = dir.diverged_at()? {
             return Err(NoRepair::Diverged(at));
@@ -84,25 +97,29 @@ impl Damage {
     }
 }
 
-/// Makes the empty log of a repaired member begin after the state that the member still has: in its database, or in
-/// memory if the damage was found while it ran. So a repair never rolls back a state that it can keep. Does nothing to any other
-/// log.
+/// Lets a repaired member keep its state, by making its new, empty log begin after the last entry
+/// that the state contains. A repair therefore never rolls back a state that it can keep.
+///
+/// The state may have survived in the member's database, or in memory if the corruption was found
+/// while the member was running. This function does nothing if the log is not empty or the member
+/// has never been repaired.
 ///
 /// # Errors
-/// The disk or the state machine has failed.
+/// Fails if the disk or the state machine fails.
 pub fn continue_after_state(
     dir: &DataDir,
     log: &mut Log,
     machine: &mut Machine,
 ) -> Result<(), LoadError> {
     let failed =
-        |source| SnapshotError::Io { doing: "begin a new log", path: dir.disk().path("."), source };
+        |source| SnapshotError::Io { doing: "start a new log", path: dir.disk().path("."), source };
     if log.recovered.last_index > Index(0) || dir.repairs().map_err(failed)? == 0 {
         return Ok(());
     }
     let Some(at) = make_state_durable(log, machine)? else { return Ok(()) };
 
-    // A member refuses to start from a log whose last entry has a later term than the recorded one.
+    // Raise the stored term, because a member refuses to start if its last log entry has a higher
+    // term than its hard state.
     let hard_state = HardState { term: at.term, voted_for: None };
     if log.recovered.hard_state.term < hard_state.term {
         log.recovered.hard_state = hard_state;
@@ -116,7 +133,7 @@ pub fn continue_after_state(
     };
     log.writer.write(&[write]).map_err(|error| failed(io::Error::other(error)))?;
 
-    // The member starts from this description, which must match the log on disk.
+    // The member starts from `log.recovered`, so update it to match what was just written.
     log.recovered.start = at;
     log.recovered.last_index = at.index;
     log.recovered.commit_hint = at.index;
@@ -125,21 +142,26 @@ pub fn continue_after_state(
     Ok(())
 }
 
-/// Returns the last entry of the state, which is then in the database or in a snapshot; `None` if it is empty.
+/// Makes the member's current state durable, by committing its database or writing a snapshot.
+/// Returns the last entry that the state contains, or `None` if there is no state to keep.
 fn make_state_durable(log: &Log, machine: &mut Machine) -> Result<Option<LogId>, LoadError> {
     let Some(position) = machine.position.clone().filter(|it| it.at.index > Index(0)) else {
-        let own = machine
-            .read_commit_record()?
-            .filter(|it| it.cluster == log.snapshots.cluster() && !it.is_recovered);
-        return Ok(own.map(|record| record.at).filter(|at| at.index > Index(0)));
+        // No state is loaded, but a database may still hold one from before the restart.
+        let Some(record) = machine.read_commit_record()? else { return Ok(None) };
+        let is_usable = record.cluster == log.snapshots.cluster()
+            && !record.is_recovered
+            && record.at.index > Index(0);
+        return Ok(is_usable.then_some(record.at));
     };
+
     let at = position.at;
     if machine.persistence() == Persistence::Database {
         machine.commit(&position)?;
     } else {
         machine.set_files(log.snapshots.state_files());
         match snapshots::write(&log.snapshots, &machine.freeze(position)?) {
-            // The state's own files are damaged too, or the disk has no room for their copies.
+            // The state's own files are corrupt too, or there is not enough disk space to copy
+            // them. Start with an empty state instead.
             Err(SnapshotError::Damaged { .. } | SnapshotError::NoSpace { .. }) => {
                 *machine = machine.fresh();
                 return Ok(None);

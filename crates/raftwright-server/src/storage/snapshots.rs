@@ -1,5 +1,17 @@
-//! File operations of snapshots: writing, sending and receiving. They block on the disk, so they
-//! run on a thread that may wait, one job at a time.
+//! The file I/O for snapshots: writing, sending, receiving and restoring them.
+//!
+//! These operations block on the disk, so the server does not run them itself. It emits a
+//! [`SnapshotJob`], a [`SnapshotWorker`] runs the job on a background thread, and the result comes
+//! back as a [`SnapshotDone`]. Each worker runs one job at a time. For example, transferring a
+//! snapshot takes these jobs:
+//!
+//! ```text
+//! sender                            receiver
+//! Open: open the newest snapshot    Begin: find the first missing byte
+//! Read: read the chunk at offset    Add: store the chunk          (repeated for each chunk)
+//!                                   Finish: verify and restore
+//! Shut: close the snapshot          Prune: delete old snapshots
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,49 +29,52 @@ use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
 use crate::state_machine::{CodecError, FileWork, Persistence};
 
-/// Maximum size of one chunk of a snapshot, in bytes.
+/// Maximum size of one chunk of a snapshot transfer, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
 
-/// Bytes that a step of the scrub reads. With a step in ten seconds, that is 140 GB a day.
+/// Bytes read by one step of the scrub, the background scan for corrupt files. At one step every
+/// ten seconds, the scrub reads about 140 GB per day.
 const SCRUB_BYTES: u64 = 16 * 1024 * 1024;
 
-/// A file operation on snapshots, which runs on a thread of its own. [`Self::Hash`] and [`Self::Maintain`] take long, and
-/// may run beside the others.
+/// A blocking operation that runs on a background thread. [`Self::Hash`] and [`Self::Maintain`] can
+/// take a long time, and may run concurrently with the other jobs.
 #[derive(Debug)]
 pub enum SnapshotJob {
-    /// Writes a state as a new snapshot.
+    /// Writes a captured state as a new snapshot.
     Write(Box<FrozenState>),
-    /// Hashes a state, without a file.
+    /// Computes the hash of a captured state without writing a file.
     Hash(Box<FrozenState>),
-    /// Does a step of the background work on the files of the state machine.
+    /// Runs one step of the background work on the state machine's files.
     Maintain(Arc<dyn FileWork>),
-    /// Reads the next piece of those files, to find damage.
+    /// Reads the next part of the state machine's files to check them for corruption.
     Scrub,
-    /// Finishes a query that waits for the disk. Several may run at once, beside all other jobs.
+    /// Completes a query that blocks on the disk. Several queries may run concurrently with each
+    /// other and with all other jobs.
     Query(SlowQuery),
-    /// Opens the newest snapshot, to send it.
+    /// Opens the newest snapshot in order to send it to a peer.
     Open {
-        /// Receiver of the snapshot.
+        /// The peer that receives the snapshot.
         peer: NodeId,
-        /// Number of the transfer, returned with the result.
+        /// ID of the transfer, which is returned with the result.
         transfer: u64,
     },
-    /// Reads a chunk of the snapshot that is sent to a peer.
+    /// Reads a chunk of the snapshot that is being sent to a peer.
     Read {
-        /// Receiver of the snapshot.
+        /// The peer that receives the snapshot.
         peer: NodeId,
         /// Offset of the chunk in bytes.
         offset: u64,
     },
-    /// Closes the snapshot that was sent to this peer.
+    /// Closes the snapshot that was being sent to this peer.
     Shut(NodeId),
-    /// Starts to receive a snapshot, or resumes it.
+    /// Starts receiving a snapshot, or resumes an interrupted transfer.
     Begin {
-        /// Number of the transfer, returned with the results of `Begin` and `Add`.
+        /// ID of the transfer, which is returned with the results of `Begin` and `Add`.
         transfer: u64,
-        /// The snapshot.
+        /// The snapshot that the sender offers.
         info: SnapshotInfo,
-        /// This member's own files may take the place of those in the snapshot.
+        /// `true` if this member may reuse its own state files instead of downloading the
+        /// corresponding files of the snapshot.
         keeps_files: bool,
     },
     /// Stores a chunk of the snapshot that is being received.
@@ -69,65 +84,68 @@ pub enum SnapshotJob {
         /// Contents of the chunk.
         bytes: Bytes,
     },
-    /// Verifies the received snapshot and restores this machine from it. A database is left as it is.
+    /// Verifies the received snapshot and restores the given `Machine` from it. If the state
+    /// machine has a database, a later job restores the database.
     Finish(Box<Machine>),
-    /// Stops receiving. The received bytes stay on disk, and are used if the same snapshot is sent
-    /// again.
+    /// Stops receiving. The bytes received so far stay on disk and are reused if the same snapshot
+    /// is sent again.
     Abandon,
-    /// Removes old snapshots, because the log now durably starts from this snapshot. One older snapshot is kept. Also
-    /// drops the state machine that this snapshot has replaced.
+    /// Deletes old snapshots after the log has durably been reset to start at the given snapshot.
+    /// One older snapshot is kept, unless the given snapshot lists state files. The job also drops
+    /// the `Machine` that the snapshot replaced.
     Prune(LogId, Option<Box<Machine>>),
-    /// Removes the snapshots up to this index, which the database has reached.
+    /// Deletes the snapshots up to this index, because the database now covers them.
     Discard(Index),
 }
 
 /// Result of a [`SnapshotJob`].
 #[derive(Debug)]
 pub enum SnapshotDone {
-    /// Result of `Write`: the snapshot on disk, or the reason why there is no room.
+    /// Result of `Write`: the snapshot on disk, or an error message if the disk is full.
     Written(Result<SnapshotInfo, String>),
-    /// Result of `Write`: nothing was written, because the state machine cannot encode its state or restore it.
+    /// Result of `Write`: nothing was written, because the state machine could not encode its state
+    /// or could not restore the encoded state.
     Unencodable(String),
-    /// Result of `Hash`: the hash, or the error of the state machine.
+    /// Result of `Hash`: the hash, or the state machine's error message.
     Hashed(Result<u64, String>),
     /// Result of `Maintain`.
     Maintained {
-        /// The disk is full, or a file is damaged.
+        /// `true` if the step failed because the disk is full or a file is corrupt.
         has_failed: bool,
     },
     /// Result of `Scrub`.
     Scrubbed {
-        /// Some files are still to be read.
+        /// `true` if the current scrub pass has more data to read.
         has_more: bool,
     },
     /// Result of `Query`.
     Answered(SlowAnswer),
     /// Result of `Open`.
     Opened {
-        /// Receiver of the snapshot.
+        /// The peer that receives the snapshot.
         peer: NodeId,
-        /// Number of the transfer, from the job.
+        /// ID of the transfer, copied from the job.
         transfer: u64,
-        /// The opened snapshot; `None` if none can be opened.
+        /// The opened snapshot, or `None` if no snapshot could be opened.
         info: Option<SnapshotInfo>,
     },
     /// Result of `Read`.
     Read {
-        /// Receiver of the snapshot.
+        /// The peer that receives the snapshot.
         peer: NodeId,
         /// Offset of the chunk in bytes.
         offset: u64,
-        /// Contents of the chunk; empty if the snapshot cannot be read or was closed.
+        /// Contents of the chunk. Empty if the snapshot cannot be read or has been closed.
         bytes: Bytes,
     },
-    /// Result of `Begin` and `Add`: the number of the transfer, and the offset of the next byte
-    /// wanted, `None` if all have arrived; or an error for the sender.
+    /// Result of `Begin` and `Add`: the ID of the transfer, and either the offset of the next byte
+    /// to request or an error for the sender. The offset is `None` once all bytes have arrived.
     Wanted(u64, Result<Option<u64>, SnapshotAnswer>),
-    /// Result of `Finish`: the restored machine, or an error for the sender.
+    /// Result of `Finish`: the restored `Machine`, or an error for the sender.
     Came(Result<Box<Machine>, SnapshotAnswer>),
 }
 
-/// Runs the file operations on the snapshots of one member, and keeps the state of their transfers.
+/// Runs the [`SnapshotJob`]s of one member, and holds the open files of its snapshot transfers.
 #[derive(Debug)]
 pub struct SnapshotWorker {
     snapshots: Snapshots,
@@ -140,7 +158,7 @@ pub struct SnapshotWorker {
 }
 
 impl SnapshotWorker {
-    /// Creates the worker for a member's snapshot files, without any transfer.
+    /// Creates a worker for a member's snapshot files, with no transfers in progress.
     #[must_use]
     pub fn new(snapshots: Snapshots) -> Self {
         Self {
@@ -153,17 +171,18 @@ impl SnapshotWorker {
         }
     }
 
-    /// Reduces the maximum size of the chunks in which a snapshot is sent.
+    /// Lowers the maximum chunk size for sending snapshots. Values above [`CHUNK_BYTES`] are
+    /// capped.
     #[must_use]
     pub fn with_max_chunk_bytes(self, bytes: usize) -> Self {
         Self { chunk_bytes: bytes.min(CHUNK_BYTES), ..self }
     }
 
-    /// Runs one file operation on the member's snapshots.
+    /// Runs one job. Returns `None` if the job has no result to report.
     ///
     /// # Errors
-    /// The disk failed during a write. Its contents are then unknown (rule R11), and the process
-    /// must end.
+    /// Fails if a disk write failed. The contents of the disk are then unknown, so the process must
+    /// exit (rule R11 in `docs/learn/paper-to-code.md`).
     pub fn run(&mut self, job: SnapshotJob) -> Result<Option<SnapshotDone>, SnapshotError> {
         Ok(Some(match job {
             SnapshotJob::Write(frozen) => self.write(&frozen)?,
@@ -187,7 +206,7 @@ impl SnapshotWorker {
                 SnapshotDone::Wanted(transfer, self.begin_receiving(transfer, info, keeps_files)?)
             }
             SnapshotJob::Add { offset, bytes } => {
-                // Chunks may still arrive after the transfer failed or was abandoned.
+                // Chunks can still arrive after the transfer has failed or been abandoned.
                 let Some((transfer, receiver)) = &mut self.received else { return Ok(None) };
                 let added = answer_snapshot_error(receiver.add(offset, &bytes))?;
                 SnapshotDone::Wanted(*transfer, added.map(|()| receiver.next_wanted_offset()))
@@ -214,12 +233,15 @@ impl SnapshotWorker {
         }))
     }
 
-    /// Writes a copy of the state as a snapshot, and removes old snapshots.
+    /// Writes a captured state as a snapshot and deletes old snapshots.
     fn write(&mut self, frozen: &FrozenState) -> Result<SnapshotDone, SnapshotError> {
         match write(&self.snapshots, frozen) {
-            Ok(info) => self.prune(info.id).map(|()| SnapshotDone::Written(Ok(info))),
+            Ok(info) => {
+                self.prune(info.id)?;
+                Ok(SnapshotDone::Written(Ok(info)))
+            }
             Err(error @ SnapshotError::NoSpace { .. }) => {
-                // A crash may have left files that no snapshot needs.
+                // Try to free space: a crash may have left behind files that no snapshot needs.
                 self.snapshots.prune(self.newest.unwrap_or_default())?;
                 Ok(SnapshotDone::Written(Err(error.to_string())))
             }
@@ -235,7 +257,8 @@ impl SnapshotWorker {
         self.snapshots.prune(newest)
     }
 
-    /// Does a step of background work. Returns `true` if it has failed, and may succeed later.
+    /// Runs one step of background work. Returns `true` if the step failed with an error that is
+    /// worth retrying later.
     fn maintain(&self, work: &dyn FileWork) -> Result<bool, SnapshotError> {
         match work.step() {
             Ok(()) => Ok(false),
@@ -246,7 +269,8 @@ impl SnapshotWorker {
         }
     }
 
-    /// Begins to receive a snapshot. Returns the offset of the first byte that is wanted.
+    /// Starts receiving a snapshot. Returns the offset of the first byte to request, or `None` if
+    /// nothing is missing.
     fn begin_receiving(
         &mut self,
         transfer: u64,
@@ -254,22 +278,30 @@ impl SnapshotWorker {
         keeps_files: bool,
     ) -> Result<Result<Option<u64>, SnapshotAnswer>, SnapshotError> {
         self.received = None;
-        let begun = match keeps_files {
-            true => self.snapshots.catch_up(info),
-            false => self.snapshots.receive(info),
+        let begun =
+            if keeps_files { self.snapshots.catch_up(info) } else { self.snapshots.receive(info) };
+        let receiver = match answer_snapshot_error(begun)? {
+            Ok(receiver) => receiver,
+            Err(answer) => return Ok(Err(answer)),
         };
-        Ok(answer_snapshot_error(begun)?
-            .map(|receiver| self.received.insert((transfer, receiver)).1.next_wanted_offset()))
+
+        let offset = receiver.next_wanted_offset();
+        self.received = Some((transfer, receiver));
+        Ok(Ok(offset))
     }
 
-    /// Closes the snapshot that was sent to a peer, and removes the state files that only this transfer has kept.
+    /// Closes the snapshot that was being sent to a peer, and deletes any state files that were
+    /// only kept for this transfer.
     fn close_sent_snapshot(&mut self, peer: NodeId) -> Result<(), SnapshotError> {
         let had_files = self.sent.remove(&peer).is_some_and(|reader| reader.lists_files());
-        self.newest.filter(|_| had_files).map_or(Ok(()), |newest| self.snapshots.prune(newest))
+        if had_files && let Some(newest) = self.newest {
+            self.snapshots.prune(newest)?;
+        }
+        Ok(())
     }
 
-    /// Opens the newest readable snapshot for a peer. An unreadable snapshot is not a fatal error: a new one is
-    /// written for the peer.
+    /// Opens the newest readable snapshot for a peer. Returns `None` if there is none. That is not
+    /// fatal, because the server then writes a new snapshot for the peer.
     fn open_for_peer(&mut self, peer: NodeId) -> Option<SnapshotInfo> {
         let ids = self.snapshots.list().unwrap_or_default();
         let reader = ids.into_iter().find_map(|id| self.snapshots.open(id).ok())?;
@@ -278,28 +310,30 @@ impl SnapshotWorker {
         Some(info)
     }
 
-    /// Reads the chunk at this offset of the snapshot that is being sent to a peer. Returns no
-    /// bytes if it cannot be read.
+    /// Reads the chunk at `offset` of the snapshot that is being sent to a peer. Returns empty
+    /// bytes if the chunk cannot be read.
     fn read_chunk(&self, peer: NodeId, offset: u64) -> Bytes {
-        let read = self.sent.get(&peer).map(|reader| reader.read_at(offset, self.chunk_bytes));
-        read.and_then(Result::ok).unwrap_or_default()
+        let Some(reader) = self.sent.get(&peer) else { return Bytes::new() };
+        reader.read_at(offset, self.chunk_bytes).unwrap_or_default()
     }
 
-    /// Makes a received snapshot durable, and restores a state machine from it.
+    /// Makes a received snapshot durable and restores `machine` from it.
     fn finish_received_snapshot(
         &mut self,
         mut machine: Box<Machine>,
     ) -> Result<Result<Box<Machine>, SnapshotAnswer>, SnapshotError> {
         let whole = self.received.take_if(|(_, receiver)| receiver.next_wanted_offset().is_none());
         let Some((_, receiver)) = whole else {
-            return Ok(Err(SnapshotAnswer::Useless("it is not all here".into())));
+            return Ok(Err(SnapshotAnswer::Useless("the snapshot is incomplete".into())));
         };
+
         let restored = receiver.finish().and_then(|info| {
             let file = self.snapshots.open(info.id)?;
             if machine.persistence() != Persistence::Database {
                 return restore_from_reader(&file, &mut machine);
             }
-            // The database must not be ahead of the log, so a job fills it after the log is reset.
+            // A database must never be ahead of the log. Keep the file open, so that a later job
+            // can restore the database from it after the log has been reset.
             restore_without_state(&file, &mut machine)?;
             machine.unloaded = Some(file);
             Ok(())
@@ -308,8 +342,9 @@ impl SnapshotWorker {
     }
 }
 
-/// Turns an error that concerns only a received snapshot into an answer for its sender. Failures of
-/// the disk stay errors.
+/// Separates the errors of a snapshot transfer by who must handle them. A problem with the received
+/// snapshot, or a full disk, becomes a response to the sender (the inner `Err`). A local I/O
+/// failure remains an error (the outer `Err`).
 fn answer_snapshot_error<T>(
     result: Result<T, SnapshotError>,
 ) -> Result<Result<T, SnapshotAnswer>, SnapshotError> {
@@ -323,21 +358,24 @@ fn answer_snapshot_error<T>(
     }
 }
 
-/// Converts an error with which a state machine has failed to create its files.
+/// Converts an error that occurred while the state machine was writing its files.
 fn file_error(snapshots: &Snapshots, source: io::Error) -> SnapshotError {
     let path = snapshots.path();
-    match is_full(&source) {
-        true => SnapshotError::NoSpace { path },
-        false => SnapshotError::Io { doing: "write a file of the state", path, source },
+    if is_full(&source) {
+        SnapshotError::NoSpace { path }
+    } else {
+        SnapshotError::Io { doing: "write a state file", path, source }
     }
 }
 
-/// Writes a copy of the replicated state to disk as a snapshot, durably.
+/// Durably writes a captured state to disk as a snapshot.
 ///
 /// # Errors
-/// [`SnapshotError::Unencodable`] if the snapshot could not be restored; there is no room, or the disk failed.
+/// Returns [`SnapshotError::Unencodable`] if the state cannot be encoded, or cannot be restored
+/// from its encoding. Also fails if the disk is full or a write fails.
 pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo, SnapshotError> {
-    // The check comes first, because a start, a peer and a backup use any snapshot file that exists.
+    // Check before writing, because startup, peers and backups will use any snapshot file that
+    // exists.
     frozen.check().map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
 
     let state = frozen.state();
@@ -345,7 +383,8 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
         state.files(&snapshots.state_files()).map_err(|error| file_error(snapshots, error))?;
     let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
     written.map_err(|error| match error {
-        // A database has no check, so its state is first encoded here. That is no failure of the disk.
+        // A database state has no snapshot check, so this is the first time that it is encoded. An
+        // encoding error must not be treated as a disk failure.
         SnapshotError::Io { source, .. } if CodecError::inside(&source).is_some() => {
             SnapshotError::Unencodable { source }
         }
@@ -353,20 +392,21 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
     })
 }
 
-/// Restores a state machine from the newest usable snapshot in the data directory, if there is one.
-/// Also returns notices about newer snapshots that cannot be used.
+/// Restores `machine` from the newest usable snapshot in the data directory, if there is one.
+/// Returns a warning for each newer snapshot that could not be used.
 ///
 /// # Errors
-/// No snapshot can be used, and the log does not go back to its first entry.
+/// Fails if none of the snapshots can be used and the log has been compacted, so that the state
+/// cannot be rebuilt from the log alone.
 pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
     machine: &mut Machine,
 ) -> Result<Vec<Notice>, SnapshotError> {
-    let begins_whole = recovered.start.index == Index(0);
+    let is_log_complete = recovered.start.index == Index(0);
     let mut faults = Vec::new();
     for id in recovered.snapshot.iter().chain(&recovered.older_snapshots) {
-        // A failed restore leaves its machine unusable, so each attempt gets a new one.
+        // A failed restore leaves its state machine unusable, so each attempt gets a new one.
         let mut next = machine.fresh();
         match snapshots.open(*id).and_then(|file| restore_from_reader(&file, &mut next)) {
             Ok(()) => {
@@ -376,10 +416,11 @@ pub(super) fn restore_first_usable_snapshot(
             Err(fault) => faults.push(fault),
         }
     }
-    if begins_whole || faults.is_empty() {
+
+    if is_log_complete || faults.is_empty() {
         return Ok(notices_of_unusable_snapshots(&faults));
     }
-    // Prefer a read error: it may be gone at the next start, but damage stays.
+    // Prefer to report an I/O error, because unlike corruption it may be gone at the next startup.
     let unread = faults.iter().position(|fault| matches!(fault, SnapshotError::Io { .. }));
     Err(faults.swap_remove(unread.unwrap_or(faults.len() - 1)))
 }
@@ -389,11 +430,11 @@ pub(super) fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Not
     faults.iter().map(|fault| Notice::Warning(format!("{fault}; not used"))).collect()
 }
 
-/// Restores a state machine from a snapshot that is already open.
+/// Restores `machine` from a snapshot that is already open.
 ///
 /// # Errors
-/// The snapshot is damaged, has an unknown format or belongs to another state machine, or the disk
-/// failed. The machine must not be used after that.
+/// Fails if the snapshot is corrupt, has an unknown format or belongs to a different state machine,
+/// or if the disk fails. `machine` must not be used after an error.
 pub fn restore_from_reader(
     reader: &SnapshotReader,
     machine: &mut Machine,
@@ -403,7 +444,8 @@ pub fn restore_from_reader(
     restored.map_err(|error| reader.unusable(error))
 }
 
-/// Restores everything but the state machine's own data from a snapshot, and does not call the state machine.
+/// Restores the server's part of a snapshot, such as the sessions and users. The state machine's
+/// own data is skipped, and the state machine is not called.
 pub(super) fn restore_without_state(
     reader: &SnapshotReader,
     machine: &mut Machine,
@@ -412,7 +454,8 @@ pub(super) fn restore_without_state(
     machine.restore_without_state(reader.info().id, &own).map_err(|error| reader.unusable(error))
 }
 
-/// Checks that a snapshot is of this state machine. Returns the part before the state machine's data, and that data.
+/// Checks that a snapshot belongs to this type of state machine. Returns the server's part of the
+/// snapshot, and a reader for the state machine's data, which follows it.
 fn open_for(
     reader: &SnapshotReader,
     machine: &mut Machine,

@@ -272,7 +272,8 @@ fn the_waiting_line_names_the_missing_servers() {
     let waiting = network.servers[":9990"].running.as_ref().expect("a running server");
     assert_eq!(
         waiting.waiting_notice().expect("a server that waits").to_string(),
-        "waiting for :9992 (a new cluster needs all of its members once; later any 2 of 3 will do)"
+        "waiting for :9992 (bootstrap needs all initial members; after that, any 2 of 3 are a \
+         quorum)"
     );
     assert_eq!(waiting.addresses_to_dial().collect::<Vec<_>>(), [":9991", ":9992"]);
 }
@@ -398,9 +399,9 @@ fn a_server_with_a_lost_directory_cannot_vote_and_asks_to_be_replaced() {
     let remedy = Remedy::replace(":9991", ":9991", ":9990");
     let text = "waiting to be replaced".into();
     assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy: remedy.clone() }));
-    let text = "the cluster of :9990 has a member with another data directory at :9991: this server \
-                does not vote, because it does not have the data of that directory; start it with \
-                that directory, or, if that is lost, replace the member";
+    let text = "the cluster of :9990 already has a member at :9991, but this server does not have \
+                that member's data directory and will not vote; restart with that directory or, \
+                if it is lost, replace the member";
     let obstacle = network.servers[":9991"].obstacles.first().expect("an obstacle");
     assert_eq!(obstacle.operator_notice(), Notice::ChangeNeeded { text: text.into(), remedy });
 }
@@ -422,8 +423,8 @@ fn both_sides_print_different_lists() {
     }
     assert_eq!(
         network.servers[":9990"].obstacles[0].to_string(),
-        ":9991 was started with other initial members (:9990,:9991) than this server \
-         (:9990,:9991,:9992)"
+        "the lists of initial members differ: :9991 was started with :9990,:9991 and this server \
+         with :9990,:9991,:9992"
     );
 }
 

@@ -12,7 +12,7 @@ fn a_member_without_its_data_is_to_be_replaced() {
     let reason = HelloReason::WrongNode { believed };
     let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
     let remedy = Remedy::replace("n3", ":9992", ":9990");
-    let text = format!("{refusal}; if that is lost, replace the member");
+    let text = format!("{refusal}; if the original data directory is lost, replace the member");
     assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
 }
 

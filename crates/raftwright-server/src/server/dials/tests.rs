@@ -1,11 +1,12 @@
-//! Tests of the outgoing connections.
+//! Tests for outbound connections: redialing, canceling dials, and checking the remote server's
+//! key.
 
 use super::*;
 use raftwright_protocol::MembershipState;
 use raftwright_protocol::credential::incarnation_of_key;
 
 const PEER: u64 = 2;
-const THERE: ConnectionId = ConnectionId(1);
+const CONNECTION: ConnectionId = ConnectionId(1);
 
 fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
     let from = PeerIdentity { incarnation, ..PeerIdentity::default() };
@@ -14,24 +15,25 @@ fn welcome(incarnation: u128, membership_state: MembershipState) -> Frame {
     Frame::Welcome(Welcome { protocol, from, membership_state, frame_bytes_max, has_start: None })
 }
 
-/// Returns dials with a connection to a peer, established at time zero.
+/// Returns a dialer whose connection to [`PEER`] was established at time zero.
 fn connected() -> Dials {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
     let mut out = Vec::new();
     let now = Time(0);
     dials.keep_connected(now, PEER, Role::Peer, ExpectedIdentity::default(), &mut out);
     assert_eq!(
-        dials.handle_dial_result(now, DialId(1), Ok((THERE, Credential::default())), &mut out),
+        dials.handle_dial_result(now, DialId(1), Ok((CONNECTION, Credential::default())), &mut out),
         None
     );
-    let outcome = dials.handle_frame(now, THERE, welcome(0, MembershipState::Member), &mut out);
+    let outcome =
+        dials.handle_frame(now, CONNECTION, welcome(0, MembershipState::Member), &mut out);
     assert!(matches!(outcome, Some(DialOutcome::Welcomed { number: PEER, .. })));
-    assert!(!dials.is_in_handshake(THERE));
+    assert!(!dials.is_in_handshake(CONNECTION));
     dials
 }
 
-/// Returns `true` if the peer is dialled at once after a connection that lasted this many
-/// milliseconds.
+/// Returns `true` if the peer is redialed without backoff after losing a connection that was open
+/// for `lasted` milliseconds.
 fn dials_at_once(lasted: u64, redial: Redial) -> bool {
     let mut dials = connected();
     let mut out = Vec::new();
@@ -43,9 +45,9 @@ fn dials_at_once(lasted: u64, redial: Redial) -> bool {
 
 #[test]
 fn a_connection_that_lasted_is_dialled_again_at_once() {
-    assert!(dials_at_once(PAUSE_MAX, Redial::AtOnce));
-    assert!(!dials_at_once(PAUSE_MAX - 1, Redial::AtOnce));
-    assert!(!dials_at_once(PAUSE_MAX, Redial::AfterPause));
+    assert!(dials_at_once(BACKOFF_MAX, Redial::Immediately));
+    assert!(!dials_at_once(BACKOFF_MAX - 1, Redial::Immediately));
+    assert!(!dials_at_once(BACKOFF_MAX, Redial::AfterBackoff));
 }
 
 #[test]
@@ -55,10 +57,10 @@ fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
     let now = Time(0);
     dials.keep_connected(now, 2, Role::Peer, ExpectedIdentity::default(), &mut out);
     dials.keep_connected(now, 3, Role::Peer, ExpectedIdentity::default(), &mut out);
-    dials.handle_dial_result(now, DialId(2), Ok((THERE, Credential::default())), &mut out);
+    dials.handle_dial_result(now, DialId(2), Ok((CONNECTION, Credential::default())), &mut out);
     out.clear();
     dials.retain_peers(|_| false, &mut out);
-    let hangs_up = matches!(out[..], [Action::CancelDial(DialId(1)), Action::Close(THERE)]);
+    let hangs_up = matches!(out[..], [Action::CancelDial(DialId(1)), Action::Close(CONNECTION)]);
     assert!(hangs_up, "{out:?}");
     assert_eq!(dials.next_deadline(), None);
 }
@@ -71,12 +73,12 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
         let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
         let mut out = Vec::new();
         let now = Time(0);
-        dials.dial(now, DialPurpose::Meet { request: 1, address: ":1".into() }, &mut out);
+        dials.dial(now, DialPurpose::Identify { request: 1, address: ":1".into() }, &mut out);
         let credential = Credential { key, ..Credential::default() };
-        dials.handle_dial_result(now, DialId(1), Ok((THERE, credential)), &mut out);
+        dials.handle_dial_result(now, DialId(1), Ok((CONNECTION, credential)), &mut out);
         let frame = welcome(incarnation, MembershipState::New);
-        let outcome = dials.handle_frame(now, THERE, frame, &mut out);
-        let Some(DialOutcome::Met { answer, .. }) = outcome else { panic!("{outcome:?}") };
+        let outcome = dials.handle_frame(now, CONNECTION, frame, &mut out);
+        let Some(DialOutcome::Identified { answer, .. }) = outcome else { panic!("{outcome:?}") };
         assert_eq!(answer.is_ok(), accepted, "{key:?}");
     }
 }

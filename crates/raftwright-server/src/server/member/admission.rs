@@ -1,12 +1,24 @@
-//! Dials to other members, and admission of new servers: asking for their identity, and telling
-//! them their identity as members.
+//! Dials the other members, and admits new servers to the cluster.
+//!
+//! A new server does not know its cluster or its node ID until the leader *admits* it. For example,
+//! when an operator adds the server at `:9993`:
+//!
+//! 1. The leader dials `:9993` and asks for the server's *incarnation*, which identifies its data
+//!    directory.
+//! 2. The leader appends a configuration that contains the server as the learner `n4`.
+//! 3. The members dial `n4`. The server rejects them, because it does not belong to a cluster yet.
+//! 4. Once the configuration is committed, the leader responds to such a rejection by sending an
+//!    [`Admit`] frame. The server persists its identity, and accepts the following dials as `n4`.
+//!
+//! A server can also be *invited*, which adds it to the configuration before its incarnation is
+//! known. The incarnation is filled in when the server first dials the cluster.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
 use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
 
-use super::moves::{OWN, is_same_address};
+use super::moves::{INTERNAL_REQUEST, is_same_address};
 use super::{Action, Member};
 use crate::server::action::{DialId, DialResult, NoConnection};
 use crate::server::binding::ConnectionId;
@@ -20,7 +32,7 @@ impl Member {
         }
     }
 
-    /// Handles the outcome of connecting to another server, with the handshake.
+    /// Handles the result of a dial and its handshake.
     pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
         if let Some(peer) = outcome.unreached_peer() {
             self.ask_to_dial_back(peer);
@@ -40,25 +52,25 @@ impl Member {
             DialOutcome::Failed { number, why: NoConnection::Denied { cluster } } => {
                 self.note_cluster_at_peer(now, NodeId(number), cluster);
             }
-            DialOutcome::Unwelcome { number, refused } => {
-                if let Some(cluster) =
-                    refused.refuser.cluster.filter(|_| refused.is_between_clusters())
+            DialOutcome::Rejected { number, refused } => {
+                if let Some(cluster) = refused.refuser.cluster
+                    && refused.is_between_clusters()
                 {
                     self.note_cluster_at_peer(now, NodeId(number), cluster);
                 }
                 self.handle_refusal(now, NodeId(number), refused);
             }
-            DialOutcome::SnapshotPath { peer, connection, hello, welcome } => {
+            DialOutcome::SnapshotConnected { peer, connection, hello, welcome } => {
                 self.handle_transfer_welcome(now, peer, connection, &hello, &welcome);
             }
-            DialOutcome::NoSnapshotPath { peer } => self.give_up_transfer(now, peer),
-            DialOutcome::Met { request: OWN, address, answered, answer } => {
+            DialOutcome::SnapshotFailed { peer } => self.abort_transfer(now, peer),
+            DialOutcome::Identified { request: INTERNAL_REQUEST, address, answered, answer } => {
                 self.handle_identity_at_address(now, address, answered, answer)
             }
-            DialOutcome::Met { request, address, answer, .. } => {
+            DialOutcome::Identified { request, address, answer, .. } => {
                 let result = match answer {
                     Ok((connection, welcome)) => {
-                        self.end_meeting(connection, &welcome);
+                        self.close_identity_connection(connection, &welcome);
                         self.check_addable(&address, &welcome)
                     }
                     Err(reason) => Err(reason),
@@ -68,10 +80,11 @@ impl Member {
         }
     }
 
-    /// Closes the connection on which a server was asked for its identity, after telling it if it was removed.
-    fn end_meeting(&mut self, connection: ConnectionId, welcome: &Welcome) {
-        // A removed server may have missed its removal, and may know no remaining member. This frame is then its only
-        // way to learn of the removal.
+    /// Closes the connection on which a server was asked for its identity. If that server has been
+    /// removed from the cluster, it is notified first.
+    fn close_identity_connection(&mut self, connection: ConnectionId, welcome: &Welcome) {
+        // The server may have missed its removal, and may not know any of the remaining members.
+        // This frame is then its only way to learn of the removal.
         let removal =
             self.with_handshake_context(|known| hello::create_removal_notice(known, welcome));
         if let Some(removal) = removal {
@@ -80,25 +93,31 @@ impl Member {
         self.actions.push(Action::Close(connection));
     }
 
-    /// Records the cluster of the member that answers at the address of a peer.
+    /// Records that a member of `cluster` responded at the address of `peer`.
     fn note_cluster_at_peer(&mut self, now: Time, peer: NodeId, cluster: u128) {
         let address = self.moves.address_of(peer, &self.address_or_id(peer));
         self.claims.note_answer(now, cluster, address);
     }
 
-    /// Connects to every other member of the configuration, and stops connecting to other servers.
+    /// Connects to every other member of the configuration, and stops dialing servers that are not
+    /// in it.
     pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
         let me = &self.me;
-        // Such a member may learn of its new address only now, and another one may have got its old address.
-        let listed = membership.members.get(&me.id).filter(|_| self.was_address_in_doubt());
-        let own = listed.map_or(&me.address, |member| &member.address);
+        // A member that may have moved takes its own address from the configuration. It may be
+        // learning its new address only now, and another member may have taken over its old
+        // address.
+        let own = match membership.members.get(&me.id) {
+            Some(member) if self.was_address_in_doubt() => &member.address,
+            _ => &me.address,
+        };
         for (id, member) in membership.members.iter() {
-            // A member with this server's address is this server under an earlier id, and is skipped too.
+            // A member with this server's address is this server under an earlier ID, so it is
+            // skipped too.
             let address = self.moves.address_of(*id, &member.address);
             if *id == me.id || address == *own || !is_dialled(*id, membership) {
                 continue;
             }
-            if self.moves.holds_back(*id) {
+            if self.moves.must_not_dial(*id) {
                 continue;
             }
             let to = self.expected_identity(*id, member);
@@ -107,7 +126,7 @@ impl Member {
         self.cancel_dials_to_non_members();
     }
 
-    /// Returns the identity that this member expects when it dials another one.
+    /// Returns the identity that this member expects to find when it dials the member `id`.
     pub(super) fn expected_identity(&self, id: NodeId, member: &Peer) -> ExpectedIdentity {
         ExpectedIdentity {
             id: Some(id),
@@ -117,8 +136,9 @@ impl Member {
         }
     }
 
-    /// Stops dialling servers that are not members. A removed member keeps its connection, because it still receives
-    /// entries for a while. It is not dialled again when that connection ends.
+    /// Stops dialing servers that are not members. A removed member keeps its current connection,
+    /// because it still receives entries for a while, but it is not redialed once that connection
+    /// closes.
     pub(super) fn cancel_dials_to_non_members(&mut self) {
         let membership = self.replica.raft().membership();
         let wanted = |number| {
@@ -128,7 +148,7 @@ impl Member {
         self.dials.retain_peers(wanted, &mut self.actions);
     }
 
-    /// Returns the incarnation of a server if it can be added to this cluster, or else the reason.
+    /// Checks that a server can be added to this cluster, and returns its incarnation.
     fn check_addable(&self, address: &str, welcome: &Welcome) -> Result<u128, Reason> {
         let is_ours = welcome.from.cluster == Some(self.me.cluster);
         let known = welcome.from.id.and_then(|id| self.members().members.get(&id));
@@ -139,12 +159,11 @@ impl Member {
                 if is_ours && name != address =>
             {
                 Err(Reason::Invalid(format!(
-                    "the server at {address} is a member already, and is known to the others as \
-                     {name}"
+                    "the server at {address} is already a member under the address {name}"
                 )))
             }
             (MembershipState::Member, None) if is_ours => Err(Reason::Busy {
-                what: format!("{address} does not know yet that it was removed"),
+                what: format!("{address} has not yet learned that it was removed"),
             }),
             (MembershipState::Removed { .. } | MembershipState::Member, _) => {
                 Err(Reason::HasData { address: address.to_owned() })
@@ -152,37 +171,45 @@ impl Member {
         }
     }
 
-    /// Lets a new server that has connected accept its invitation. Returns `false` if it has none. Members never dial
-    /// an invited address first, because any process on that machine could listen there.
+    /// Accepts the invitation of a new server that has dialed this member. Returns `false` if the
+    /// server was not invited.
+    ///
+    /// Members never dial an invited address first, because any process on that machine could be
+    /// listening there.
     pub(super) fn accept_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
-        let is_for_it = |(_, member): &(&NodeId, &Peer)| {
+        let is_invitation = |(_, member): &(&NodeId, &Peer)| {
             member.is_invited() && is_same_address(&member.address, &server.address)
         };
         let members = &self.members().members;
-        // An initial member that starts late must get the bootstrap report, even if its former address is invited.
+        // A known incarnation belongs to an initial member that is starting late. It must get the
+        // bootstrap report, even if its former address has since been invited.
         let is_known = members.values().any(|member| member.incarnation == server.incarnation);
-        let found = members.iter().find(is_for_it).map(|(id, _)| *id);
-        let Some(id) = found.filter(|_| server.cluster.is_none() && !is_known) else {
+        let found = members.iter().find(is_invitation).map(|(id, _)| *id);
+        let Some(id) = found else { return false };
+        if server.cluster.is_some() || is_known {
             return false;
-        };
+        }
         self.replica.accept_invitation(now, id, server.incarnation);
         true
     }
 
-    /// Handles a peer's refusal of this member's hello. If the peer is new and a committed entry has added it, the
-    /// leader admits it. An initial member that starts late learns of the cluster at the initial addresses, so only a
-    /// leader at another address admits it.
+    /// Handles a peer's rejection of this member's hello. Depending on the reason, this member may
+    /// open a connection for the peer, start a repair of the peer, or admit the peer to the
+    /// cluster.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
         if refused.is_normal_handshake_step() {
-            // The peer must dial this member to ask about its earlier starts. It may be unable to dial, and has no
-            // connection on which to say so. So this member opens one for it.
+            // The peer has to dial this member to ask about one of its earlier boots. The peer may
+            // be unable to dial, and has no connection on which to report that, so this member
+            // opens one for it.
             self.dials.dial_back(now, peer, &mut self.actions);
         }
+
         let server = &refused.refuser;
         if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
         {
-            // The server has used this id or a later one, or the id is a voter's, which has run before. The server no
-            // longer runs under the id, so it has lost that id's votes and needs a repair.
+            // The server reports a former ID, so it is not running as `peer`. It has run as `peer`
+            // before if its former ID is at least as high, or if `peer` is a voter. In that case it
+            // has lost the votes of that ID and needs a repair.
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);
@@ -192,18 +219,23 @@ impl Member {
                 self.replica.cancel_repair(now, old, peer);
             }
         }
-        let asks_here = self.members().added_at(peer) == Index(0)
+
+        // An initial member that starts late learns about the cluster by dialing the initial
+        // addresses. It needs an admission only if this member is not at one of those addresses.
+        let learns_from_bootstrap = self.members().added_at(peer) == Index(0)
             && self.me.initial_members.iter().any(|member| member.address == self.me.address);
-        match self.admission(peer, server).filter(|_| refused.waits_for_a_cluster() && !asks_here) {
-            Some(admit) => {
-                self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions)
-            }
-            None => self.handle_peer_refusal(peer, refused),
+        if let Some(admit) = self.admission(peer, server)
+            && refused.waits_for_a_cluster()
+            && !learns_from_bootstrap
+        {
+            self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
+        } else {
+            self.handle_peer_refusal(peer, refused);
         }
     }
 
-    /// Returns the admission for a server that has dialled this member, if it has no cluster and was added as a
-    /// learner.
+    /// Returns the admission for a server that has dialed this member, if the server has no cluster
+    /// yet and was added as a learner.
     pub(super) fn admission_of_dialler(&self, server: &hello::PeerIdentity) -> Option<Admit> {
         if server.cluster.is_some() {
             return None;
@@ -213,15 +245,17 @@ impl Member {
         learners.find_map(|id| self.admission(*id, server))
     }
 
-    /// Returns the message that makes a server the member `id`, if that is committed and this member leads.
+    /// Returns the message that admits `server` as the member `id`. Returns `None` unless this
+    /// member is the leader and the configuration that added the server is committed.
     fn admission(&self, id: NodeId, server: &hello::PeerIdentity) -> Option<Admit> {
         let raft = self.replica.raft();
         let member = self.members().members.get(&id)?;
-        // An invited member gets its incarnation in a later entry than its id.
+        // Compare the incarnation too, because an invited member gets its incarnation in a later
+        // entry than its ID.
         let (at, committed) = raft.membership_at(raft.commit_index())?;
         let is_committed = committed.members.get(&id)?.incarnation == member.incarnation;
-        let is_its = !member.is_invited() && member.incarnation == server.incarnation;
-        (raft.is_leader() && is_its && is_committed && at > Index(0)).then(|| Admit {
+        let is_same_server = !member.is_invited() && member.incarnation == server.incarnation;
+        (raft.is_leader() && is_same_server && is_committed && at > Index(0)).then(|| Admit {
             cluster: self.me.cluster,
             id,
             incarnation: member.incarnation,
@@ -232,12 +266,10 @@ impl Member {
     }
 }
 
-/// Returns `true` if the member `id` is to be dialled: it is not merely invited, and no member with a higher id has
-/// taken over its address.
+/// Returns `true` if the member `id` should be dialed. A member is not dialed if it is only
+/// invited, or if a member with a higher ID has taken over its address.
 fn is_dialled(id: NodeId, membership: &Membership) -> bool {
-    let later = |own: &Peer| {
-        let mut others = membership.members.range(id..).filter(|(other, _)| **other != id);
-        others.any(|(_, other)| other.address == own.address)
-    };
-    membership.members.get(&id).is_some_and(|member| !member.is_invited() && !later(member))
+    let Some(member) = membership.members.get(&id) else { return false };
+    let mut later = membership.members.range(id..).filter(|(other, _)| **other != id);
+    !member.is_invited() && !later.any(|(_, other)| other.address == member.address)
 }

@@ -1,5 +1,12 @@
-//! Handshakes of a member: checking hellos and welcomes, binding a peer's connection to one start of that peer, and
-//! putting the connection into use.
+//! A member's side of the connection handshake, in which the dialing server sends a *hello* and the
+//! other server responds with a *welcome* or a rejection.
+//!
+//! A peer connection passes three steps before it carries Raft messages:
+//!
+//! 1. The hello or welcome is checked against this member's cluster and configuration.
+//! 2. The connection is bound to one *boot* (process startup) of the peer. This detects two
+//!    processes that run with the same identity (see [`ConnectionBindings`]).
+//! 3. The connection is activated, and the replica is told that the peer is connected.
 
 use raftwright_core::{Direction, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
@@ -19,7 +26,8 @@ use crate::server::claims::former_cluster_notice;
 use crate::server::dials::Redial;
 
 impl Member {
-    /// Returns the report for an initial member that starts late: the cluster exists already.
+    /// Returns the bootstrap report for an initial member that starts late. The report says that
+    /// the cluster already exists.
     fn bootstrap_report(&self, to: &PeerIdentity) -> Report {
         let (at, membership) = self.replica.final_membership();
         let is_taken = membership.members.values().any(|member| {
@@ -32,13 +40,13 @@ impl Member {
         Report { address, incarnation, view }
     }
 
-    /// Calls `verdict` with the state against which this member checks a hello or a welcome.
+    /// Calls `check` with the state that is needed to validate a hello or a welcome.
     pub(super) fn with_handshake_context<T>(
         &self,
-        verdict: impl FnOnce(&HandshakeState<'_>) -> T,
+        check: impl FnOnce(&HandshakeState<'_>) -> T,
     ) -> T {
         let (at, committed) = self.replica.final_membership();
-        verdict(&HandshakeState {
+        check(&HandshakeState {
             own: self.dials.own(),
             membership_state: MembershipState::Member,
             membership: Some(self.members()),
@@ -73,6 +81,7 @@ impl Member {
                 return self.refuse_connection(now, id, refused);
             }
         };
+
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
                 if let Some(end) = self.connections.other_end_mut(id) {
@@ -91,17 +100,22 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
-            // The connection is closed, so that the server soon dials again and is then admitted.
+            // Close the connection, so that the invited server redials soon and can then be
+            // admitted.
             (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
                 self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
             (Role::InitialMember, _) => {
-                // A new member is admitted on its own connection, so it need not wait until the leader can dial it.
+                // Admit a new member on the connection that it opened, so that it does not have to
+                // wait until the leader can dial it.
                 let is_new_enough = welcome.protocol >= self.dials.formats.min;
-                let admit = self.admission_of_dialler(&hello.from).filter(|_| is_new_enough);
+                let admit = self.admission_of_dialler(&hello.from);
                 self.send_welcome(id, ConnectionKind::OneShot, welcome);
-                let report = || Frame::Bootstrap(self.bootstrap_report(&hello.from));
-                self.push(id, &admit.map_or_else(report, Frame::Admit));
+                let frame = match admit {
+                    Some(admit) if is_new_enough => Frame::Admit(admit),
+                    _ => Frame::Bootstrap(self.bootstrap_report(&hello.from)),
+                };
+                self.push(id, &frame);
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::OneShot, welcome)
@@ -109,11 +123,14 @@ impl Member {
         }
     }
 
-    /// Stops serving if this member has created a cluster of one without a request, and is still its only member. The
-    /// hello of `peer` shows that this address belongs to an older cluster. The fence in the data directory keeps the
-    /// member from serving again after a restart.
+    /// Handles a hello from `peer` which shows that this address belongs to an older cluster.
+    ///
+    /// If this member automatically created a single-member cluster and is still its only member,
+    /// it stops serving to avoid split brain. It also writes a marker to the data directory, so
+    /// that it does not serve again after a restart.
     fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
-        // A restored directory is exempt: by restoring, the operator has decided against the former cluster.
+        // A restored data directory is exempt, because the operator has deliberately abandoned the
+        // former cluster.
         let is_own_creation = self.settings.creates_alone()
             && !is_restored(self.me.incarnation)
             && self.me.initial_members.len() == 1;
@@ -124,21 +141,23 @@ impl Member {
         }
     }
 
-    /// Accepts a connection: sends the welcome, and records the role of the other end.
+    /// Accepts a connection by sending the welcome and recording the role of the remote end.
     fn send_welcome(&mut self, id: ConnectionId, kind: ConnectionKind, welcome: Welcome) {
         self.connections.set_kind(id, kind);
         self.actions.push(Action::AllowLargeFrames(id));
         self.push(id, &Frame::Welcome(welcome));
     }
 
-    /// Refuses a connection: sends the reason, and waits for the other end to close it.
+    /// Rejects a connection by sending the reason. The connection is closed once the reason has
+    /// been written, or at its idle deadline.
     fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
         if let Some(peer) = refused.refused.id
             && refused.is_normal_handshake_step()
         {
-            // The last start of the peer that this member has seen is older than all starts in the hello. This member
-            // must dial the peer to ask about that start, and does so at once.
-            self.dials.dial_without_pause(now, peer.0, &mut self.actions);
+            // The last boot of the peer that this member knows is older than all the boots listed
+            // in the hello. This member has to dial the peer to ask about that boot, so skip the
+            // backoff.
+            self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
         } else {
             self.note_refused_connection(now, &refused);
             self.actions.push(Action::LogRefusal(refused.clone()));
@@ -148,15 +167,16 @@ impl Member {
         self.push(id, &Frame::Refused(refused));
     }
 
-    /// Records the reason for refusing a server that claims to be a member, for later diagnosis.
+    /// Records why a server that claims to be a member was rejected, for later diagnosis.
     fn note_refused_connection(&mut self, now: Time, refused: &HelloRefused) {
-        let is_member = |id: &NodeId| self.members().members.contains_key(id);
-        if let Some(peer) = refused.refused.id.filter(is_member) {
+        if let Some(peer) = refused.refused.id
+            && self.members().members.contains_key(&peer)
+        {
             self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
         }
     }
 
-    /// Handles the welcome of a peer to which this member has connected.
+    /// Handles the welcome from a peer that this member dialed.
     pub(super) fn handle_welcome(
         &mut self,
         now: Time,
@@ -168,7 +188,8 @@ impl Member {
         if let Err(refused) =
             self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
         {
-            // Another server answers at the peer's address, so the next dial waits for the usual pause.
+            // A different server is listening at the peer's address, so redial only after the usual
+            // backoff.
             if !refused.is_normal_handshake_step() {
                 self.actions.push(Action::LogRefusal(refused));
             }
@@ -176,7 +197,7 @@ impl Member {
             return self.dials.handle_lost_connection(
                 now,
                 peer.0,
-                Redial::AfterPause,
+                Redial::AfterBackoff,
                 &mut self.actions,
             );
         }
@@ -185,8 +206,8 @@ impl Member {
         self.bind_connection(now, id, Direction::Outbound, peer, &welcome.from);
     }
 
-    /// Binds a peer's connection to one start of that peer, unless two processes with the same
-    /// identity run.
+    /// Binds a peer's connection to the peer's current boot, unless another process is running with
+    /// the same identity.
     fn bind_connection(
         &mut self,
         now: Time,
@@ -206,7 +227,7 @@ impl Member {
         });
     }
 
-    /// Passes an event to the table of connection bindings, and carries out the resulting outputs.
+    /// Passes an event to the connection bindings and executes the resulting outputs.
     pub(super) fn update_bindings(
         &mut self,
         now: Time,
@@ -224,14 +245,14 @@ impl Member {
                 Output::TableChanged => self.store_peer_starts(),
             }
         }
-        // A peer whose closed connection was replaced by a new one needs no dial.
+        // Do not redial a peer whose closed connection has already been replaced.
         lost.retain(|peer| self.connections.outbound(*peer).is_none());
         for peer in lost {
             self.redial(now, peer);
         }
     }
 
-    /// Puts a bound connection to a peer into use: from now on its messages reach the replica.
+    /// Activates a bound peer connection, so that its messages reach the replica.
     fn activate_connection(&mut self, now: Time, id: ConnectionId) {
         let Some((peer, direction)) = self.connections.link(id) else { return };
         self.actions.push(Action::SetUserTimeout(id));
@@ -244,18 +265,19 @@ impl Member {
             let text = format!("connected to {}", self.address_or_id(peer));
             self.actions.push(Action::RecordEvent("link", text));
         } else {
-            // The peer is running again, so it is dialled at once.
-            self.dials.dial_without_pause(now, peer.0, &mut self.actions);
+            // The peer is evidently running, so dial it without waiting for the backoff.
+            self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
         }
         self.replica.handle_link(now, peer, direction, true);
-        // Published data is trusted only now that the connection is bound.
+        // The data that the peer published in its handshake can be trusted only now that the
+        // connection is bound.
         if let Some(data) = self.connections.other_end_mut(id).and_then(|end| end.data.take()) {
             self.note_member_data(peer, data);
         }
     }
 
-    /// Refuses a peer's connection, or ends it if it is in use, because another start of the same
-    /// peer has precedence or the peer is no member any more.
+    /// Rejects a peer's connection, even if it is already active. This happens if another boot of
+    /// the same peer takes precedence, or if the peer is no longer a member.
     pub(super) fn refuse_peer_connection(
         &mut self,
         now: Time,
@@ -263,8 +285,8 @@ impl Member {
         reason: HelloReason,
     ) {
         let Some(kind) = self.connections.kind(id) else { return };
-        let boot = self.connections.other_end_mut(id).and_then(|end| end.boot);
-        let Some(((peer, direction), boot)) = kind.link().zip(boot) else { return };
+        let Some((peer, direction)) = kind.link() else { return };
+        let Some(boot) = self.connections.other_end(id).and_then(|end| end.boot) else { return };
         let refused = PeerIdentity {
             cluster: Some(self.me.cluster),
             id: Some(peer),
@@ -290,9 +312,11 @@ impl Member {
         }
     }
 
-    /// Writes the last start of every peer into the log, so that this member recognises an older copy of a peer's
-    /// directory even after a restart. Removed members are left out, because their hellos are refused anyway. If more
-    /// than [`PEERS_MAX`] peers remain, current members have precedence.
+    /// Persists the last known boot of every peer in the log, so that this member recognizes an
+    /// older copy of a peer's data directory even after a restart.
+    ///
+    /// Removed members are omitted, because their hellos are rejected anyway. If more than
+    /// [`PEERS_MAX`] peers remain, current members take precedence.
     fn store_peer_starts(&mut self) {
         let (at, membership) = self.replica.final_membership();
         // `TableChanged` is ignored here, because the table is written below in any case.

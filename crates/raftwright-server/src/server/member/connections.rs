@@ -1,8 +1,12 @@
-//! A member's connections: who is at the other end, the bytes that wait to be sent, and the requests
-//! that wait for their turn.
+//! The table of a member's open connections. For each connection, it tracks who is at the remote
+//! end, how many bytes are waiting to be sent, and which requests are waiting in the fair queue.
 //!
-//! **Invariant:** the unread bytes are the sum of the bytes that wait for the sockets of clients, and
-//! the fair queue counts only work of open connections.
+//! The table applies backpressure in two ways. The member stops reading from a client while that
+//! client has queued requests. It also stops executing a client's requests while the client is not
+//! reading its responses.
+//!
+//! **Invariants:** `Connections::unread` is the sum of the unsent bytes of all client connections,
+//! and the fair queue counts only the work of open connections.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,92 +15,95 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Boot, Welcome};
 use raftwright_protocol::{ClientId, MemberData, Request, UserId};
 
-use super::fair_queue::{Begun, ClientAccount, FairQueue};
+use super::fair_queue::{ClientAccount, FairQueue, StartedRequests};
 use crate::replica::{ClientLimits, DIRECT, Origin, Replica};
 use crate::server::action::{Action, WriteStatus};
 use crate::server::binding::ConnectionId;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 
-/// Number of accounts for the clients behind one connection at which idle accounts are first removed.
+/// Minimum number of client accounts on one connection at which idle accounts are removed.
 const FORWARDED_ACCOUNTS_MAX: usize = 1024;
 
-/// Maximum number of waiting requests of a client inside this process. A client with a socket needs no such limit,
-/// because its socket is not read while its requests wait.
+/// Maximum number of queued requests per client inside this process. A remote client needs no such
+/// limit, because its socket is not read while it has queued requests.
 const LOCAL_WAITING_MAX: usize = 4096;
 
-/// All open connections of a member. A connection that the member dials is added only after its handshake.
+/// All open connections of a member. An outbound connection is added only after its handshake.
 #[derive(Debug)]
 pub(super) struct Connections {
     all: BTreeMap<ConnectionId, Connection>,
     inbound: BTreeMap<NodeId, ConnectionId>,
     outbound: BTreeMap<NodeId, ConnectionId>,
-    /// Accepted connections, and the time at which each is closed if it belongs to neither a client
-    /// nor a member by then.
+    /// Inbound connections in the order of their deadlines. A connection is closed at its deadline
+    /// unless it belongs to a client or a member by then.
     idle_deadlines: VecDeque<(Time, ConnectionId)>,
     fair_queue: FairQueue,
-    /// Bytes of answers that clients have not read.
+    /// Total bytes of responses that clients have not read yet.
     unread: usize,
     unread_max: usize,
 }
 
-/// Role of the other end of a member's connection, such as a client or another member.
+/// The role of the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionKind {
     /// Unknown: no hello has arrived yet.
     UnknownPeer(Credential),
     /// A client.
     Client,
-    /// A member whose connection is not bound to a start of it yet.
+    /// A member whose connection is not yet bound to one boot of its process (see `binding.rs`).
     Unbound(NodeId, Direction),
-    /// A member that has dialled this member.
+    /// A member that dialed this member.
     Inbound(NodeId),
-    /// A member that this member has dialled.
+    /// A member that this member dialed.
     Outbound(NodeId),
-    /// A member to which this member sends a snapshot.
+    /// A member to which this member is sending a snapshot.
     SnapshotTo(NodeId),
-    /// A member that claims to lead, and sends a snapshot to this member.
+    /// A member that claims to be the leader and is sending a snapshot to this member.
     SnapshotFrom(NodeId),
-    /// A server that gets an answer to its hello, such as a bootstrap report, and then closes the connection.
+    /// A server that receives one response to its hello, such as a bootstrap report, and then
+    /// closes the connection.
     OneShot,
-    /// The other end receives a last frame before this member closes the connection.
+    /// This member will close the connection once the last frame has been written.
     Closing,
 }
 
-/// Identity that the other end of a connection gave in the handshake.
+/// What the handshake established about the remote end of a connection.
 #[derive(Debug, Default)]
 pub(super) struct OtherEnd {
-    /// Start of the member.
+    /// The boot (process startup) of the remote member.
     pub(super) boot: Option<Boot>,
-    /// Peer on whose request this member has opened the connection.
+    /// The peer that asked this member to open the connection, if any.
     pub(super) opened_for: Option<NodeId>,
-    /// Id of the client, derived from its secret.
+    /// The client's ID, derived from its secret.
     pub(super) owner: ClientId,
     /// User that the client has authenticated as.
     pub(super) user: UserId,
-    /// Data that the member publishes, until its connection is bound.
+    /// The data that the remote member published, held here until the connection is bound.
     pub(super) data: Option<MemberData>,
-    /// Welcome that the member gets once its connection is bound.
+    /// The welcome to send to the remote member once the connection is bound.
     pub(super) welcome: Option<Box<Welcome>>,
 }
 
-/// One connection: the other end, its open requests, and the bytes to be sent.
+/// The state of one connection: its remote end, its open requests and its unsent bytes.
 #[derive(Debug)]
 struct Connection {
     kind: ConnectionKind,
     other_end: OtherEnd,
-    /// Requests that the other end makes for itself.
+    /// The account for requests that the remote end makes on its own behalf.
     own: ClientAccount,
-    /// Requests that a member forwards for its clients, or those of this process, by client number.
+    /// The accounts of the clients that share this connection, by client number. These are the
+    /// clients of a member that forwards requests, or the clients inside this process.
     forwarded_accounts: BTreeMap<u64, ClientAccount>,
     /// Number of accounts in `forwarded_accounts` after the last removal of idle ones.
     accounts_after_cleanup: usize,
-    /// Bytes that wait for the socket.
+    /// Bytes that have not been written to the socket yet.
     waiting: usize,
-    /// The client does not read its answers, so the replica produces no more for it.
+    /// `true` if the replica was told to produce no more responses, because the client is not
+    /// reading them.
     holds_answers: bool,
-    /// Nothing is read from the connection until [`Action::Resume`].
+    /// `true` if reading is paused until the next [`Action::Resume`].
     paused: bool,
-    /// The socket is full.
+    /// `true` if the socket is full.
     blocked: bool,
 }
 
@@ -115,7 +122,7 @@ impl Connections {
         connections
     }
 
-    /// Starts to manage a connection whose other end has this role.
+    /// Adds a connection whose remote end has the given role.
     pub(super) fn add(&mut self, id: ConnectionId, kind: ConnectionKind) {
         let new = Connection {
             kind,
@@ -131,7 +138,7 @@ impl Connections {
         self.all.insert(id, new);
     }
 
-    /// Forgets a connection and its requests. Returns the role of its other end.
+    /// Removes a connection and drops its requests. Returns the role of its remote end.
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let mut connection = self.all.remove(&id)?;
         connection.drop_requests(&mut self.fair_queue);
@@ -143,10 +150,11 @@ impl Connections {
         self.all.get(&id).map(|connection| connection.kind)
     }
 
-    /// Sets the role of a connection's other end.
+    /// Sets the role of a connection's remote end.
     pub(super) fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
         if let Some(connection) = self.all.get_mut(&id) {
-            // Bytes may wait from before the hello, such as a pong.
+            // Only clients count toward `unread`, and bytes such as a pong may already be waiting
+            // from before the hello.
             self.unread -= connection.unread_answer_bytes();
             connection.kind = kind;
             self.unread += connection.unread_answer_bytes();
@@ -161,17 +169,18 @@ impl Connections {
         self.all.get_mut(&id).map(|connection| &mut connection.other_end)
     }
 
-    /// Returns the members that send messages on a connection, or soon will.
+    /// Returns the peer of each member-to-member connection, including connections that are not
+    /// bound yet.
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.all.values().filter_map(|connection| Some(connection.kind.link()?.0))
     }
 
-    /// Returns the bound connection that a peer dialled.
+    /// Returns the bound connection that `peer` opened to this member.
     pub(super) fn inbound(&self, peer: NodeId) -> Option<ConnectionId> {
         self.inbound.get(&peer).copied()
     }
 
-    /// Returns the bound connection on which this member dialled a peer.
+    /// Returns the bound connection that this member opened to `peer`.
     pub(super) fn outbound(&self, peer: NodeId) -> Option<ConnectionId> {
         self.outbound.get(&peer).copied()
     }
@@ -181,7 +190,8 @@ impl Connections {
         self.inbound.contains_key(&peer) || self.outbound.contains_key(&peer)
     }
 
-    /// Makes an unbound connection the link to its peer. Returns the peer and the direction.
+    /// Makes an unbound connection the active connection to its peer. Returns the peer and the
+    /// direction, or `None` if the connection is not unbound.
     pub(super) fn link(&mut self, id: ConnectionId) -> Option<(NodeId, Direction)> {
         let ConnectionKind::Unbound(peer, direction) = self.kind(id)? else { return None };
         let (bound, links) = match direction {
@@ -193,8 +203,8 @@ impl Connections {
         Some((peer, direction))
     }
 
-    /// Takes a peer's connection out of use, and drops the requests that wait on it. Returns `true`
-    /// if it was the link to that peer.
+    /// Deactivates a peer's connection and drops its queued requests. Returns `true` if it was the
+    /// active connection to that peer in this direction.
     pub(super) fn unlink(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) -> bool {
         if let Some(connection) = self.all.get_mut(&id) {
             connection.drop_requests(&mut self.fair_queue);
@@ -203,16 +213,21 @@ impl Connections {
             Direction::Inbound => &mut self.inbound,
             Direction::Outbound => &mut self.outbound,
         };
-        links.get(&peer) == Some(&id) && links.remove(&peer).is_some()
+        if links.get(&peer) != Some(&id) {
+            return false;
+        }
+        links.remove(&peer);
+        true
     }
 
-    /// Sets the time at which a connection is closed if it belongs to neither a client nor a member.
+    /// Sets a deadline at which the connection is closed, unless it belongs to a client or a member
+    /// by then.
     pub(super) fn set_idle_deadline(&mut self, id: ConnectionId, deadline: Time) {
         self.idle_deadlines.push_back((deadline, id));
     }
 
-    /// Dequeues the next inbound connection whose other end has sent no hello in time, or has not closed it after its
-    /// exchange.
+    /// Returns the next inbound connection that has passed its idle deadline. Such a connection has
+    /// sent no hello in time, or was left open after a one-time exchange.
     pub(super) fn pop_idle(&mut self, now: Time) -> Option<ConnectionId> {
         use ConnectionKind::{Closing, OneShot, UnknownPeer};
         loop {
@@ -228,7 +243,7 @@ impl Connections {
         self.idle_deadlines.front().map(|(deadline, _)| *deadline)
     }
 
-    /// Returns `true` if [`Self::take_turns`] has something to do.
+    /// Returns `true` if [`Self::take_turns`] has a client to schedule.
     pub(super) fn has_turn(&self) -> bool {
         self.fair_queue.has_next()
     }
@@ -237,65 +252,68 @@ impl Connections {
         self.fair_queue.has_disk_backlog = has_backlog;
     }
 
-    /// Returns the bytes that wait for a connection's socket.
+    /// Returns the number of bytes that have not been written to a connection's socket yet.
     pub(super) fn waiting_bytes(&self, id: ConnectionId) -> usize {
         self.all.get(&id).map_or(0, |connection| connection.waiting)
     }
 
-    /// Counts bytes that now wait for a connection's socket. Returns `false` if it is closed.
+    /// Adds to a connection's count of unsent bytes. Returns `false` if the connection is closed.
     pub(super) fn add_waiting_bytes(&mut self, id: ConnectionId, bytes: usize) -> bool {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         connection.set_waiting(connection.waiting + bytes, &mut self.unread);
         true
     }
 
-    /// Returns `true` if an answer of this size fits within the limit for unread answers.
+    /// Returns `true` if a response of this size fits within the limit for unread responses.
     pub(super) const fn has_room_for_answer(&self, bytes: usize) -> bool {
         self.unread + bytes <= self.unread_max
     }
 
-    /// Returns `true` if the unread answers have reached their limit. Only clients that have read all their answers
-    /// are served then.
-    const fn is_crowded(&self) -> bool {
+    /// Returns `true` if the unread responses of all clients have reached their limit. In that
+    /// state, a client is served only if it has read all of its responses.
+    const fn is_unread_limit_reached(&self) -> bool {
         self.unread >= self.unread_max
     }
 
-    /// Takes a client's request, and adds it to `begun` at once if it need not wait for its turn. Returns `false` if
-    /// too many requests wait already, so that the caller must refuse it. A request on a closed connection is dropped,
-    /// and gives `true`, because no refusal could reach its client.
+    /// Submits a client's request to the fair queue. If the request can start immediately, it is
+    /// added to `started`.
+    ///
+    /// Returns `false` if too many requests are already queued, in which case the caller must
+    /// reject the request. A request on a closed connection is dropped and yields `true`, because a
+    /// rejection could not reach the client.
     pub(super) fn admit(
         &mut self,
         mut origin: Origin,
         request: Request,
         command_cost: Option<u32>,
-        begun: &mut Begun,
+        started: &mut StartedRequests,
     ) -> bool {
-        let is_crowded = self.is_crowded();
+        let is_unread_limit_reached = self.is_unread_limit_reached();
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else {
             return true;
         };
-        let takes_answers = connection.takes_answers(is_crowded);
+        let takes_answers = connection.takes_answers(is_unread_limit_reached);
         let account = connection.client_account(origin.client);
         if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
             return false;
         }
         origin.units = self.fair_queue.cost(account, &request, command_cost) + origin.sharers;
         if takes_answers {
-            return self.fair_queue.submit(account, origin, request, begun);
+            return self.fair_queue.submit(account, origin, request, started);
         }
         account.keep_for_later_turn(origin, request);
         true
     }
 
-    /// Drops a request if it waits for its turn.
+    /// Drops a request if it is still queued.
     pub(super) fn withdraw(&mut self, origin: Origin) {
         if let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) {
             connection.client_account(origin.client).withdraw(origin.request);
         }
     }
 
-    /// Records that a request is answered by `reply`. The replica holds further answers back if the
-    /// client does not read them. Returns `false` if the connection is closed.
+    /// Records that `reply` completes a request. If the client is not reading its responses, the
+    /// replica is told to produce no more for it. Returns `false` if the connection is closed.
     pub(super) fn handle_answer(
         &mut self,
         origin: Origin,
@@ -316,7 +334,7 @@ impl Connections {
         true
     }
 
-    /// Handles the write status of a connection, and continues the work that waited for the socket.
+    /// Handles a connection's write status, and resumes the work that was waiting for the socket.
     pub(super) fn handle_write_status(
         &mut self,
         now: Time,
@@ -333,7 +351,8 @@ impl Connections {
             self.fair_queue.queue_client((id, DIRECT), &mut connection.own);
         }
         let blocked = status.waiting > 0;
-        let has_changed = std::mem::replace(&mut connection.blocked, blocked) != blocked;
+        let has_changed = connection.blocked != blocked;
+        connection.blocked = blocked;
         if let ConnectionKind::Outbound(peer) = connection.kind {
             if has_changed {
                 replica.handle_input(now, Input::Writable { peer, writable: !blocked });
@@ -344,30 +363,31 @@ impl Connections {
         }
     }
 
-    /// Returns `true` if a connection is closing, and its last write status showed no unsent bytes.
+    /// Returns `true` if a connection is closing and its last write status showed no unsent bytes.
     pub(super) fn has_sent_last_frame(&self, id: ConnectionId) -> bool {
         let Some(connection) = self.all.get(&id) else { return false };
         connection.kind == ConnectionKind::Closing && !connection.blocked
     }
 
-    /// Moves waiting requests into `begun`, one client after the other, while the fair queue has room.
-    pub(super) fn take_turns(&mut self, begun: &mut Begun, out: &mut Vec<Action>) {
+    /// Moves queued requests into `started`, visiting the clients in round-robin order, for as long
+    /// as the fair queue has capacity.
+    pub(super) fn take_turns(&mut self, started: &mut StartedRequests, out: &mut Vec<Action>) {
         while let Some(client) = self.fair_queue.next() {
-            let is_crowded = self.is_crowded();
+            let is_unread_limit_reached = self.is_unread_limit_reached();
             let (id, number) = client;
             let Some(connection) = self.all.get_mut(&id) else { continue };
-            let takes_answers = connection.takes_answers(is_crowded);
+            let takes_answers = connection.takes_answers(is_unread_limit_reached);
             let account = connection.client_account(number);
             account.is_queued = false;
             if takes_answers {
-                self.fair_queue.take_turn(client, account, begun);
+                self.fair_queue.take_turn(client, account, started);
             }
             self.resume_reading(id, out);
         }
     }
 
-    /// Decides whether a connection that has delivered frames is read on. If not, it stays paused until
-    /// [`Self::resume_reading`] finds that more may be read.
+    /// Decides whether to keep reading from a connection that has just delivered frames. If not,
+    /// the connection stays paused until [`Self::resume_reading`] resumes it.
     pub(super) fn continue_or_pause_reading(&mut self, id: ConnectionId, out: &mut Vec<Action>) {
         let Some(connection) = self.all.get_mut(&id) else { return };
         connection.paused = !connection.may_read_more();
@@ -376,7 +396,7 @@ impl Connections {
         }
     }
 
-    /// Reads from a paused connection again, if more may be read from it.
+    /// Resumes reading from a paused connection if backpressure no longer applies.
     pub(super) fn resume_reading(&mut self, id: ConnectionId, out: &mut Vec<Action>) {
         let Some(connection) = self.all.get_mut(&id) else { return };
         if connection.paused && connection.may_read_more() {
@@ -387,7 +407,8 @@ impl Connections {
 }
 
 impl ConnectionKind {
-    /// Returns the member that sends messages on this connection, or soon will, and who dialled.
+    /// Returns the peer and the direction if this is a member-to-member connection, whether or not
+    /// it is bound yet.
     pub(super) const fn link(self) -> Option<(NodeId, Direction)> {
         match self {
             Self::Unbound(peer, direction) => Some((peer, direction)),
@@ -399,42 +420,46 @@ impl ConnectionKind {
 }
 
 impl Connection {
-    /// Sets the bytes that wait for the socket, and updates the sum of all unread answers.
+    /// Sets the number of unsent bytes, and updates `unread`, the total over all clients.
     fn set_waiting(&mut self, bytes: usize, unread: &mut usize) {
         *unread -= self.unread_answer_bytes();
         self.waiting = bytes;
         *unread += self.unread_answer_bytes();
     }
 
-    /// Returns `true` if more may be read from this connection. A client is not read while its requests wait. A
-    /// member is read even if its forwarded requests wait, because votes and acknowledgements must not wait behind
-    /// them.
+    /// Returns `true` if the member may read more from this connection.
+    ///
+    /// A client is not read while it has queued requests. A peer is read even if it has queued
+    /// forwarded requests, because votes and acknowledgments must not wait behind them.
     fn may_read_more(&self) -> bool {
-        let reads = self.waiting < REPLY_BYTES_MAX;
+        let is_below_reply_limit = self.waiting < REPLY_BYTES_MAX;
         match self.kind {
-            // The peer sends no requests here, so reading on does not add replies to the unsent bytes.
+            // The peer sends no requests on this connection, so reading from it does not add to the
+            // unsent bytes.
             ConnectionKind::Outbound(_) => true,
-            ConnectionKind::Inbound(_) => reads,
-            _ => reads && !self.own.has_waiting(),
+            ConnectionKind::Inbound(_) => is_below_reply_limit,
+            _ => is_below_reply_limit && !self.own.has_waiting(),
         }
     }
 
-    /// Returns `true` if more requests of the other end may be carried out. A client must read its
-    /// answers; if `is_crowded` is set, it must have read all of them.
-    const fn takes_answers(&self, is_crowded: bool) -> bool {
+    /// Returns `true` if more requests from the remote end may be executed. A client must keep its
+    /// unread responses below [`REPLY_BYTES_MAX`]. If `is_unread_limit_reached` is set, it must
+    /// have read all of them.
+    const fn takes_answers(&self, is_unread_limit_reached: bool) -> bool {
         match self.kind {
-            ConnectionKind::Client if is_crowded => self.waiting == 0,
+            ConnectionKind::Client if is_unread_limit_reached => self.waiting == 0,
             ConnectionKind::Client => self.waiting < REPLY_BYTES_MAX,
             _ => true,
         }
     }
 
-    /// Returns the bytes of answers that the client has not read yet.
+    /// Returns the bytes of responses that the client has not read yet, or 0 if the remote end is
+    /// not a client.
     fn unread_answer_bytes(&self) -> usize {
         if self.kind == ConnectionKind::Client { self.waiting } else { 0 }
     }
 
-    /// Drops all requests that came on this connection.
+    /// Drops all requests that arrived on this connection.
     fn drop_requests(&mut self, fair_queue: &mut FairQueue) {
         fair_queue.drop_account(&mut self.own);
         for account in self.forwarded_accounts.values_mut() {
@@ -443,14 +468,15 @@ impl Connection {
         self.forwarded_accounts.clear();
     }
 
-    /// Returns the work that is counted for a client. [`DIRECT`] is the other end itself; other
-    /// numbers are clients whose requests it forwards.
+    /// Returns a client's account, and creates it if necessary. The client number [`DIRECT`] refers
+    /// to the remote end itself, and other numbers refer to clients whose requests it forwards.
     fn client_account(&mut self, client: u64) -> &mut ClientAccount {
         if client == DIRECT {
             return &mut self.own;
         }
         let accounts = &mut self.forwarded_accounts;
-        // The threshold doubles with the accounts that remain, so that the scan has a constant amortised cost.
+        // The threshold is twice the number of accounts that survived the last cleanup, which makes
+        // the amortized cost of the scan constant.
         if accounts.len() >= FORWARDED_ACCOUNTS_MAX.max(2 * self.accounts_after_cleanup)
             && !accounts.contains_key(&client)
         {

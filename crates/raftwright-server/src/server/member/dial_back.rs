@@ -1,8 +1,14 @@
-//! Connections to a member that cannot be dialled, for example because its DNS name is not published yet.
+//! Reverse connections to a member that cannot be dialed, for example because its DNS name is not
+//! published yet.
 //!
-//! If that member can dial this member, it is asked to open one more connection. On that connection the two swap
-//! roles: the member that asked sends the hello. So the connection passes all checks of a dialled one, and the rest
-//! of the server treats it as one.
+//! Suppose that `n1` cannot dial `n2`, but `n2` can dial `n1`:
+//!
+//! 1. `n1` sends `DialBack` on the connection that `n2` has already opened.
+//! 2. `n2` opens a second connection to `n1`, and sends `DialledBack` instead of a hello.
+//! 3. The two swap roles on the new connection: `n1` sends the hello, as if it had dialed `n2`.
+//!
+//! The new connection passes the same checks as any dialed connection, so the rest of the server
+//! treats it as one.
 
 use raftwright_core::{NodeId, Time};
 use raftwright_protocol::credential::Credential;
@@ -13,15 +19,16 @@ use super::Member;
 use crate::server::binding::ConnectionId;
 
 impl Member {
-    /// Asks a peer to open a connection, if the peer has dialled this member.
+    /// Asks a peer to open a connection for this member. Does nothing unless the peer has an
+    /// inbound connection on which to send the request.
     pub(super) fn ask_to_dial_back(&mut self, peer: NodeId) {
         if let Some(id) = self.connections.inbound(peer) {
             self.push(id, &Frame::DialBack);
         }
     }
 
-    /// Offers a connection that this member has opened to the peer that asked for it. From now on it counts as
-    /// inbound.
+    /// Offers a newly opened connection to the peer that requested it. From now on, this member
+    /// treats the connection as inbound.
     pub(super) fn hand_connection_over(
         &mut self,
         now: Time,
@@ -36,13 +43,15 @@ impl Member {
         self.push(id, &Frame::DialledBack { from: self.me.id });
     }
 
-    /// Returns `true` if the connection was opened for a peer, and the hello is not from that peer. Any process may
-    /// listen at the peer's address, and it has not passed the checks for inbound connections.
+    /// Returns `true` if the connection was opened for a peer, but the hello comes from someone
+    /// else. Any process may be listening at the peer's address, and that process has not passed
+    /// the checks for inbound connections.
     pub(super) fn is_impostor(&self, id: ConnectionId, hello: &Hello) -> bool {
         let Some(peer) = self.connections.other_end(id).and_then(|end| end.opened_for) else {
             return false;
         };
-        // The handshake checks the key only of a known member, so the incarnation must be in the configuration.
+        // The handshake verifies keys only for known members, so the incarnation (data directory
+        // ID) must be the one in the configuration.
         let is_known = self
             .members()
             .members
@@ -53,7 +62,8 @@ impl Member {
             && matches!(hello.role, Role::Peer | Role::Snapshot))
     }
 
-    /// Takes a connection that a peer has opened for this member.
+    /// Adopts a connection that a peer has opened at this member's request, provided that the
+    /// connection's credential matches the peer.
     pub(super) fn take_connection_over(
         &mut self,
         now: Time,

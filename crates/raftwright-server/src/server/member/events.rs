@@ -1,4 +1,5 @@
-//! Descriptions of elections and membership changes for the operator.
+//! Turns elections and membership changes into readable events for the log, `raft status` and the
+//! console.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use super::Action;
 use crate::notice::Notice;
 use crate::replica::RoleChange;
 
-/// Reports the elections that a member sees, each event once.
+/// Reports the election events that a member observes, and suppresses duplicates.
 #[derive(Debug)]
 pub(super) struct ElectionEvents {
     me: NodeId,
@@ -30,8 +31,8 @@ impl ElectionEvents {
         self.leader.map(|(id, _)| id)
     }
 
-    /// Records this member's answer to a candidate as an event. If the candidate gets the same
-    /// answer again, it is not recorded again.
+    /// Records this member's response to a vote request as an event, unless the candidate last got
+    /// the same response. Other messages are ignored.
     pub(super) fn record_vote(
         &mut self,
         candidate: NodeId,
@@ -48,8 +49,8 @@ impl ElectionEvents {
         });
     }
 
-    /// Tells the operator about a candidacy, a new leader, or the loss of one. Returns `true` if the
-    /// leader changed.
+    /// Reports a new candidacy, a new leader, or the loss of the leader. Returns `true` if the
+    /// leader or its term changed.
     pub(super) fn handle_role_change(
         &mut self,
         change: RoleChange,
@@ -65,29 +66,36 @@ impl ElectionEvents {
         if known == self.leader {
             return false;
         }
-        let had_one = std::mem::replace(&mut self.leader, known).is_some();
-        let leader_name = leader.map_or_else(|| "nobody".into(), |id| describe_member(id, members));
-        out.push(Action::RecordEvent("role", format!("{leader_name} leads in term {term}")));
+        let had_leader = self.leader.is_some();
+        self.leader = known;
+
         match leader {
             Some(id) => {
+                let name = describe_member(id, members);
+                out.push(Action::RecordEvent("role", format!("{name} leads in term {term}")));
                 let address = address_or_id(id, members);
                 let own = id == self.me;
                 out.push(Action::Log(Notice::Leads { address, term, own }));
             }
-            None if had_one => out.push(Action::Log(Notice::NoLeader { term })),
-            None => {}
+            None => {
+                out.push(Action::RecordEvent("role", format!("no known leader in term {term}")));
+                if had_leader {
+                    out.push(Action::Log(Notice::NoLeader { term }));
+                }
+            }
         }
         true
     }
 }
 
-/// Returns the address of a member, or its id if it is not in the configuration.
+/// Returns the address of a member, or its ID if it is not in the configuration.
 pub(super) fn address_or_id(id: NodeId, membership: &Membership) -> String {
     membership.members.get(&id).map_or_else(|| id.to_string(), |member| member.address.clone())
 }
 
-/// Describes the answer of `voter` to a candidate. Also returns the term if the vote is granted. A
-/// granted pre-vote is no event, because it promises nothing.
+/// Describes the response of `voter` to a candidate, and also returns the term if the vote was
+/// granted. Returns `None` for other messages, and for a granted pre-vote because it promises
+/// nothing.
 fn describe_vote(
     voter: NodeId,
     candidate: NodeId,
@@ -110,51 +118,56 @@ fn describe_vote(
     Some((text, None))
 }
 
-/// Describes the reason for which a vote was refused.
+/// Describes why a vote was rejected.
 fn describe_vote_refusal(voter: NodeId, candidate: NodeId, why: VoteRefusal) -> String {
     match why {
-        VoteRefusal::StaleTerm => format!("the term of {candidate} is over"),
+        VoteRefusal::StaleTerm => format!("the term of {candidate} is stale"),
         VoteRefusal::AlreadyVoted { candidate: other } if other == voter => {
-            "it is a candidate itself".into()
+            format!("{voter} is a candidate itself")
         }
-        VoteRefusal::AlreadyVoted { candidate: other } => format!("it voted for {other}"),
+        VoteRefusal::AlreadyVoted { candidate: other } => {
+            format!("{voter} already voted for {other}")
+        }
         VoteRefusal::LogBehind { last_log_id: LogId { index, term } } => {
-            format!("the log of {candidate} lacks entries up to {index} of term {term}")
+            format!("the log of {candidate} is behind index {index} of term {term}")
         }
-        VoteRefusal::LeaderAlive { leader } => format!("{leader} leads, as far as it knows"),
+        VoteRefusal::LeaderAlive { leader } => {
+            format!("{voter} still considers {leader} the leader")
+        }
     }
 }
 
-/// Describes a configuration, such as `n4 (:9993) is being added: n1, n2, n3 decide`.
+/// Describes a configuration, for example `n4 (:9993) is being added; the voters are n1, n2, n3`.
 pub(super) fn describe_membership(membership: &Membership) -> String {
     let voters = list_ids(&membership.voters);
     let Some(pending) = &membership.pending_change else {
         let learners = membership.members.keys().filter(|id| !membership.is_voter(**id));
         let learners: BTreeSet<NodeId> = learners.copied().collect();
         if learners.is_empty() {
-            return format!("the members are {voters}");
+            return format!("the voters are {voters}");
         }
-        return format!("the members are {voters}, and without a vote {}", list_ids(&learners));
+        return format!("the voters are {voters}; the learners are {}", list_ids(&learners));
     };
     let describe = |id| describe_member(id, membership);
     let change = match pending.kind {
         ChangeKind::Promote(id) => format!("{} is being added", describe(id)),
         ChangeKind::Remove(id) => format!("{} is being removed", describe(id)),
-        ChangeKind::Demote(id) => format!("{} is losing its vote", describe(id)),
+        ChangeKind::Demote(id) => format!("{} is being demoted to a learner", describe(id)),
         ChangeKind::Replace { old, new } => {
             format!("{} is replacing {}", describe(new), describe(old))
         }
     };
     match &membership.old_voters {
-        None => format!("{change}: {voters} decide"),
+        None => format!("{change}; the voters are {voters}"),
         Some(old) => format!(
-            "{change}: a majority of the old members ({}) and one of the new ones ({voters}) decide",
+            "{change}; joint consensus needs a majority of both the old voters ({}) and the new \
+             voters ({voters})",
             list_ids(old)
         ),
     }
 }
 
-/// Describes a member by its id, and by its address if the member is known.
+/// Describes a member by its ID, followed by its address if it is in the configuration.
 fn describe_member(id: NodeId, membership: &Membership) -> String {
     match membership.members.get(&id) {
         Some(member) => format!("{id} ({})", member.address),
@@ -162,7 +175,7 @@ fn describe_member(id: NodeId, membership: &Membership) -> String {
     }
 }
 
-/// Returns the ids of members as text, such as `n1, n2`.
+/// Formats member IDs as a list, for example `n1, n2`.
 fn list_ids(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
@@ -184,19 +197,22 @@ mod tests {
     #[test]
     fn changes_of_members_are_sentences() {
         let mut all = membership(&[1, 2, 3]);
-        assert_eq!(describe_membership(&all), "the members are n1, n2, n3");
+        assert_eq!(describe_membership(&all), "the voters are n1, n2, n3");
         let learner = membership(&[4]).members;
         all.members.extend(learner);
-        assert_eq!(describe_membership(&all), "the members are n1, n2, n3, and without a vote n4");
+        assert_eq!(describe_membership(&all), "the voters are n1, n2, n3; the learners are n4");
         all.pending_change =
             Some(PendingChange { request: RequestId(1), kind: ChangeKind::Promote(NodeId(4)) });
-        assert_eq!(describe_membership(&all), "n4 (:9993) is being added: n1, n2, n3 decide");
+        assert_eq!(
+            describe_membership(&all),
+            "n4 (:9993) is being added; the voters are n1, n2, n3"
+        );
         all.old_voters = Some(all.voters.clone());
         all.voters.insert(NodeId(4));
         assert_eq!(
             describe_membership(&all),
-            "n4 (:9993) is being added: a majority of the old members (n1, n2, n3) and one of the \
-             new ones (n1, n2, n3, n4) decide"
+            "n4 (:9993) is being added; joint consensus needs a majority of both the old voters \
+             (n1, n2, n3) and the new voters (n1, n2, n3, n4)"
         );
     }
 
@@ -204,9 +220,10 @@ mod tests {
     fn votes_are_sentences() {
         let said = |refusal, pre| {
             let response = VoteResponse { term: Term(3), refusal };
-            let message = match pre {
-                true => Message::PreVoteResponse(response),
-                false => Message::RequestVoteResponse(response),
+            let message = if pre {
+                Message::PreVoteResponse(response)
+            } else {
+                Message::RequestVoteResponse(response)
             };
             describe_vote(NodeId(1), NodeId(2), &message)
         };
@@ -216,19 +233,19 @@ mod tests {
         let refused = |refusal, pre| said(Some(refusal), pre).map(|(text, _)| text);
         assert_eq!(
             refused(VoteRefusal::AlreadyVoted { candidate: NodeId(3) }, false).as_deref(),
-            Some("n1 did not vote for n2 in term 3: it voted for n3")
+            Some("n1 did not vote for n2 in term 3: n1 already voted for n3")
         );
         assert_eq!(
             refused(VoteRefusal::AlreadyVoted { candidate: NodeId(1) }, true).as_deref(),
-            Some("n1 would not vote for n2: it is a candidate itself")
+            Some("n1 would not vote for n2: n1 is a candidate itself")
         );
         assert_eq!(
             refused(VoteRefusal::LogBehind { last_log_id: LogId::new(9, 2) }, false).as_deref(),
-            Some("n1 did not vote for n2 in term 3: the log of n2 lacks entries up to 9 of term 2")
+            Some("n1 did not vote for n2 in term 3: the log of n2 is behind index 9 of term 2")
         );
         assert_eq!(
             refused(VoteRefusal::LeaderAlive { leader: NodeId(3) }, true).as_deref(),
-            Some("n1 would not vote for n2: n3 leads, as far as it knows")
+            Some("n1 would not vote for n2: n1 still considers n3 the leader")
         );
     }
 }

@@ -1,9 +1,25 @@
-//! The fair queue, which decides which requests of clients begin now, and which wait.
+//! Fair queuing of client requests: decides which requests start now and which must wait.
 //!
-//! The log is a queue, so the work in it delays all clients. That work is therefore bounded: each client has a small
-//! reserve, and all share the rest. Only while that rest is in use do requests wait here. They leave by deficit round
-//! robin (Shreedhar and Varghese, SIGCOMM 1995). There is no clock, so the server never idles while a request waits.
-//! Work is counted in units: see [`ClientLimits`].
+//! The Raft log is a FIFO queue, so a client that floods it delays every other client. This module
+//! therefore limits the work in progress, measured in *units* (see [`ClientLimits`]). Each client
+//! has a small *reserve* of one quantum, and all clients share a pool for work beyond their
+//! reserves. Requests wait only while that pool is exhausted, and are then scheduled by deficit
+//! round robin (Shreedhar and Varghese, SIGCOMM 1995). The queue uses no timers, so the server is
+//! never idle while a request is waiting.
+//!
+//! # Example
+//!
+//! The quantum is 16 units, the shared pool has 2,048 units, and each request costs 1 unit.
+//!
+//! 1. Client A submits 3,000 requests. The first 2,064 start immediately (16 + 2,048), and the rest
+//!    wait.
+//! 2. Client B submits one request. It fits into B's reserve, so it starts immediately.
+//! 3. Client C submits 100 requests. The first 16 fit into its reserve, and the rest wait.
+//! 4. As requests complete and free up the pool, A and C alternate. Each starts 16 requests per
+//!    *turn*.
+//!
+//! A client keeps unused credit (its *deficit*) while it has waiting requests. For example, a
+//! waiting request that costs 40 units starts in the client's third turn.
 
 use std::collections::VecDeque;
 
@@ -13,51 +29,56 @@ use raftwright_protocol::Request;
 use crate::replica::{ClientLimits, Origin};
 use crate::server::binding::ConnectionId;
 
-/// Bytes of a request that count as one unit.
+/// Number of request bytes that cost one unit of work in the fair queue.
 pub const UNIT_BYTES: usize = 4096;
 
-/// Units of a status report. It counts as several requests, because all others wait while it is
-/// built.
+/// Cost of a status report in units. A report costs as much as several requests, because all other
+/// requests wait while it is built.
 const REPORT_UNITS: u32 = 8;
 
-/// Size in bytes below which a forwarded command is copied if it waits. Without a copy it would
-/// keep the whole read buffer in memory.
+/// A forwarded command smaller than this many bytes is copied when it is queued. Otherwise, the
+/// small slice would keep the whole read buffer in memory.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
-/// Units by size of all forwarded requests that wait: 64 MiB. The limits of a follower do not bound them, because it
-/// forgets the requests of a client that leaves.
+/// Limit for the total size of all queued forwarded requests, in units (64 MiB). The follower's own
+/// limits do not bound this size, because a follower forgets the requests of a client that
+/// disconnects.
 const FORWARDED_UNITS_MAX: u32 = 16 * 1024;
 
-/// Key of a client: its connection, and its number there if another member forwards its requests.
+/// Identifies a client by its connection and its client number. The number distinguishes clients
+/// that share a connection, such as those whose requests another member forwards.
 pub(super) type ClientKey = (ConnectionId, u64);
 
-/// Requests whose turn has come.
-pub(super) type Begun = Vec<(Origin, Request)>;
+/// Requests that the fair queue has released for execution.
+pub(super) type StartedRequests = Vec<(Origin, Request)>;
 
-/// The requests of one client.
+/// One client's work in progress and queued requests.
 #[derive(Debug, Default)]
 pub(super) struct ClientAccount {
     /// Units in progress.
     in_progress: u32,
     waiting: VecDeque<(Origin, Request)>,
-    /// Units that its earlier turns have left unused.
+    /// Credit in units that is left over from the client's earlier turns.
     deficit: u32,
+    /// `true` if the client is in the round-robin queue.
     pub(super) is_queued: bool,
 }
 
-/// The work of all clients, and the order of those that wait.
+/// Tracks the work in progress of all clients, and the order in which waiting clients are served.
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
     limits: ClientLimits,
-    /// Units in progress beyond the reserves of their clients.
+    /// Units in use from the shared pool, which covers all work beyond the clients' reserves.
     shared: u32,
-    /// Answered requests still wait for the disk. Until it catches up, clients have only their reserves.
+    /// `true` if acknowledged requests are piling up in memory because this member's disk is
+    /// behind. Until the disk catches up, clients can use only their reserves.
     pub(super) has_disk_backlog: bool,
     queue: VecDeque<ClientKey>,
-    /// Units by size of the forwarded requests that wait.
+    /// Total size of the queued forwarded requests, in units.
     forwarded: u32,
 }
 
+/// Returns the base cost of a request in units, without the state machine's estimate.
 fn units_by_size(request: &Request) -> u32 {
     match request {
         Request::Write { command: bytes, .. } | Request::Read { query: bytes, .. } => {
@@ -68,12 +89,13 @@ fn units_by_size(request: &Request) -> u32 {
     }
 }
 
+/// Returns the units that a queued request counts toward [`FORWARDED_UNITS_MAX`].
 fn forwarded_units(origin: &Origin, request: &Request) -> u32 {
     if origin.forwarded { units_by_size(request) } else { 0 }
 }
 
 impl ClientAccount {
-    /// Keeps a client's request until its turn comes.
+    /// Queues a request until the client's next turn.
     pub(super) fn keep_for_later_turn(&mut self, origin: Origin, mut request: Request) {
         if let Request::Write { command, .. } = &mut request
             && origin.forwarded
@@ -84,10 +106,12 @@ impl ClientAccount {
         self.waiting.push_back((origin, request));
     }
 
-    /// Drops a request if it waits.
+    /// Drops a request if it is still queued.
     pub(super) fn withdraw(&mut self, request: u64) {
-        if let Some(place) = self.waiting.iter().position(|(origin, _)| origin.request == request) {
-            self.waiting.remove(place);
+        if let Some(position) =
+            self.waiting.iter().position(|(origin, _)| origin.request == request)
+        {
+            self.waiting.remove(position);
         }
     }
 
@@ -109,8 +133,10 @@ impl FairQueue {
         Self { limits, ..Self::default() }
     }
 
-    /// Returns the units of a request, given the state machine's estimate for its command. A busy state machine may
-    /// give no estimate. The cost is then guessed from the client's other work.
+    /// Returns the cost of a request in units, given the state machine's estimate for its command.
+    ///
+    /// A busy state machine may give no estimate. The cost is then guessed: low for a client with
+    /// little other work, and high otherwise.
     pub(super) fn cost(
         &self,
         account: &ClientAccount,
@@ -118,29 +144,31 @@ impl FairQueue {
         estimate: Option<u32>,
     ) -> u32 {
         let ClientLimits { quantum, shared_max, .. } = self.limits;
-        // The estimate is capped where one command uses its client's reserve and all shared units.
+        // Cap the estimate at the client's reserve plus the whole shared pool.
         let estimate_max = quantum + shared_max;
         let is_light = account.in_progress < quantum && !account.has_waiting();
         let guess = if is_light { quantum / 2 } else { shared_max / 4 };
         units_by_size(request) + estimate.unwrap_or(guess).min(estimate_max)
     }
 
-    /// Takes a client's request, and begins it at once if it need not wait. Returns `false` if it would have to
-    /// wait, and there is no room for that.
+    /// Starts a request immediately if possible, and otherwise queues it. Returns `false` if it is
+    /// a forwarded request that would have to wait and the limit for such requests has been
+    /// reached.
     pub(super) fn submit(
         &mut self,
         account: &mut ClientAccount,
         origin: Origin,
         request: Request,
-        begun: &mut Begun,
+        started: &mut StartedRequests,
     ) -> bool {
         let fits_reserve = account.in_progress + origin.units <= self.limits.quantum;
         let is_next = self.queue.is_empty() && self.has_room();
-        // A client that fills the common limit must not keep the others out of the queue.
+        // A client with no queued requests gets twice the limit, so that one client cannot lock out
+        // the others by filling the queue.
         let forwarded_max = FORWARDED_UNITS_MAX * if account.has_waiting() { 1 } else { 2 };
         if !account.has_waiting() && (fits_reserve || is_next) {
             self.set_in_progress(account, account.in_progress + origin.units);
-            begun.push((origin, request));
+            started.push((origin, request));
         } else if origin.forwarded && self.forwarded >= forwarded_max {
             return false;
         } else {
@@ -151,22 +179,23 @@ impl FairQueue {
         true
     }
 
-    /// Returns `true` if [`Self::next`] has a client.
+    /// Returns `true` if [`Self::next`] would return a client.
     pub(super) fn has_next(&self) -> bool {
         self.has_room() && !self.queue.is_empty()
     }
 
-    /// Takes the client whose turn is next from the queue, if there is room for its work.
+    /// Dequeues the next client to serve, if the shared pool has capacity.
     pub(super) fn next(&mut self) -> Option<ClientKey> {
         if self.has_room() { self.queue.pop_front() } else { None }
     }
 
-    /// Gives a client one more quantum, and begins the requests that it can pay for.
+    /// Gives a client one more quantum of credit, and starts as many of its queued requests as the
+    /// credit covers.
     pub(super) fn take_turn(
         &mut self,
         client: ClientKey,
         account: &mut ClientAccount,
-        begun: &mut Begun,
+        started: &mut StartedRequests,
     ) {
         let mut credit = account.deficit + self.limits.quantum;
         while let Some((origin, request)) =
@@ -175,13 +204,14 @@ impl FairQueue {
             credit -= origin.units;
             self.forwarded -= forwarded_units(&origin, &request);
             self.set_in_progress(account, account.in_progress + origin.units);
-            begun.push((origin, request));
+            started.push((origin, request));
         }
         account.deficit = if account.has_waiting() { credit } else { 0 };
         self.queue_client(client, account);
     }
 
-    /// Adds a client to the end of the queue, if requests of it wait.
+    /// Appends a client to the round-robin queue, if it has waiting requests and is not queued
+    /// already.
     pub(super) fn queue_client(&mut self, client: ClientKey, account: &mut ClientAccount) {
         if account.has_waiting() && !account.is_queued {
             account.is_queued = true;
@@ -189,11 +219,12 @@ impl FairQueue {
         }
     }
 
+    /// Releases the units of a completed request.
     pub(super) fn handle_answer(&mut self, account: &mut ClientAccount, origin: Origin) {
         self.set_in_progress(account, account.in_progress.saturating_sub(origin.units));
     }
 
-    /// Stops counting the work in progress of a client, because it may never end.
+    /// Stops counting a client's work in progress, for use when that work may never complete.
     pub(super) fn release(&mut self, account: &mut ClientAccount) {
         self.set_in_progress(account, 0);
     }

@@ -1,4 +1,5 @@
-//! Events of connections: their start, the frames that arrive on them, and their end.
+//! Handles the events on a member's connections: a connection opens, delivers frames, or closes.
+//! Each frame is dispatched according to the role of the remote end.
 
 use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
@@ -30,7 +31,7 @@ impl Member {
         }
     }
 
-    /// Returns the user of a connection, if it is that of a client.
+    /// Returns the authenticated user of a client connection, or `None` for any other connection.
     #[must_use]
     pub fn user_at(&self, id: ConnectionId) -> Option<UserId> {
         if self.connections.kind(id) != Some(ConnectionKind::Client) {
@@ -39,14 +40,15 @@ impl Member {
         self.connections.other_end(id).map(|end| end.user)
     }
 
-    /// Returns the other members, each with the connection that this member has dialled to it, if there is one.
+    /// Returns each other member together with this member's outbound connection to it, if there is
+    /// one.
     pub fn links(&self) -> impl Iterator<Item = (NodeId, Option<ConnectionId>)> {
         let peers = self.members().members.keys().filter(|peer| **peer != self.me.id);
         peers.map(|peer| (*peer, self.connections.outbound(*peer)))
     }
 
-    /// Handles frames from a connection. An earlier frame may change how the later ones are
-    /// handled.
+    /// Handles frames from a connection, in order. A frame such as a hello can change how the
+    /// following frames are handled.
     pub fn handle_frames(
         &mut self,
         now: Time,
@@ -81,8 +83,8 @@ impl Member {
         }
     }
 
-    /// Handles one frame from a client or another server. An error means that the frame breaks the
-    /// protocol.
+    /// Handles one frame from a client or another server. Returns an error if the frame violates
+    /// the protocol.
     fn handle_frame(
         &mut self,
         now: Time,
@@ -133,7 +135,7 @@ impl Member {
             (ConnectionKind::Outbound(from), Frame::ForwardReply { id: request, reply }) => {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
-            // The other end gives a reason before it closes the connection.
+            // The peer sends the reason before it closes the connection.
             (
                 ConnectionKind::Outbound(peer) | ConnectionKind::Unbound(peer, Direction::Outbound),
                 Frame::Refused(refused),
@@ -141,7 +143,7 @@ impl Member {
                 self.handle_peer_refusal(peer, refused);
                 self.drop_connection(now, id);
             }
-            (ConnectionKind::OneShot, Frame::Refused(refused)) => self.on_removal_claim(&refused),
+            (ConnectionKind::OneShot, Frame::Refused(refused)) => self.log_removal_claim(&refused),
             (kind, Frame::Ping { nonce }) => {
                 if let ConnectionKind::SnapshotTo(peer) = kind {
                     self.note_receiver_progress(now, peer);
@@ -170,7 +172,7 @@ impl Member {
                 self.handle_snapshot_offer(now, from, id, term, info);
             }
             (ConnectionKind::SnapshotFrom(_), Frame::SnapshotChunk { offset, bytes }) => {
-                self.handle_snapshot_piece(now, id, offset, bytes)?;
+                self.handle_snapshot_chunk(now, id, offset, bytes)?;
             }
             (ConnectionKind::SnapshotTo(peer), Frame::SnapshotWant { offset }) => {
                 self.handle_snapshot_request(now, peer, offset)?;
@@ -178,42 +180,44 @@ impl Member {
             (ConnectionKind::SnapshotTo(peer), Frame::SnapshotAnswer(answer)) => {
                 self.handle_snapshot_answer(now, peer, answer);
             }
-            (_, frame) => return Err(format!("a {} frame has no place there", frame.kind())),
+            (_, frame) => return Err(format!("unexpected {} frame", frame.kind())),
         }
         Ok(())
     }
 
-    /// Handles a request of a client, within the limits for its work. This is the entry for all clients, with or
-    /// without a socket.
+    /// Submits a client request to the fair queue. All client requests enter here, whether they
+    /// arrive on a socket or come from inside this process.
     pub fn handle_request(&mut self, origin: Origin, request: Request) {
-        // Urgent requests other than writes come from this process itself, and are not counted as client requests.
+        // Urgent requests other than writes come from this process itself, so they are not counted
+        // as client requests.
         let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
         if !is_own {
             self.counts.requests += 1 + u64::from(origin.sharers);
         }
-        // Two kinds of requests bypass the fair queue. The replica limits the memory of reads that wait for changes,
-        // and the member that sends urgent requests limits their number.
+        // Two kinds of requests bypass the fair queue, because they are limited elsewhere. The
+        // sending member limits the number of urgent requests, and the replica limits the memory of
+        // reads that wait for changes.
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
         let command_cost = self.replica.command_cost(&request);
-        let begun = self.requests.len();
+        let started_before = self.requests.len();
         let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(origin, request, command_cost, &mut self.requests) {
-            let what = "too many requests wait for their turn".into();
+            let what = "too many requests are queued".into();
             let answer = Refusal::not_applied(Reason::Busy { what }).into();
             self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
-        } else if self.requests.len() == begun && !is_report {
+        } else if self.requests.len() == started_before && !is_report {
             self.counts.delayed += 1;
         }
     }
 
-    /// Drops a request whose caller has gone, if it still waits for its turn.
+    /// Cancels a request if it is still waiting in the fair queue.
     pub fn withdraw_request(&mut self, origin: Origin) {
         self.connections.withdraw(origin);
     }
 
-    /// Handles a message of a peer. Its entries are verified before they reach the core.
+    /// Handles a Raft message from a peer. Log entries are validated before they reach the core.
     fn handle_peer_message(
         &mut self,
         now: Time,
@@ -251,7 +255,7 @@ impl Member {
         }
     }
 
-    /// Handles the write status of a connection, and continues the work that waited for the socket.
+    /// Handles a connection's write status, and resumes the work that was waiting for the socket.
     pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
         self.connections.handle_write_status(now, id, status, &mut self.replica);
         if self.connections.has_sent_last_frame(id) {
@@ -260,8 +264,8 @@ impl Member {
         self.connections.resume_reading(id, &mut self.actions);
     }
 
-    /// Handles the end of a connection. `protocol_error` describes received bytes that are not a valid
-    /// frame.
+    /// Handles a closed connection. `protocol_error` is set if the connection delivered bytes that
+    /// are not a valid frame.
     pub fn handle_closed_connection(
         &mut self,
         now: Time,
@@ -283,7 +287,7 @@ impl Member {
         self.drop_connection(now, id);
     }
 
-    /// Tells the operator that the other end of a connection broke the protocol.
+    /// Logs that a connection is being closed because the remote end violated the protocol.
     fn warn_protocol_error(&mut self, kind: ConnectionKind, what: &str) {
         let other_end = match kind {
             ConnectionKind::Inbound(peer)
@@ -293,31 +297,32 @@ impl Member {
             | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
             ConnectionKind::Client => "a client".into(),
             ConnectionKind::UnknownPeer(_) | ConnectionKind::OneShot | ConnectionKind::Closing => {
-                "somebody who dialled".into()
+                "an unidentified caller".into()
             }
         };
-        self.actions.push(Action::WarnProtocolError(format!("{other_end} was cut off: {what}")));
+        let text = format!("disconnected {other_end} after a protocol error: {what}");
+        self.actions.push(Action::WarnProtocolError(text));
     }
 
-    /// Closes a connection and ends everything that depends on it. Dials the peer again if this
-    /// member had dialled it.
+    /// Closes a connection and cancels everything that depends on it. An outbound peer connection
+    /// is redialed.
     pub(super) fn drop_connection(&mut self, now: Time, id: ConnectionId) {
         if let Some(peer) = self.end_connection(now, id) {
             self.redial(now, peer);
         }
     }
 
-    /// Connects to a peer again after the connection has ended, if it is still a member.
+    /// Redials a peer after its connection was closed, if the peer is still a member.
     pub(super) fn redial(&mut self, now: Time, peer: NodeId) {
-        self.dials.handle_lost_connection(now, peer.0, Redial::AtOnce, &mut self.actions);
+        self.dials.handle_lost_connection(now, peer.0, Redial::Immediately, &mut self.actions);
         self.cancel_dials_to_non_members();
     }
 
-    /// Closes a connection and ends everything that depends on it. Returns the peer if this member
-    /// had dialled it, because it must be dialled again.
+    /// Closes a connection and cancels everything that depends on it. For an outbound peer
+    /// connection, returns the peer, which the caller must redial.
     pub(super) fn end_connection(&mut self, now: Time, id: ConnectionId) -> Option<NodeId> {
         let kind = self.connections.remove(id)?;
-        // Frames that were pushed before, such as a refusal, are still written.
+        // Frames that were already pushed, such as a rejection, are still written.
         self.actions.push(Action::Close(id));
         self.deactivate_connection(now, id, kind);
         self.update_bindings(now, |binding, out| binding.handle_closed_connection(id, out));
@@ -328,8 +333,8 @@ impl Member {
         (direction == Direction::Outbound).then_some(peer)
     }
 
-    /// Takes a connection out of use, and ends everything that depends on it, such as open
-    /// requests.
+    /// Deactivates a connection and cancels everything that depends on it, such as open requests
+    /// and snapshot transfers.
     pub(super) fn deactivate_connection(
         &mut self,
         now: Time,
@@ -360,21 +365,27 @@ impl Member {
         }
     }
 
-    /// Drops all requests that came on a closed connection: their replies are no longer needed.
+    /// Drops all requests that arrived on a closed connection, because their replies can no longer
+    /// be delivered.
     fn drop_requests_of_connection(&mut self, now: Time, id: ConnectionId) {
         self.requests.retain(|(origin, _)| origin.connection != id.0);
         self.replica.drop_requests_of_connection(now, id.0);
     }
 }
 
-/// Decodes the entries of an `AppendEntries` message, and checks them against its head.
+/// Decodes the entries of an `AppendEntries` message, and checks their count and first index
+/// against the message header.
 fn checked_entries(head: &AppendHead, bytes: Bytes) -> Result<Chunk, String> {
     let entries = decode_entries(&bytes).map_err(|error| error.to_string())?;
     let first = head.prev_log_id.index.next();
     if entries.len() as u64 != u64::from(head.count)
         || entries.first().is_some_and(|entry| entry.index != first)
     {
-        return Err("the entries are not those that their message describes".into());
+        return Err(format!(
+            "the entries of an AppendEntries message do not match its header, which announces {} \
+             entries from index {first}",
+            head.count
+        ));
     }
     Ok(Chunk { entries, bytes: vec![bytes] })
 }

@@ -1,4 +1,17 @@
-//! A running member: its replica and its connections.
+//! A running cluster member, which connects a [`Replica`] to the network.
+//!
+//! This file contains [`Member`], its main loop ([`Member::step`]) and its shutdown. The submodules
+//! add the rest:
+//!
+//! - `frames`, `connections` and `fair_queue` receive frames and schedule client requests.
+//! - `ready` turns the replica's results into actions for the runtime, and `events` describes them
+//!   for the operator.
+//! - `bind` and `dial_back` establish connections between members.
+//! - `admission`, `removal` and `moves` handle servers that join, leave or change their address.
+//! - `snapshot_transfers` sends and receives snapshots.
+//! - `published` tracks the data that members publish, and `priority` uses that data to choose a
+//!   preferred leader.
+//! - `space` monitors the disk space for the log.
 
 mod admission;
 mod bind;
@@ -49,31 +62,34 @@ pub use space::LogSpace;
 
 /// A member of a cluster: a [`Replica`] with its connections. It does no I/O itself.
 ///
-/// The runtime repeats these calls, some of them through [`Server`](super::Server):
+/// The runtime calls these methods in a loop, some of them through [`Server`](super::Server):
 ///
-/// 1. The `handle_*` methods, for all that has arrived from the network and the disk.
-/// 2. [`Self::step`], at once if [`Self::has_work`], and at [`Self::next_deadline`] at the latest.
-/// 3. [`Self::take_job`], and [`Self::finish_job`] when the job has run.
-/// 4. [`Server::take_actions`](super::Server::take_actions), whose I/O it carries out.
-/// 5. [`Self::take_end`], to learn if the member has ended.
+/// 1. The `handle_*` methods, for each event from the network or the disk.
+/// 2. [`Self::step`]: immediately if [`Self::has_work`] is `true`, and otherwise no later than
+///    [`Self::next_deadline`].
+/// 3. [`Self::take_job`], and [`Self::finish_job`] once the job has run.
+/// 4. [`Server::take_actions`](super::Server::take_actions), to get the I/O to perform.
+/// 5. [`Self::take_end`], to find out whether the member has stopped.
 ///
-/// After [`Self::stop`], the member goes through two phases, each with a deadline. First it drains: it
-/// transfers leadership and answers its clients. Then a state machine on disk makes its last commit.
+/// After [`Self::stop`], the member shuts down in two phases, each with a deadline. First it
+/// drains, which means that it transfers leadership and answers outstanding requests. Then a
+/// disk-based state machine makes its final commit.
 #[derive(Debug)]
 pub struct Member {
     /// Settings that do not change while the server runs.
     settings: Settings,
-    /// This member's cluster, id and address.
+    /// This member's cluster, ID and address.
     me: MemberIdentity,
     /// The Raft core, the log buffer and the state machine.
     replica: Replica,
     /// Detects two processes that claim to be the same peer.
     binding: ConnectionBindings,
-    /// Earlier starts of the data directory.
+    /// Earlier boots (process startups) of this data directory, which peers ask about to detect a
+    /// copy.
     starts: Vec<raftwright_log::Boot>,
     /// Outbound connections that are being opened, and the peers to stay connected to.
     dials: Dials,
-    /// Recent claims of other clusters to this server's address, or to a peer's.
+    /// Recent evidence that another cluster uses this server's address or a peer's address.
     pub(super) claims: Claims,
     /// Open connections, and the client requests that wait on them.
     connections: Connections,
@@ -83,33 +99,33 @@ pub struct Member {
     space: DiskMonitor,
     /// Snapshots that are being sent or received.
     transfers: SnapshotTransfers,
-    /// Removed members that must be told of their removal.
+    /// Removed members that still have to be notified of their removal.
     removed_peers: RemovedPeers,
-    /// Changes of addresses that are not in the configuration yet.
+    /// Address changes that are not in the configuration yet.
     moves: Moves,
     /// The data that each member has published about itself.
     published: Published,
-    /// The preferred successor of this leader, by priority.
+    /// Tracks the voter with a higher priority to which this leader may transfer leadership.
     succession: Succession,
-    /// Refusals by peers which say that this member was removed.
+    /// Reports from peers that this member was removed.
     removal: RemovalEvidence,
-    /// Client requests whose turn has come. The next step passes them to the replica.
+    /// Client requests that the fair queue has released. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
     /// Empty [`Ready`], kept to reuse its buffers.
     ready: Ready,
-    /// I/O for the runtime to carry out, in order.
+    /// I/O for the runtime to perform, in order.
     pub(super) actions: Vec<Action>,
-    /// Events since the last [`Self::take_counts`].
+    /// Event counts since the last call of [`Self::take_counts`].
     counts: Counters,
     /// Arrival times of the answered writes, in microseconds.
     write_arrivals_us: Vec<u64>,
     /// Reports votes and leader changes to the operator.
     elections: ElectionEvents,
-    /// Time by which the next step is due. A step that comes much later shows that this process was stalled.
+    /// Time by which the next step is due. If the step comes much later, this process was stalled.
     step_due: Option<Time>,
-    /// Deadline of the current phase of stopping; `None` until [`Self::stop`].
+    /// Deadline of the current shutdown phase. `None` until [`Self::stop`] is called.
     stop_by: Option<Time>,
-    /// Reason why this member ends, until [`Self::take_end`] returns it.
+    /// The reason why this member is stopping, held until [`Self::take_end`] returns it.
     end: Option<End>,
 }
 
@@ -126,25 +142,24 @@ pub struct Start<'a> {
     pub me: MemberIdentity,
     /// State recovered from the log.
     pub log: &'a RecoveredLog,
-    /// Earlier starts of the data directory.
+    /// Earlier boots (process startups) of the data directory.
     pub earlier_starts: Vec<raftwright_log::Boot>,
-    /// State machine; its state may be older than the end of the log.
+    /// The state machine. Its state may be behind the end of the log.
     pub machine: Machine,
     /// Space that is available to the log.
     pub room: LogSpace,
-    /// Seed for random timeouts and pauses.
+    /// Seed for randomized timeouts and backoff.
     pub seed: u64,
     /// Current time.
     pub now: Time,
 }
 
-/// Functions that are called for a replica's client requests and steps, so that the simulator can
-/// check them.
+/// Callbacks that let the simulator check a replica's client requests and steps.
 pub trait ReplicaHooks {
     /// Called before the replica handles a client's request.
     fn request(&mut self, _replica: &Replica, _origin: &Origin, _request: &Request) {}
-    /// Called after each step of the replica, and after each job of its state machine, before the
-    /// results are carried out.
+    /// Called after each step of the replica and after each job of its state machine, before the
+    /// results are executed.
     fn stepped(&mut self, _replica: &Replica, _ready: &Ready) {}
 }
 
@@ -158,7 +173,7 @@ impl Member {
     /// Creates a member that continues from its recovered log.
     ///
     /// # Errors
-    /// A configuration in the log cannot be read.
+    /// Returns an error if a configuration in the log cannot be decoded.
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
         let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
@@ -246,22 +261,23 @@ impl Member {
         &self.replica
     }
 
-    /// Returns the member's identity, and the state machine that its log built.
+    /// Returns the member's identity and its state machine.
     pub(super) fn into_parts(self) -> (MemberIdentity, Machine) {
         (self.me, self.replica.into_machine())
     }
 
-    /// Returns the numbers of events at this member since the last call, for monitoring.
+    /// Returns the event counts since the last call, for monitoring.
     pub fn take_counts(&mut self) -> Counters {
         std::mem::take(&mut self.counts)
     }
 
-    /// Returns the arrival times of the writes that were answered since the last call.
+    /// Returns the arrival times, in microseconds, of the writes that were answered since the last
+    /// call.
     pub fn take_answered(&mut self) -> impl Iterator<Item = u64> {
         self.write_arrivals_us.drain(..)
     }
 
-    /// Returns `true` if [`Self::step`] should be called at once.
+    /// Returns `true` if [`Self::step`] should be called immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.requests.is_empty() || self.connections.has_turn() || self.replica.has_work()
@@ -285,10 +301,10 @@ impl Member {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Ends a step of the replica, which contains everything that arrived since the last one.
-    /// Carries out its results, and handles timeouts.
+    /// Runs one step: handles timeouts, lets the replica process everything that arrived since the
+    /// last step as one batch, and turns the results into actions.
     pub fn step(&mut self, now: Time, hooks: &mut impl ReplicaHooks) {
-        // After a stall of this process, the core must learn of it before it sees the expired timer.
+        // If this process was stalled, the core must learn that before it sees the expired timer.
         if self.step_due.is_some_and(|due| now > due + self.settings.election_timeout / 5) {
             self.replica.handle_input(now, Input::Resumed);
         }
@@ -296,7 +312,8 @@ impl Member {
         self.claims.expire(now);
         self.continue_snapshot_transfers(now);
         self.follow_priorities(now);
-        // Timeouts of bindings and dials may change the replica, so they precede `finish_step`.
+        // Timeouts of bindings and dials may produce input for the replica, so they must be handled
+        // before `finish_step`.
         if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {
             self.update_bindings(now, |binding, out| binding.handle_timeouts(now, out));
         }
@@ -321,15 +338,18 @@ impl Member {
         while let Some(idle) = self.connections.pop_idle(now) {
             self.drop_connection(now, idle);
         }
-        self.tell_removed_peers(now);
+        self.notify_removed_peers(now);
         self.handle_moves(now);
         self.connections.set_disk_backlog(self.replica.has_disk_backlog());
         self.step_due = self.next_step_time(now);
         self.continue_stop(now);
     }
 
-    /// Returns the time by which the next step is due. A follower steps at least three times per election timeout.
-    /// Otherwise it could not detect a stall of its own that ends close to the timeout, and would blame the leader.
+    /// Returns the time by which the next step is due.
+    ///
+    /// A follower steps at least three times per election timeout. Otherwise, it could miss a stall
+    /// of its own process that ends close to the election timeout, and would wrongly conclude that
+    /// the leader has failed.
     fn next_step_time(&self, now: Time) -> Option<Time> {
         let raft = self.replica.raft();
         let due = raft.next_deadline()?.max(now);
@@ -337,7 +357,7 @@ impl Member {
         Some(if is_follower { due.min(now + self.settings.election_timeout / 3) } else { due })
     }
 
-    /// Carries out the results of a step of the replica, and gives waiting clients their turns.
+    /// Executes the results of a replica step, then lets the fair queue release more requests.
     fn end_step(&mut self, now: Time, mut ready: Ready, hooks: &mut impl ReplicaHooks) {
         self.dials.formats.min = self.replica.machine().format();
         hooks.stepped(&self.replica, &ready);
@@ -346,13 +366,13 @@ impl Member {
         self.connections.take_turns(&mut self.requests, &mut self.actions);
     }
 
-    /// Returns work for the state machine, if there is any. The runtime must run it, on any thread,
-    /// and pass the result to [`Self::finish_job`].
+    /// Returns the next job for the state machine, if there is one. The runtime must run the job,
+    /// on any thread, and pass the result to [`Self::finish_job`].
     pub const fn take_job(&mut self) -> Option<Box<MachineJob>> {
         self.replica.take_job()
     }
 
-    /// Handles the result of work of the state machine.
+    /// Handles the result of a state machine job.
     pub fn finish_job(&mut self, now: Time, result: MachineResult, hooks: &mut impl ReplicaHooks) {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_job(now, result, &mut ready);
@@ -360,17 +380,18 @@ impl Member {
         self.continue_stop(now);
     }
 
-    /// Sets the date in milliseconds since 1970, which is written into log entries for display.
+    /// Sets the wall-clock time in milliseconds since the Unix epoch. It is written into log
+    /// entries for display only.
     pub const fn set_date(&mut self, date: u64) {
         self.replica.set_date(date);
     }
 
-    /// Passes on what the uploader of the continuous backup needs.
+    /// Tells the replica what the uploader of the continuous backup still needs.
     pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
         self.replica.set_backup_needs(now, needs);
     }
 
-    /// For tests: see [`Replica::skip_time_to`].
+    /// Advances the cluster time, for tests. See [`Replica::skip_time_to`].
     pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
         self.replica.skip_time_to(now, time)
     }
@@ -380,21 +401,23 @@ impl Member {
         self.replica.handle_log_read(now, request, chunk);
     }
 
-    /// Handles damage that a read has found in the log. This run ends, so that the member can be repaired.
+    /// Handles corruption that was found while reading the log. The member stops with
+    /// [`End::Damaged`] so that it can be repaired.
     pub fn handle_log_damaged(&mut self, what: String) {
-        // A diverged member is not repaired, because that would discard the log that records the divergence.
+        // A member whose log has diverged is not repaired, because a repair would discard the log
+        // that records the divergence.
         if self.replica.status().diverged_at.is_none() {
             self.end_with(End::Damaged(what));
         }
     }
 
-    /// Notes that the log on disk now begins after the entry `start`.
+    /// Records that the log on disk now begins after the entry `start`.
     pub fn handle_compacted(&mut self, now: Time, start: LogId) {
         self.replica.handle_compacted(now, start);
     }
 
-    /// Records that all log writes up to this write id are durable, and how much space the log has
-    /// now.
+    /// Records that all log writes up to `write_id` are durable. `room` is the space that the log
+    /// has after these writes.
     pub fn handle_persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
         self.replica.handle_persisted(now, write_id);
         self.space.handle_log_written(room, &mut self.actions);
@@ -412,7 +435,8 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
-    /// Records the space that the log has now, for the next report. A check of the disk may have removed spares.
+    /// Updates the log's available space, which the replica receives with the next report. A disk
+    /// check may have changed the space by deleting spare segments.
     pub const fn note_log_space(&mut self, room: LogSpace) {
         self.space.set_room(room);
     }
@@ -423,36 +447,38 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
-    /// Handles a log write that waits for disk space.
+    /// Handles a log write that is blocked because the disk is full.
     pub fn handle_no_space(&mut self, what: String) {
         self.actions.push(Action::Log(Notice::NoSpace { what }));
         self.space.request_check(&mut self.actions);
     }
 
-    /// Starts to hand leadership over, if this member leads.
+    /// Starts a leadership transfer if this member is the leader.
     pub fn hand_over(&mut self, now: Time) {
         self.replica.give_up_leadership(now);
     }
 
-    /// Brings the next commit of a database forward, because a scan waits for it.
+    /// Makes a disk-based state machine commit its database early, because a scan is waiting for
+    /// that commit.
     pub fn hurry_database_commit(&mut self, now: Time) {
         self.replica.hurry_database_commit(now);
     }
 
-    /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
-    /// at most one election timeout.
+    /// Begins a graceful shutdown. The member first transfers leadership and sends outstanding
+    /// responses, for at most one election timeout.
     pub fn stop(&mut self, now: Time) {
         self.replica.begin_stop(now);
         self.stop_by.get_or_insert(now + self.settings.election_timeout);
     }
 
-    /// Returns `true` if the server is to end after this run.
+    /// Returns `true` if [`Self::stop`] has been called.
     pub(super) const fn is_stopping(&self) -> bool {
         self.stop_by.is_some()
     }
 
-    /// Ends a member that was asked to stop, once it has handed leadership over and answered its
-    /// clients, or the time for that is over. A state machine on disk then gets time for its last commit.
+    /// Advances a graceful shutdown. Once the member has drained or the deadline has passed, a
+    /// disk-based state machine gets a new deadline for its final commit. The member stops after
+    /// that commit or at the new deadline.
     fn continue_stop(&mut self, now: Time) {
         let Some(mut deadline) = self.stop_by else { return };
         if now >= deadline || self.is_drained() {
@@ -466,16 +492,18 @@ impl Member {
         }
     }
 
-    /// Returns `true` if no transfer of leadership is in progress, and all clients are answered.
+    /// Returns `true` if no leadership transfer is in progress and all requests have been answered.
     fn is_drained(&self) -> bool {
         let raft = self.replica.raft();
         let is_transferring = raft.is_leader() && raft.handing_over().is_some();
         !is_transferring && self.requests.is_empty() && !self.replica.has_unanswered_requests()
     }
 
-    /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other run can follow it.
-    /// [`End::Removed`] does not replace [`End::Damaged`], because a removed member must first apply the rest of its
-    /// log.
+    /// Sets the reason why this member stops, replacing an earlier reason except in two cases:
+    ///
+    /// - [`End::Halted`] is never replaced, because the server cannot continue in any role.
+    /// - [`End::Removed`] does not replace [`End::Damaged`], because a removed member must first
+    ///   apply the rest of its log, which is corrupt.
     fn end_with(&mut self, end: End) {
         if !matches!(
             (&self.end, &end),
@@ -485,8 +513,10 @@ impl Member {
         }
     }
 
-    /// Returns the reason why this member ended, once it has ended and its last actions are taken.
-    /// A removed member first applies all committed entries, unless it is asked to stop.
+    /// Returns the reason why this member stopped. Returns `None` while it is running, or while it
+    /// has actions that were not taken yet.
+    ///
+    /// A removed member first applies all committed entries, unless [`Self::stop`] was called.
     pub fn take_end(&mut self) -> Option<End> {
         let catches_up = matches!(self.end, Some(End::Removed(_)))
             && !self.is_stopping()
@@ -498,12 +528,12 @@ impl Member {
         if stays { None } else { self.end.take() }
     }
 
-    /// Returns the address of a member, or its id if it is not in the configuration.
+    /// Returns the address of a member, or its ID if it is not in the configuration.
     fn address_or_id(&self, id: NodeId) -> String {
         events::address_or_id(id, self.members())
     }
 
-    /// Returns the cluster configuration in force.
+    /// Returns the current cluster configuration, which may not be committed yet.
     fn members(&self) -> &Membership {
         self.replica.raft().membership()
     }

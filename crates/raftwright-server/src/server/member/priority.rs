@@ -1,37 +1,45 @@
-//! Priorities for leadership. A leader transfers leadership to a voter with a higher priority that has kept up with
-//! the log for a while.
+//! Leader priorities. A leader transfers leadership to a voter with a higher priority once that
+//! voter has kept up with the log for a probation period.
 //!
-//! This is an ordinary transfer (thesis 3.10), and elections ignore priorities. So priorities do not affect safety,
-//! and a preferred member that is down delays no election.
+//! This is an ordinary leadership transfer (Raft thesis, section 3.10), and elections ignore
+//! priorities. Priorities therefore do not affect safety, and a preferred member that is down does
+//! not delay an election.
 
 use raftwright_core::{Index, Input, NodeId, Time};
 
 use super::Member;
 
-/// Name of the member data that has a member's priority, as a decimal number.
+/// Key in a member's published data that holds its leader priority as a decimal number. A missing
+/// or invalid value counts as 0.
 pub const LEADER_PRIORITY: &str = "leader-priority";
 
-/// Election timeouts for which a successor must keep up with the log before a transfer. Each attempt doubles this
-/// period, up to [`PROBATION_MAX`]: the successor may fail to take over, or may give leadership back because its disk
-/// is slow, and each transfer delays the clients.
+/// How long a successor must keep up with the log before leadership is transferred to it, in
+/// election timeouts.
+///
+/// Each attempt doubles this period, up to [`PROBATION_MAX`], because each transfer delays clients
+/// and may have to be repeated. The successor may fail to take over, or may give leadership back
+/// because its disk is slow.
 const PROBATION: u64 = 5;
+/// Maximum probation period, in election timeouts.
 const PROBATION_MAX: u64 = 640;
 
-/// What a leader has seen of its preferred successor.
+/// The leader's observations of its preferred successor.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
-    /// Time of the last check, and the commit index then.
+    /// Time of the last check.
     checked_at: Time,
+    /// The commit index at the last check.
     commit_index: Index,
-    /// The voter with the highest priority that keeps up, and the time since which it does.
+    /// The highest-priority voter that is keeping up, and the time since which it has kept up.
     candidate: Option<(NodeId, Time)>,
-    /// Time of the last transfer attempt, and the election timeouts that the next successor must keep up.
+    /// Time of the last transfer attempt, and the probation period for the next attempt in election
+    /// timeouts.
     attempt: Option<(Time, u64)>,
 }
 
 impl Succession {
-    /// Records the best voter that keeps up. Returns that voter once its probation has passed. `timeout` is the
-    /// election timeout in milliseconds.
+    /// Records `best`, the highest-priority voter that is keeping up, and returns it once its
+    /// probation has passed. `timeout` is the election timeout in milliseconds.
     fn update_candidate(
         &mut self,
         now: Time,
@@ -41,8 +49,11 @@ impl Succession {
         if best != self.candidate.map(|(id, _)| id) {
             self.candidate = best.map(|id| (id, now));
         }
-        let recent = self.attempt.filter(|(at, _)| now - *at < 2 * PROBATION_MAX * timeout);
-        let probation = recent.map_or(PROBATION, |(_, probation)| probation);
+        // The backoff is reset after a long time without an attempt.
+        let probation = match self.attempt {
+            Some((at, probation)) if now - at < 2 * PROBATION_MAX * timeout => probation,
+            _ => PROBATION,
+        };
         let (successor, _) =
             self.candidate.take_if(|(_, since)| now - *since >= probation * timeout)?;
         self.attempt = Some((now, PROBATION_MAX.min(2 * probation)));
@@ -51,8 +62,8 @@ impl Succession {
 }
 
 impl Member {
-    /// Transfers leadership if a voter with a higher priority is ready. This needs no timer, because a leader steps
-    /// for each heartbeat.
+    /// Transfers leadership if a voter with a higher priority is ready. This needs no timer,
+    /// because a leader runs a step for each heartbeat.
     pub(super) fn follow_priorities(&mut self, now: Time) {
         let timeout = self.settings.election_timeout;
         if now < self.succession.checked_at + timeout / 2 {
@@ -66,8 +77,9 @@ impl Member {
         }
     }
 
-    /// Returns the voter with the highest priority above this leader's. Only voters count that have answered since
-    /// the last check, and have all entries that were committed then.
+    /// Returns the voter with the highest priority, if that priority is higher than this leader's.
+    /// A voter qualifies only if it has responded since the last check and has all entries that
+    /// were committed at that check.
     fn preferred_voter(&self) -> Option<NodeId> {
         let priority = |id| -> u32 {
             self.published.get(id, LEADER_PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -86,7 +98,8 @@ impl Member {
 mod tests {
     use super::*;
 
-    /// Returns the seconds of all attempts, if the successor keeps up in the chosen seconds and never takes over.
+    /// Returns the seconds at which a transfer is attempted, if every attempt fails. `keeps_up`
+    /// says whether the successor is keeping up in a given second.
     fn attempts(keeps_up: fn(u64) -> bool) -> Vec<u64> {
         let mut succession = Succession::default();
         let attempts = |second: &u64| {

@@ -1,8 +1,10 @@
-//! The data that members publish, and the list of members for the program.
+//! Tracks the data that members publish about themselves, such as their client URLs, and provides
+//! the member list for the application.
 //!
-//! A member's data is fixed while its process runs, and all members connect to each other. So the handshake carries
-//! the data, which needs neither a log entry nor a leader. The leader also records it in the log, for the time when
-//! that member is down. Safety does not depend on it.
+//! A member's data does not change while its process runs, and all members connect to each other.
+//! The data can therefore travel in the handshake, which needs neither a log entry nor a leader.
+//! The leader also records the data in the log, so that it remains available while the member is
+//! down. Safety does not depend on this data.
 
 use std::sync::Arc;
 
@@ -13,12 +15,12 @@ use raftwright_protocol::{KnownMember, MemberData};
 use super::Member;
 use crate::replica::known_members;
 
-/// The data from the latest handshake of each member, and that of this member.
+/// This member's own data, and the data from the latest handshake of each peer.
 #[derive(Debug)]
 pub(super) struct Published {
     data: DataByMember,
-    /// Index of the configuration that [`Member::take_members`] last returned, and the recorded data at that time;
-    /// `None` if `data` has changed since.
+    /// The configuration index and the data in the log at the last result of
+    /// [`Member::take_members`]. `None` if `data` has changed since then.
     taken: Option<(Index, Arc<DataByMember>)>,
 }
 
@@ -33,8 +35,11 @@ impl Published {
 }
 
 impl Member {
-    /// Fills in the `data` of each of these members. A member that is not connected may have run with other data since
-    /// its last handshake here, so the log has precedence for it.
+    /// Fills in the `data` of each member.
+    ///
+    /// For a running member, the data from its handshake takes precedence. For a disconnected
+    /// member, the log takes precedence, because the member may have restarted with different data
+    /// since its last handshake with this member.
     pub(super) fn add_member_data(&self, members: &mut [KnownMember]) {
         for member in members {
             let Some(id) = member.id else { continue };
@@ -46,14 +51,16 @@ impl Member {
         }
     }
 
-    /// Lets a leader record the data of the members that run.
+    /// Records the data of this member and of all connected members in the log, if this member is
+    /// the leader.
     pub(super) fn record_member_data(&mut self, now: Time) {
         let all = self.published.data.iter().map(|(id, data)| (*id, data));
         let running = all.filter(|(id, _)| *id == self.me.id || self.connections.is_connected(*id));
         self.replica.record_member_data(now, running);
     }
 
-    /// Records the data of a peer whose connection is bound. The peer may be in no known configuration yet.
+    /// Stores the data of a peer whose connection has just been bound, and drops the data of former
+    /// members. The peer may not be in any configuration that this member knows yet.
     pub(super) fn note_member_data(&mut self, peer: NodeId, data: MemberData) {
         let configurations = [self.replica.raft().membership(), self.replica.final_membership().1];
         self.published.data.retain(|id, _| {
@@ -65,13 +72,15 @@ impl Member {
         self.published.taken = None;
     }
 
-    /// Returns the members of the last applied configuration that is not joint, if they or their data may have changed
-    /// since the last call.
+    /// Returns the members of the last applied non-joint configuration. Returns `None` if neither
+    /// the members nor their data can have changed since the last call.
     pub fn take_members(&mut self) -> Option<Vec<KnownMember>> {
         let (at, membership) = self.replica.final_membership();
         let recorded = self.replica.machine().member_data();
-        let is_same = |(index, data): &(_, Arc<_>)| *index == at && Arc::ptr_eq(data, recorded);
-        if self.published.taken.as_ref().is_some_and(is_same) {
+        if let Some((index, data)) = &self.published.taken
+            && *index == at
+            && Arc::ptr_eq(data, recorded)
+        {
             return None;
         }
         self.published.taken = Some((at, Arc::clone(recorded)));

@@ -1,10 +1,11 @@
-//! Execution of the replica's [`Ready`]: each result becomes actions for the runtime.
+//! Turns the results of a replica step (a [`Ready`]) into actions for the runtime: messages to
+//! send, log writes, replies and notices.
 
 use raftwright_core::{Index, Membership, Message, NodeId, Time};
 use raftwright_protocol::wire::{Frame, encode_message};
 use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
-use super::moves::OWN;
+use super::moves::INTERNAL_REQUEST;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
@@ -15,13 +16,14 @@ use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
-/// Unsent bytes on the connection to the leader at which no more requests are forwarded to it.
+/// The member stops forwarding requests while this many bytes are unsent on its connection to the
+/// leader.
 const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 impl Member {
-    /// Carries out the results of a step of the replica, in the order of their fields.
+    /// Executes the results of a replica step, in the order of the fields of [`Ready`].
     pub(super) fn execute_ready(&mut self, now: Time, ready: &mut Ready) {
-        // All fields are named, so that none can be forgotten.
+        // The pattern lists every field, so that a new field cannot be overlooked.
         let Ready {
             role_changes,
             memberships,
@@ -63,7 +65,9 @@ impl Member {
         for message in messages.drain(..) {
             self.send_message(&message);
         }
-        self.actions.extend(compaction.take().map(Action::Compact));
+        if let Some(compaction) = compaction.take() {
+            self.actions.push(Action::Compact(compaction));
+        }
         if let Some((write_id, write)) = write.take() {
             self.actions.push(Action::Write { write_id: Some(write_id), write });
         }
@@ -92,18 +96,21 @@ impl Member {
             self.forward_request(now, forward);
         }
         for (request, address) in identity_requests.drain(..) {
-            self.dials.dial(now, DialPurpose::Meet { request, address }, &mut self.actions);
+            self.dials.dial(now, DialPurpose::Identify { request, address }, &mut self.actions);
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
 
         if let Some(what) = warning.take() {
             self.actions.push(Action::Log(Notice::Warning(what)));
         }
-        alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));
+        for (peer, what) in alarms.drain(..) {
+            self.disconnect_peer(now, peer, what);
+        }
         self.handle_stops(removed.take(), damage.take(), divergence.take(), halt.take());
     }
 
-    /// Tells the log how far it is committed, if that has changed.
+    /// Tells the log up to which index it is both committed and durable, if that index has
+    /// advanced.
     fn note_commit(&mut self) {
         let raft = self.replica.raft();
         let committed = raft.commit_index().min(raft.durable_index());
@@ -113,7 +120,7 @@ impl Member {
         }
     }
 
-    /// Handles the results that may end this member, or stop it from serving.
+    /// Handles the results that may stop this member or keep it from serving.
     fn handle_stops(
         &mut self,
         removed: Option<Index>,
@@ -143,7 +150,7 @@ impl Member {
     }
 
     /// Closes the connections of a peer that sent an invalid message.
-    fn cut_off_peer(&mut self, now: Time, peer: NodeId, what: &str) {
+    fn disconnect_peer(&mut self, now: Time, peer: NodeId, what: &str) {
         self.actions.push(Action::WarnProtocolError(format!(
             "{} sent an invalid message ({what}); its connections were closed",
             self.address_or_id(peer)
@@ -154,7 +161,7 @@ impl Member {
         }
     }
 
-    /// Handles a new configuration: connects to its members.
+    /// Reports a new configuration and connects to its members.
     fn handle_membership_change(&mut self, now: Time, membership: &Membership) {
         let text = events::describe_membership(membership);
         self.actions.push(Action::RecordEvent("membership", text));
@@ -162,33 +169,35 @@ impl Member {
         self.dial_members(now, membership);
     }
 
-    /// Sends a request on the connection that this member dialled, and a response on the one that
-    /// the peer dialled. Without that connection the message is dropped, because the core sends
-    /// again what a peer lacks.
+    /// Sends a Raft message. Requests use the connection that this member dialed, and responses use
+    /// the connection that the peer dialed.
+    ///
+    /// If that connection does not exist, the message is dropped. This is safe because the core
+    /// retransmits whatever a peer is missing.
     fn send_message(&mut self, OutgoingMessage { to, message, entries }: &OutgoingMessage) {
         let link = if message.is_response() { Connections::inbound } else { Connections::outbound };
         let Some(id) = link(&self.connections, *to) else { return };
         self.elections.record_vote(*to, message, &mut self.actions);
         let digest = self.replica.digest();
         let frame = encode_message(message, entries, self.space.free_log_bytes(), digest);
-        let marks = match message {
+        let entry_range = match message {
             Message::AppendEntries(append) if !append.entries.is_empty() => {
                 let prev = append.prev_log_id.index;
-                let many = append.entries.len() as u64;
+                let count = append.entries.len() as u64;
                 self.counts.appends_sent += 1;
-                self.counts.entries_sent += many;
-                Some((prev, Index(prev.0 + many)))
+                self.counts.entries_sent += count;
+                Some((prev, Index(prev.0 + count)))
             }
             _ => None,
         };
         if self.connections.add_waiting_bytes(id, frame.byte_count()) {
-            self.actions.push(Action::Push { to: id, frame, entries: marks });
+            self.actions.push(Action::Push { to: id, frame, entries: entry_range });
         }
     }
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
     fn send_reply(&mut self, origin: Origin, mut reply: Reply) {
-        if (origin.connection, origin.request) == (LOCAL, OWN) {
+        if (origin.connection, origin.request) == (LOCAL, INTERNAL_REQUEST) {
             return self.handle_address_change_reply(&reply);
         }
         if let Answer::Read(answer) = &reply.answer
@@ -196,7 +205,7 @@ impl Member {
             && origin.connection != LOCAL
             && !self.connections.has_room_for_answer(answer.response.len())
         {
-            let what = "clients do not read the large answers that they asked for".into();
+            let what = "too much memory is held by responses that clients have not read".into();
             reply.answer = Refusal::not_applied(Reason::Busy { what }).into();
         }
         match &reply.answer {
@@ -211,7 +220,7 @@ impl Member {
             status.claims = self.claims.iter().cloned().collect();
             status.snapshots.transfers = self.transfers();
             self.add_member_data(&mut status.members);
-            // Updates the free disk space for the next status.
+            // Refresh the free disk space, so that the next status report is up to date.
             self.space.request_check(&mut self.actions);
             Action::Report { origin, reply: Box::new(reply) }
         } else {
@@ -223,39 +232,43 @@ impl Member {
         }
     }
 
-    /// Forwards a client's request to the leader. Refuses it if too many bytes wait on the connection, because
-    /// nothing else limits what many clients send to one follower.
+    /// Forwards a client's request to the leader. The request is rejected if too many bytes are
+    /// unsent on that connection, because nothing else limits how much many clients can send
+    /// through one follower.
     fn forward_request(&mut self, now: Time, forward: Forward) {
         let Forward { to, number: id, client, owner, user, request } = forward;
         let Some(connection) = self.connections.outbound(to) else { return };
         if self.connections.waiting_bytes(connection) < FORWARD_BYTES_MAX || client == URGENT {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
-        let what = "the leader takes requests more slowly than they come".into();
+        let what = "requests arrive faster than they can be forwarded to the leader".into();
         let answer = Refusal::not_applied(Reason::Busy { what }).into();
         let reply = Reply { answer, forwarded_to: None };
         self.replica.handle_forwarded_reply(now, to, id, reply);
     }
 
-    /// Reports an installed snapshot. The lines of the entries in it are not shown here.
+    /// Reports that a snapshot was installed. This member never applies the entries that the
+    /// snapshot covers, so it does not print their output lines.
     fn report_installed_snapshot(&mut self, InstalledSnapshot { at, skipped }: InstalledSnapshot) {
-        // Advances the shown mark past the snapshot.
+        // An empty list of lines advances the index up to which output counts as printed.
         self.actions.push(Action::Show { index: at.index, lines: Vec::new() });
-        let text = format!("{} took over a snapshot of all entries up to {}", self.me.id, at.index);
+        let text = format!("{} installed a snapshot at index {}", self.me.id, at.index);
         self.actions.push(Action::RecordEvent("snapshot", text));
         if skipped > 0 {
             let what = format!(
-                "{skipped} entries up to index {} came in a snapshot: their lines are not shown here",
+                "received {skipped} entries up to index {} as a snapshot; this member will not \
+                 print their output",
                 at.index
             );
             self.actions.push(Action::Log(Notice::Fact(what)));
         }
     }
 
+    /// Reports that a file of the state machine is corrupt.
     fn report_damaged_file(&mut self, what: &str) {
         let text = format!(
-            "{what}; reads of that data fail here. If the other members are a majority, this one fetches it from \
-             them; if not, restore a backup"
+            "{what}; reads of this data fail on this member; if the other members form a quorum, \
+             this member will fetch the data from them, otherwise restore a backup"
         );
         self.actions.push(Action::RecordEvent("damage", text.clone()));
         self.actions.push(Action::Log(Notice::Warning(text)));
@@ -263,7 +276,10 @@ impl Member {
 
     /// Reports that this member's log or state differs from that of other members.
     fn report_divergence(&mut self, divergence: Divergence) {
-        let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
+        let leader = match self.elections.leader() {
+            Some(id) => self.address_or_id(id),
+            None => "ADDRESS".into(),
+        };
         let remedy = Remedy::replace(&self.me.id.to_string(), &self.me.address, &leader);
         if let Divergence::Log(at) = divergence {
             self.actions.push(Action::RecordDivergence(at));
@@ -272,10 +288,13 @@ impl Member {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
             Divergence::State(at) => Notice::Outvoted { at, address: self.me.address.clone() },
             Divergence::Undecided(at) => Notice::Warning(format!(
-                "the members have different states at index {at}, and no state has a majority"
+                "state hash mismatch at index {at}: the members have different states, and no \
+                 state is shared by a majority"
             )),
             Divergence::Damage(_) => Notice::Warning(
-                "this member stops serving until the leader has sent it a snapshot in place of the damaged file".into(),
+                "this member stops serving until a snapshot from the leader has replaced the \
+                 corrupt file"
+                    .into(),
             ),
         };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));

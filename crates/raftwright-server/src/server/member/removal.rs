@@ -1,11 +1,18 @@
-//! Removals that a member missed while it was down or disconnected: its own, and those of peers.
+//! Handles members that missed their own removal because they were down or partitioned. This module
+//! lets a member detect that it was removed, and notifies removed peers.
 //!
-//! Any server that can reach this member's port can claim that the member was removed. So the member believes only
-//! the voters of its configuration that it has dialled itself, and only a majority of the other voters. A voter that
-//! has left the cluster cannot know of the removal. It counts towards the majority, but at least one voter must name
-//! the configuration that removed this member.
+//! Any server that can reach a member's port can claim that the member was removed. The member
+//! therefore trusts only the voters in its own configuration, only on connections that it dialed
+//! itself, and only if a majority of the other voters agree. A voter that has itself left the
+//! cluster cannot know about the removal, but still counts toward that majority. At least one voter
+//! must report the configuration that removed the member.
+//!
+//! For example, `n5` is one of five voters and is removed at index 40 while it is down. After a
+//! restart, it dials the other four. `n1` and `n2` report the removal at index 40, and `n3` reports
+//! that it has left the cluster itself. That makes three of four, so `n5` accepts that it was
+//! removed at index 40.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{Index, Membership, NodeId, Time};
 use raftwright_protocol::hello::{HelloReason, HelloRefused};
@@ -13,39 +20,42 @@ use raftwright_protocol::hello::{HelloReason, HelloRefused};
 use super::{Action, End, Member};
 use crate::notice::Notice;
 
-/// Election timeouts for which a leader still sends entries to a removed member.
+/// How long a leader may keep sending entries to a removed member, in election timeouts.
 const REPLICATION_TIMEOUTS: u64 = 10;
 
-/// Refusals from voters which say that this member was removed. A majority of them proves the removal.
+/// Reports from voters that this member was removed. Reports from a majority of the other voters
+/// prove the removal.
 #[derive(Debug, Default)]
 pub(super) struct RemovalEvidence {
-    /// Index of the configuration that removed this member, by voter. `None` if that voter has left
-    /// the cluster itself.
-    said: BTreeMap<NodeId, Option<Index>>,
-    /// A claim of this member's removal was logged. It is logged only once.
-    is_told: bool,
+    /// For each voter that reported: the index of the configuration that removed this member, or
+    /// `None` if the voter has left the cluster itself.
+    reports: BTreeMap<NodeId, Option<Index>>,
+    /// `true` once an unverified claim of this member's removal has been logged. Only the first
+    /// claim is logged.
+    is_claim_logged: bool,
 }
 
 impl RemovalEvidence {
-    /// Drops a peer's answer that this member was removed, because the peer now accepts it as a
+    /// Discards a peer's report that this member was removed, because the peer now accepts this
     /// member.
     pub(super) fn discard_removal_answer(&mut self, peer: NodeId) {
-        self.said.remove(&peer);
+        self.reports.remove(&peer);
     }
 
-    /// Returns the index of the first known configuration without this member, if enough voters
-    /// answered that it was removed.
+    /// Returns the lowest reported index of a configuration without this member, if a majority of
+    /// the other voters have reported.
     fn removed_at(&self, me: NodeId, membership: &Membership) -> Option<Index> {
         let voters = membership.voters.iter().chain(membership.old_voters.iter().flatten());
-        let others: BTreeMap<NodeId, _> =
-            voters.filter(|id| **id != me).map(|id| (*id, self.said.get(id))).collect();
-        let said: Vec<Option<Index>> = others.values().flatten().map(|at| **at).collect();
-        let at = said.iter().flatten().min().copied()?;
-        (2 * said.len() > others.len()).then_some(at)
+        let others: BTreeSet<NodeId> = voters.copied().filter(|id| *id != me).collect();
+        let reports: Vec<Option<Index>> =
+            others.iter().filter_map(|id| self.reports.get(id).copied()).collect();
+        let at = reports.iter().flatten().min().copied()?;
+        (2 * reports.len() > others.len()).then_some(at)
     }
 }
 
-/// Removed members, and the time at which to tell each of its removal.
+/// Removed members that still have to be notified of their removal, and when to notify each of
+/// them.
 #[derive(Debug, Default)]
 pub(super) struct RemovedPeers {
     /// Index of the last configuration that was checked for removed members.
@@ -54,13 +64,13 @@ pub(super) struct RemovedPeers {
 }
 
 impl RemovedPeers {
-    /// Returns the time at which the next removed member must be told of its removal.
+    /// Returns the time at which the next removed member must be notified.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         self.deadlines.values().min().copied()
     }
 
-    /// Handles a pre-vote request. If its sender was removed, the request shows that no leader sends to it any more,
-    /// so it is told of its removal at once.
+    /// Handles a pre-vote request. If the sender is a removed member, the request shows that no
+    /// leader is replicating to it any more, so it is notified of its removal immediately.
     pub(super) fn handle_removed_candidate(&mut self, now: Time, peer: NodeId) {
         if let Some(deadline) = self.deadlines.get_mut(&peer) {
             *deadline = now;
@@ -69,11 +79,12 @@ impl RemovedPeers {
 }
 
 impl Member {
-    /// Handles a refusal from a peer that this member has dialled. The refusal may say that this member was removed.
+    /// Handles a rejection from a peer that this member dialed. The rejection may report that this
+    /// member was removed.
     pub(super) fn handle_peer_refusal(&mut self, peer: NodeId, refused: Box<HelloRefused>) {
         let at = refused.removal_index_of(self.dials.own());
         if at.is_some() || has_left(peer, &refused, self.me.cluster) {
-            self.removal.said.insert(peer, at);
+            self.removal.reports.insert(peer, at);
         }
         if let Some(at) = self.removal.removed_at(self.me.id, self.members()) {
             self.end_with(End::Removed(at));
@@ -82,25 +93,30 @@ impl Member {
         }
     }
 
-    /// Logs the claim of an inbound connection that this member was removed. Such a claim has no other effect.
-    pub(super) fn on_removal_claim(&mut self, refused: &HelloRefused) {
+    /// Logs a claim on an inbound connection that this member was removed. The claim is not trusted
+    /// and has no other effect.
+    pub(super) fn log_removal_claim(&mut self, refused: &HelloRefused) {
         if let Some(at) = refused.removal_index_of(self.dials.own())
-            && !std::mem::replace(&mut self.removal.is_told, true)
+            && !self.removal.is_claim_logged
         {
+            self.removal.is_claim_logged = true;
             let what = format!(
-                "{} says that this member was removed from its cluster at index {at}; that counts \
-                 only when a majority of the members that it knows say so",
+                "{} says that this member was removed from its cluster at index {at}; ignoring \
+                 this until a majority of the other voters confirm it",
                 refused.refuser
             );
             self.actions.push(Action::Log(Notice::Warning(what)));
         }
     }
 
-    /// Tells removed members of their removal. A leader sends entries to a removed member until that member has the
-    /// entry of its removal. But the leader may fail first, or its messages may be lost. While the removed member's
-    /// connections last, it also sends no new hello that could be refused. So every member that has applied the
-    /// removal tells it, once no leader sends to it any more.
-    pub(super) fn tell_removed_peers(&mut self, now: Time) {
+    /// Notifies removed members of their removal.
+    ///
+    /// Normally, the leader keeps replicating to a removed member until that member has the entry
+    /// that removes it. However, the leader may fail first, or its messages may be lost. The
+    /// removed member would then never find out, because it sends no new hello that could be
+    /// rejected while its connections stay open. So every member that has applied the removal
+    /// notifies the removed member, once no leader is replicating to it any more.
+    pub(super) fn notify_removed_peers(&mut self, now: Time) {
         let (at, membership) = self.replica.final_membership();
         if at > self.removed_peers.checked_index {
             self.removed_peers.checked_index = at;
@@ -110,6 +126,7 @@ impl Member {
                 self.removed_peers.deadlines.entry(peer).or_insert(deadline);
             }
         }
+
         while let Some((&peer, _)) =
             self.removed_peers.deadlines.iter().find(|(_, deadline)| **deadline <= now)
         {
@@ -124,8 +141,8 @@ impl Member {
     }
 }
 
-/// Returns `true` if the dialled member has left the cluster: it says so, or another member has its
-/// address.
+/// Returns `true` if a rejection shows that the dialed member has left the cluster: either it says
+/// so, or a different member is now at its address.
 fn has_left(peer: NodeId, refused: &HelloRefused, cluster: u128) -> bool {
     let HelloRefused { reason, refuser, .. } = refused;
     let is_gone = match reason {

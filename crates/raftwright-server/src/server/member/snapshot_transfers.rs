@@ -1,9 +1,28 @@
-//! Snapshot transfers to other members and from a leader. Each has a connection of its own, so that
-//! heartbeats never wait behind a snapshot.
+//! Sends snapshots to other members, and receives snapshots from the leader.
 //!
-//! The leader offers a snapshot. The receiver answers with the offset from which it wants bytes,
-//! and does so again after each piece. The leader sends at most a window beyond that offset. So
-//! a transfer continues where it was if the connection breaks or one end restarts.
+//! A snapshot can be large, so a transfer must not delay heartbeats and must be able to resume.
+//! Each transfer therefore has its own connection, and the receiver controls the flow. It requests
+//! the offset of the next bytes that it needs, and the leader sends at most one window (16 MiB)
+//! beyond that offset. If the connection breaks or either side restarts, the transfer resumes from
+//! the receiver's offset.
+//!
+//! # Example
+//!
+//! ```text
+//! leader                              receiver
+//! SnapshotOffer (100 MiB)       ->
+//!                               <-    SnapshotWant, offset 0
+//! SnapshotChunk (512 KiB each)  ->
+//!                               <-    SnapshotWant, after each stored chunk
+//!
+//!          the connection breaks after 40 MiB are stored
+//!
+//! SnapshotOffer (100 MiB)       ->
+//!                               <-    SnapshotWant, offset 40 MiB
+//! SnapshotChunk ...             ->
+//!                               <-    Ping, while it verifies and restores
+//!                               <-    SnapshotAnswer
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -20,98 +39,105 @@ use crate::server::binding::ConnectionId;
 use crate::server::dials::DialPurpose;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
-/// Bytes that may be sent beyond the offset that the receiver asked for, and so in one round trip.
+/// Flow-control window: how many bytes may be sent beyond the offset that the receiver requested.
+/// This is also the maximum per round trip.
 const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES as u64;
 
-/// Election timeouts before a member that could not use a snapshot is sent another one.
+/// How long to wait before sending another snapshot to a member that could not use the last one, in
+/// election timeouts.
 const PAUSE_TIMEOUTS: u64 = 5;
 
-/// Milliseconds without a message after which a transfer is given up. The limit is high, because it
-/// takes a while to build a state from the received bytes.
+/// A transfer is aborted after this many milliseconds without a message. The timeout is long,
+/// because restoring a state from the received bytes takes a while.
 const SILENCE_MAX: u64 = 60_000;
 
-/// Maximum milliseconds for which a receiver reports that it is still processing a snapshot. These reports count as
-/// progress at the leader, so a receiver with a hung disk must not send them for ever.
+/// Maximum time in milliseconds for which a receiver keeps reporting that it is processing a
+/// snapshot. The leader counts these reports as progress, so a receiver with a hung disk must not
+/// send them forever.
 const WORK_MAX: u64 = 600_000;
 
-/// All snapshot transfers of a member: those to peers, and the one from its leader.
+/// All snapshot transfers of a member: the outgoing transfers to peers, and the incoming transfer
+/// from the leader.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotTransfers {
-    /// Number of the last transfer, in either direction.
-    last: u64,
+    /// Number of the most recent transfer in either direction.
+    last_transfer: u64,
     to: BTreeMap<NodeId, OutgoingSnapshot>,
-    /// Members that could not use a snapshot: the time of the next try, and the text shown to the
-    /// operator.
+    /// For each member that could not use a snapshot: the earliest time for a retry, and the
+    /// warning that was logged.
     paused: BTreeMap<NodeId, (Time, String)>,
-    /// Last warning about a snapshot that this member could not use. The same warning is not repeated.
-    told: Option<String>,
+    /// The last warning about a snapshot that this member could not use, kept to avoid repeating
+    /// it.
+    last_warning: Option<String>,
     from: Option<IncomingSnapshot>,
-    /// Earliest time to send the next piece. All transfers share one rate limit, because they share
+    /// Earliest time to send the next chunk. All transfers share one rate limit, because they share
     /// the disk and the network.
     next_at: Option<Time>,
 }
 
-/// A snapshot that this member sends to a peer, and the progress of the transfer.
+/// The progress of a snapshot that this member is sending to a peer.
 #[derive(Debug, Default)]
 struct OutgoingSnapshot {
-    /// Number of this transfer. It identifies late results of an earlier transfer that was given up.
+    /// Number of this transfer, used to recognize late results of an earlier, aborted transfer.
     transfer: u64,
     term: Term,
     /// Set once the snapshot file is open.
     info: Option<SnapshotInfo>,
-    /// Set once the other end has sent its welcome.
+    /// Set once the receiver has completed the handshake.
     connection: Option<ConnectionId>,
-    /// Offset up to which the other end has the snapshot; `None` until it has said so.
+    /// Offset up to which the receiver has the snapshot. `None` until its first request.
     requested_offset: Option<u64>,
     /// Offset up to which bytes were sent.
     sent: u64,
-    /// A piece is being read from the disk.
+    /// `true` while a chunk is being read from disk.
     reading: bool,
-    /// Time of the last message from the other end, of the last piece for it, or of the start of the transfer.
-    heard: Time,
+    /// Time of the last activity: a message from the receiver, a completed chunk read, or the start
+    /// of the transfer.
+    last_activity: Time,
 }
 
-/// A snapshot that this member receives from its leader, and the progress of the transfer.
+/// The progress of a snapshot that this member is receiving from the leader.
 #[derive(Debug)]
 struct IncomingSnapshot {
     from: NodeId,
     term: Term,
-    /// `None` if the connection broke after everything had arrived.
+    /// `None` if the connection broke after all bytes had arrived.
     connection: Option<ConnectionId>,
-    /// Number of this transfer. It identifies late results of an earlier transfer, which may have been of the same
-    /// snapshot.
+    /// Number of this transfer, used to recognize late results of an earlier transfer, even one of
+    /// the same snapshot.
     transfer: u64,
     info: SnapshotInfo,
-    /// Offset up to which the snapshot is stored here.
-    have: u64,
-    /// End offset of the received bytes, which may not be processed yet.
-    came: u64,
-    /// All bytes have arrived, and the snapshot is being verified and restored.
+    /// Offset up to which the snapshot has been stored.
+    stored: u64,
+    /// Offset up to which bytes have been received. They may not be stored yet.
+    received: u64,
+    /// `true` once all bytes have arrived and the snapshot is being verified and restored.
     finishing: bool,
     work: Option<SnapshotWork>,
 }
 
-/// Time since which this member processes the received bytes of a snapshot, and the time to report
-/// that to the leader.
+/// Tracks a period in which this member is busy processing received snapshot bytes.
 #[derive(Clone, Copy, Debug)]
 struct SnapshotWork {
+    /// Time at which the processing began.
     since: Time,
-    /// Time at which to tell the sender that the work continues.
+    /// Time of the next ping that tells the leader that processing continues.
     ping_at: Time,
 }
 
 impl OutgoingSnapshot {
-    /// Returns the time at which the transfer is given up for silence. There is none while a piece is being read: the
-    /// read may wait for minutes behind the writing of another snapshot.
-    fn silent_at(&self) -> Option<Time> {
-        (!self.reading).then_some(self.heard + SILENCE_MAX)
+    /// Returns the time at which the transfer times out for inactivity. There is no timeout while a
+    /// chunk is being read, because the read may be queued for minutes behind the writing of
+    /// another snapshot.
+    fn timeout_at(&self) -> Option<Time> {
+        (!self.reading).then_some(self.last_activity + SILENCE_MAX)
     }
 }
 
 impl SnapshotTransfers {
     /// Returns the time at which [`Member::continue_snapshot_transfers`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let silent = self.to.values().filter_map(OutgoingSnapshot::silent_at);
+        let silent = self.to.values().filter_map(OutgoingSnapshot::timeout_at);
         let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.ping_at);
         self.next_at.into_iter().chain(silent).chain(work).min()
     }
@@ -122,32 +148,36 @@ impl Member {
     pub(super) fn send_snapshot(&mut self, now: Time, peer: NodeId, term: Term) {
         let is_paused = self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until);
         if is_paused || !self.replica.prepare_snapshot_to_send() {
-            // After the reported failure, the core requests the transfer again.
+            // The core requests the transfer again after this failure.
             return self.replica.handle_snapshot_failed(now, peer);
         }
-        // A transfer from an earlier term of this leader is closed, because its answers are about that term.
+        // Close any transfer from an earlier term of this leader, because its responses refer to
+        // that term.
         match self.transfers.to.remove(&peer) {
             Some(OutgoingSnapshot { connection: Some(connection), .. }) => {
                 self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
                 self.drop_connection(now, connection);
             }
-            Some(on_its_way) => {
-                // The earlier transfer is still being opened or dialled. It is reused, because the results of a
-                // second one could be confused with its results.
-                self.transfers.to.insert(peer, OutgoingSnapshot { term, heard: now, ..on_its_way });
+            Some(pending) => {
+                // The earlier transfer is still opening its file or dialing. Reuse it, because the
+                // results of two concurrent attempts could be confused.
+                self.transfers
+                    .to
+                    .insert(peer, OutgoingSnapshot { term, last_activity: now, ..pending });
                 return;
             }
             None => {}
         }
-        self.transfers.last += 1;
-        let transfer = self.transfers.last;
-        let outgoing = OutgoingSnapshot { transfer, term, heard: now, ..Default::default() };
+        self.transfers.last_transfer += 1;
+        let transfer = self.transfers.last_transfer;
+        let outgoing =
+            OutgoingSnapshot { transfer, term, last_activity: now, ..Default::default() };
         self.transfers.to.insert(peer, outgoing);
         self.actions.push(Action::Snapshot(SnapshotJob::Open { peer, transfer }));
     }
 
-    /// Connects to the peer after the snapshot file for it was opened. Ends the transfer if the
-    /// newest snapshot cannot be opened.
+    /// Dials the peer once the snapshot file for its transfer is open. Aborts the transfer if the
+    /// newest snapshot could not be opened.
     fn handle_opened_snapshot(
         &mut self,
         now: Time,
@@ -155,24 +185,25 @@ impl Member {
         transfer: u64,
         info: Option<SnapshotInfo>,
     ) {
-        let outgoing = self.transfers.to.get_mut(&peer);
-        let Some(outgoing) = outgoing.filter(|outgoing| outgoing.transfer == transfer) else {
+        let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return };
+        if outgoing.transfer != transfer {
             return;
-        };
+        }
         outgoing.info = info;
         let newest = self.replica.snapshot_to_send();
         if info.is_none_or(|info| info.id.index < newest.index) {
-            // The log continues from the newest snapshot, and may not reach back to an older one.
+            // An older snapshot is no substitute, because the log may already be compacted up to
+            // the newest snapshot.
             outgoing.info = Some(SnapshotInfo { id: newest, file_bytes: 0, bytes: 0, checksum: 0 });
             return self.handle_unreadable_snapshot(now, peer);
         }
         let member = self.replica.raft().membership().members.get(&peer);
-        let Some(member) = member else { return self.give_up_transfer(now, peer) };
+        let Some(member) = member else { return self.abort_transfer(now, peer) };
         let to = self.expected_identity(peer, member);
         self.dials.dial(now, DialPurpose::SendSnapshot(peer, Box::new(to)), &mut self.actions);
     }
 
-    /// Offers the snapshot to a peer after the handshake on the connection for it.
+    /// Offers the snapshot to a peer once the handshake on the transfer's connection is complete.
     pub(super) fn handle_transfer_welcome(
         &mut self,
         now: Time,
@@ -181,16 +212,16 @@ impl Member {
         hello: &Hello,
         welcome: &Welcome,
     ) {
-        let is_right =
+        let is_expected_peer =
             self.with_handshake_context(|known| check_welcome(known, hello, welcome)).is_ok();
-        let outgoing = self.transfers.to.get_mut(&peer).filter(|_| is_right);
-        let offer = outgoing.and_then(|outgoing| {
+        let mut offer = None;
+        if is_expected_peer && let Some(outgoing) = self.transfers.to.get_mut(&peer) {
             outgoing.connection = Some(id);
-            Some(Frame::SnapshotOffer { term: outgoing.term, info: outgoing.info? })
-        });
+            offer = outgoing.info.map(|info| Frame::SnapshotOffer { term: outgoing.term, info });
+        }
         let Some(offer) = offer else {
             self.actions.push(Action::Close(id));
-            return self.give_up_transfer(now, peer);
+            return self.abort_transfer(now, peer);
         };
         self.connections.add(id, ConnectionKind::SnapshotTo(peer));
         self.push(id, &offer);
@@ -205,13 +236,16 @@ impl Member {
     ) -> Result<(), String> {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return Ok(()) };
         let before = outgoing.requested_offset.replace(offset);
-        // Acknowledged bytes are never sent again on this connection. If the offset went back, both ends would wait
-        // for each other.
+        // Acknowledged bytes are never resent on this connection. If the offset moved backward,
+        // both sides would wait for each other forever.
         if before > Some(offset) || outgoing.info.is_none_or(|info| info.bytes < offset) {
-            return Err(format!("byte {offset} of a snapshot is wanted again, or is not in it"));
+            return Err(format!(
+                "the requested snapshot offset {offset} is below an earlier request or beyond the \
+                 end of the snapshot"
+            ));
         }
         let is_progress = before.is_some_and(|before| before < offset);
-        outgoing.heard = now;
+        outgoing.last_activity = now;
         outgoing.sent = outgoing.sent.max(offset);
         if is_progress {
             self.replica.handle_input(now, Input::SnapshotProgress { peer });
@@ -220,10 +254,10 @@ impl Member {
         Ok(())
     }
 
-    /// Gives up transfers that are silent for too long, and continues the others.
+    /// Aborts the transfers that have timed out, and continues the others.
     pub(super) fn continue_snapshot_transfers(&mut self, now: Time) {
         let is_silent =
-            |outgoing: &OutgoingSnapshot| outgoing.silent_at().is_some_and(|at| at <= now);
+            |outgoing: &OutgoingSnapshot| outgoing.timeout_at().is_some_and(|at| at <= now);
         while let Some((peer, _)) =
             self.transfers.to.iter().find(|(_, outgoing)| is_silent(outgoing))
         {
@@ -236,16 +270,16 @@ impl Member {
         self.send_snapshots(now);
     }
 
-    /// Records that the receiver of a snapshot is still processing the bytes that it has.
+    /// Records that the receiver of a snapshot is still processing the bytes that it has received.
     pub(super) fn note_receiver_progress(&mut self, now: Time, peer: NodeId) {
         if let Some(outgoing) = self.transfers.to.get_mut(&peer) {
-            outgoing.heard = now;
+            outgoing.last_activity = now;
             self.replica.handle_input(now, Input::SnapshotProgress { peer });
         }
     }
 
-    /// Reads the next piece of the snapshot for each receiver that has taken most of the sent
-    /// bytes, within the rate limit.
+    /// Starts reading the next chunk for each transfer that has room in its window, if the rate
+    /// limit allows it.
     fn send_snapshots(&mut self, now: Time) {
         if self.transfers.next_at.is_some_and(|at| now < at) {
             return;
@@ -270,16 +304,16 @@ impl Member {
         }
     }
 
-    /// Sends a piece of the snapshot to a peer after it was read from disk.
-    fn send_snapshot_piece(&mut self, now: Time, peer: NodeId, offset: u64, bytes: Bytes) {
+    /// Sends a chunk to a peer after it has been read from disk.
+    fn send_snapshot_chunk(&mut self, now: Time, peer: NodeId, offset: u64, bytes: Bytes) {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return };
         outgoing.reading = false;
-        outgoing.heard = now;
+        outgoing.last_activity = now;
         let Some(connection) = outgoing.connection else { return };
         if bytes.is_empty() {
             return self.handle_unreadable_snapshot(now, peer);
         }
-        // The other end may have reported meanwhile that it already has this piece.
+        // Skip the chunk if the receiver has meanwhile reported that it already has these bytes.
         if offset == outgoing.sent {
             outgoing.sent += bytes.len() as u64;
             let pause = bytes.len() as u64 * 1000 / self.replica.limits().snapshots.rate.max(1);
@@ -291,13 +325,14 @@ impl Member {
         self.send_snapshots(now);
     }
 
-    /// Handles a snapshot that cannot be read from disk, as if the receiver had found it damaged.
+    /// Handles a snapshot that cannot be read from disk, in the same way as if the receiver had
+    /// found it corrupt.
     fn handle_unreadable_snapshot(&mut self, now: Time, peer: NodeId) {
-        let why = "it cannot be read here any more".into();
+        let why = "the leader can no longer read the snapshot file".into();
         self.handle_snapshot_answer(now, peer, SnapshotAnswer::Useless(why));
     }
 
-    /// Handles the receiver's final answer to a snapshot.
+    /// Handles the receiver's final response and finishes the transfer.
     pub(super) fn handle_snapshot_answer(
         &mut self,
         now: Time,
@@ -310,7 +345,7 @@ impl Member {
             let text = format!("{} cannot use the snapshot: {why}", self.address_or_id(peer));
             let until = now + PAUSE_TIMEOUTS * self.settings.election_timeout;
             let before = self.transfers.paused.insert(peer, (until, text.clone()));
-            if before.is_none_or(|(_, told)| told != text) {
+            if before.is_none_or(|(_, last_warning)| last_warning != text) {
                 self.actions.push(Action::Log(Notice::Warning(text)));
             }
         } else {
@@ -325,8 +360,8 @@ impl Member {
         }
     }
 
-    /// Ends a transfer that did not succeed, and reports that to the core.
-    pub(super) fn give_up_transfer(&mut self, now: Time, peer: NodeId) {
+    /// Aborts an outgoing transfer and reports the failure to the core.
+    pub(super) fn abort_transfer(&mut self, now: Time, peer: NodeId) {
         if self.transfers.to.remove(&peer).is_some() {
             self.dials.cancel_snapshot_dial(peer, &mut self.actions);
             self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
@@ -361,7 +396,7 @@ impl Member {
                 self.handle_opened_snapshot(now, peer, transfer, info)
             }
             SnapshotDone::Read { peer, offset, bytes } => {
-                self.send_snapshot_piece(now, peer, offset, bytes)
+                self.send_snapshot_chunk(now, peer, offset, bytes)
             }
             SnapshotDone::Wanted(transfer, requested_offset) => {
                 self.handle_next_wanted_offset(now, transfer, requested_offset);
@@ -375,24 +410,25 @@ impl Member {
         }
     }
 
-    /// Ends the snapshot transfer to a peer, and closes its connection. The peer keeps the bytes
-    /// that it has.
+    /// Aborts the transfer to a peer and closes its connection. The peer keeps the bytes that it
+    /// has received.
     pub(super) fn drop_transfer(&mut self, now: Time, peer: NodeId) {
         let outgoing = self.transfers.to.get(&peer);
         if let Some(connection) = outgoing.and_then(|outgoing| outgoing.connection) {
             self.drop_connection(now, connection);
         }
-        self.give_up_transfer(now, peer);
+        self.abort_transfer(now, peer);
     }
 
-    /// Handles the end of a connection on which a snapshot was sent to a peer.
+    /// Handles the closing of a connection on which a snapshot was being sent.
     pub(super) fn handle_sending_ended(&mut self, now: Time, id: ConnectionId, peer: NodeId) {
         if self.transfers.to.get(&peer).is_some_and(|outgoing| outgoing.connection == Some(id)) {
-            self.give_up_transfer(now, peer);
+            self.abort_transfer(now, peer);
         }
     }
 
-    /// Handles the end of a connection on which a snapshot was received.
+    /// Handles the closing of a connection on which a snapshot was being received. A snapshot that
+    /// has arrived completely is still installed.
     pub(super) fn handle_receiving_ended(&mut self, id: ConnectionId) {
         match self.transfers.from.as_mut().filter(|incoming| incoming.connection == Some(id)) {
             Some(incoming) if incoming.finishing => incoming.connection = None,
@@ -410,18 +446,19 @@ impl Member {
             fill!(SnapshotTransfer { peer: self.address_or_id(peer), outgoing, done, bytes })
         };
         let SnapshotTransfers { to, from, .. } = &self.transfers;
-        let to = to.iter().filter_map(|(peer, outgoing)| {
-            Some(progress(
-                *peer,
-                true,
-                outgoing.requested_offset.unwrap_or(0),
-                outgoing.info?.bytes,
-            ))
-        });
-        to.chain(from.iter().map(|it| progress(it.from, false, it.have, it.info.bytes))).collect()
+        let mut transfers = Vec::new();
+        for (peer, outgoing) in to {
+            let Some(info) = outgoing.info else { continue };
+            let done = outgoing.requested_offset.unwrap_or(0);
+            transfers.push(progress(*peer, true, done, info.bytes));
+        }
+        if let Some(incoming) = from {
+            transfers.push(progress(incoming.from, false, incoming.stored, incoming.info.bytes));
+        }
+        transfers
     }
 
-    // ---- the snapshot from a leader -------------------------------------------------------------
+    // ---- Receiving a snapshot from the leader ----
 
     /// Handles a leader's offer of a snapshot.
     pub(super) fn handle_snapshot_offer(
@@ -440,9 +477,13 @@ impl Member {
             let answer = SnapshotAnswer::NotNewer { commit_index: raft.commit_index() };
             return self.push(connection, &Frame::SnapshotAnswer(answer));
         }
-        if let Some(incoming) = self.transfers.from.as_mut().filter(|incoming| incoming.finishing) {
-            // A complete snapshot is about to become this member's state. An offer of the same snapshot takes over
-            // the transfer, and gets its answer. Any other offer is dropped, and the leader must repeat it.
+
+        if let Some(incoming) = &mut self.transfers.from
+            && incoming.finishing
+        {
+            // A complete snapshot is already being installed. If the same snapshot is offered
+            // again, the new connection takes over the transfer and gets the final response. Any
+            // other offer is dropped, and the leader must repeat it.
             let before = if incoming.info == info {
                 incoming.from = from;
                 incoming.term = term;
@@ -455,30 +496,33 @@ impl Member {
             }
             return;
         }
-        self.transfers.last += 1;
-        let transfer = self.transfers.last;
+
+        self.transfers.last_transfer += 1;
+        let transfer = self.transfers.last_transfer;
         let incoming = IncomingSnapshot {
             transfer,
             from,
             term,
             connection: Some(connection),
             info,
-            have: 0,
-            came: 0,
+            stored: 0,
+            received: 0,
             finishing: false,
-            work: self.snapshot_work_since(now),
+            work: Some(self.snapshot_work_since(now)),
         };
-        // Replaces the transfer of another leader, or an earlier try.
+        // This transfer replaces any transfer from another leader or from an earlier attempt.
         let before = self.transfers.from.replace(incoming).and_then(|before| before.connection);
-        if let Some(before) = before.filter(|before| *before != connection) {
+        if let Some(before) = before
+            && before != connection
+        {
             self.drop_connection(now, before);
         }
         let keeps_files = self.replica.trusts_own_files();
         self.actions.push(Action::Snapshot(SnapshotJob::Begin { transfer, info, keeps_files }));
     }
 
-    /// Handles a piece of the leader's snapshot, and passes it on to be written.
-    pub(super) fn handle_snapshot_piece(
+    /// Handles a chunk of the leader's snapshot by queuing it to be written to disk.
+    pub(super) fn handle_snapshot_chunk(
         &mut self,
         now: Time,
         id: ConnectionId,
@@ -488,25 +532,27 @@ impl Member {
         let work = self.snapshot_work_since(now);
         let incoming = self.transfers.from.as_mut();
         let Some(incoming) = incoming.filter(|i| i.connection == Some(id)) else {
-            // Sent before this snapshot was answered, or before another one was offered.
+            // The chunk belongs to a transfer that has already finished or been replaced.
             return Ok(());
         };
         if incoming.finishing {
-            // All missing bytes have arrived. This member has the rest in the files of earlier snapshots.
+            // The chunk is not needed. All missing bytes have arrived, and this member has the rest
+            // in the files of earlier snapshots.
             return Ok(());
         }
-        if incoming.have.saturating_add(2 * WINDOW_BYTES) < offset {
-            return Err("a piece of a snapshot that was not asked for".into());
+        if incoming.stored.saturating_add(2 * WINDOW_BYTES) < offset {
+            return Err(format!("received an unrequested snapshot chunk at offset {offset}"));
         }
-        // Storing a piece can take long: after the last piece of a file, the whole file is read again.
-        incoming.came = incoming.came.max(offset.saturating_add(bytes.len() as u64));
-        incoming.work = incoming.work.or(work);
+        // Storing a chunk can take a long time, because the whole file is read back after its last
+        // chunk. So the leader is pinged in the meantime.
+        incoming.received = incoming.received.max(offset.saturating_add(bytes.len() as u64));
+        incoming.work.get_or_insert(work);
         self.actions.push(Action::Snapshot(SnapshotJob::Add { offset, bytes }));
         Ok(())
     }
 
-    /// Asks the leader for the next bytes of its snapshot, or restores the snapshot if all have
-    /// arrived.
+    /// Requests the next bytes of the snapshot from the leader, or starts restoring the snapshot if
+    /// all bytes have arrived.
     fn handle_next_wanted_offset(
         &mut self,
         now: Time,
@@ -520,17 +566,17 @@ impl Member {
         };
         match requested_offset {
             Ok(Some(offset)) => {
-                incoming.have = offset;
-                incoming.work = work.filter(|_| offset < incoming.came);
+                incoming.stored = offset;
+                incoming.work = if offset < incoming.received { Some(work) } else { None };
                 if let Some(connection) = incoming.connection {
                     self.push(connection, &Frame::SnapshotWant { offset });
                 }
             }
             Ok(None) if incoming.finishing => {}
             Ok(None) => {
-                incoming.have = incoming.info.bytes;
+                incoming.stored = incoming.info.bytes;
                 incoming.finishing = true;
-                incoming.work = work;
+                incoming.work = Some(work);
                 let machine = Box::new(self.replica.machine().fresh());
                 self.actions.push(Action::Snapshot(SnapshotJob::Finish(machine)));
             }
@@ -538,14 +584,14 @@ impl Member {
         }
     }
 
-    /// Sends the leader the final answer to its snapshot, and ends the transfer.
+    /// Sends the final response to the leader and finishes the incoming transfer.
     pub(super) fn answer_snapshot(&mut self, answer: SnapshotAnswer) {
         let Some(incoming) = self.transfers.from.take() else { return };
-        self.transfers.told = match &answer {
+        self.transfers.last_warning = match &answer {
             SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why) => {
                 let from = self.address_or_id(incoming.from);
-                let text = format!("the snapshot of {from} cannot be used here: {why}");
-                if self.transfers.told.as_ref() != Some(&text) {
+                let text = format!("cannot use the snapshot from {from}: {why}");
+                if self.transfers.last_warning.as_ref() != Some(&text) {
                     self.actions.push(Action::Log(Notice::Warning(text.clone())));
                 }
                 Some(text)
@@ -557,26 +603,35 @@ impl Member {
         }
     }
 
-    /// Pings the leader while this member still processes its snapshot. Building a large state takes longer than a
-    /// leader waits for progress (rule R15). If the leader gave up, and the cluster depends on this member, the next
-    /// leader would have to start the transfer again.
+    /// Pings the leader while this member is still processing its snapshot.
+    ///
+    /// Restoring a large state can take longer than a leader waits for progress before it steps
+    /// down (rule R15 in `docs/learn/paper-to-code.md`). If the cluster needs this member for a
+    /// quorum, the leader would step down without these pings, and the next leader would have to
+    /// restart the transfer.
     fn report_snapshot_work(&mut self, now: Time) {
         let pause = self.settings.election_timeout / 2;
         let Some(IncomingSnapshot { connection, work, .. }) = &mut self.transfers.from else {
             return;
         };
-        let Some(SnapshotWork { since, ping_at }) = work.filter(|work| work.ping_at <= now) else {
+        let Some(SnapshotWork { since, ping_at }) = *work else { return };
+        if now < ping_at {
             return;
-        };
-        let is_hung = since + WORK_MAX <= now;
-        *work = (!is_hung).then_some(SnapshotWork { since, ping_at: ping_at.max(now) + pause });
-        if let Some(connection) = connection.filter(|_| !is_hung) {
+        }
+        if since + WORK_MAX <= now {
+            // The disk seems to hang, so stop reporting progress.
+            *work = None;
+            return;
+        }
+
+        *work = Some(SnapshotWork { since, ping_at: now + pause });
+        if let Some(connection) = *connection {
             self.push(connection, &Frame::Ping { nonce: 0 });
         }
     }
 
-    /// Returns the times for work on a received snapshot that begins at `now`.
-    fn snapshot_work_since(&self, now: Time) -> Option<SnapshotWork> {
-        Some(SnapshotWork { since: now, ping_at: now + self.settings.election_timeout / 2 })
+    /// Returns the record for a period of snapshot processing that begins at `now`.
+    fn snapshot_work_since(&self, now: Time) -> SnapshotWork {
+        SnapshotWork { since: now, ping_at: now + self.settings.election_timeout / 2 }
     }
 }

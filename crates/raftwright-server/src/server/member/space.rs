@@ -1,4 +1,5 @@
-//! Disk space for the log: spare segments, and free space on the disk.
+//! Monitors the disk space for the log: requests preallocated (spare) WAL segments, polls the free
+//! disk space, and reports the result to the replica.
 
 use raftwright_core::Time;
 use raftwright_log::{Space, SpareMaker, SpareSegmentError};
@@ -8,18 +9,18 @@ use super::Action;
 use crate::notice::Notice;
 use crate::replica::Replica;
 
-/// Milliseconds between checks of a disk that is nearly full. A timer is needed, because a member that refuses all
-/// writes has no write that would cause a check.
+/// Interval in milliseconds at which a nearly full disk is checked. A timer is needed because a
+/// member that rejects all writes has no write that would trigger a check.
 const POLL_INTERVAL_MS: u64 = 1000;
 
-/// Disk space that is available to the log: its prepared segments, and the need for another one.
+/// The space in the log's preallocated segments, and whether the log needs another segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogSpace {
-    /// Bytes that fit into existing segments.
+    /// Bytes that can still be written to the existing segments.
     pub spare_bytes: u64,
-    /// The log needs another segment.
+    /// `true` if the log needs another spare segment.
     pub segment_wanted: bool,
-    /// Bytes that the log takes on the disk.
+    /// Bytes that the log occupies on disk.
     pub log_bytes: u64,
 }
 
@@ -35,20 +36,20 @@ impl LogSpace {
     }
 }
 
-/// Known free disk space of a member, and checks that are under way.
+/// The last known disk space of a member, and the disk operations that are in progress.
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
     room: LogSpace,
     /// Free space on the disk, as of the last check.
     disk_free: Space,
-    /// A segment is being made.
+    /// `true` while a segment is being created.
     is_making_segment: bool,
-    /// A check of the disk is under way.
+    /// `true` while a check of the free disk space is in progress.
     is_polling: bool,
-    /// The last attempt to create a segment failed. The timer repeats it.
+    /// `true` if the last attempt to create a segment failed. The timer retries it.
     failing: bool,
-    /// That attempt failed because the disk is full. The free space that the disk reports is then
-    /// ignored.
+    /// `true` if the last attempt to create a segment failed because the disk is full. The free
+    /// space that the file system reports is then ignored.
     full: bool,
     /// Time of the next check.
     next_check_at: Option<Time>,
@@ -59,8 +60,8 @@ impl DiskMonitor {
         Self { room, ..Self::default() }
     }
 
-    /// Stores the new values of the log's space. If the log needs no more segments, because compaction has freed
-    /// some, earlier failures to create one no longer count.
+    /// Updates the log's space. If the log no longer needs a segment because log compaction has
+    /// freed some, earlier failures to create one are forgotten.
     pub(super) const fn set_room(&mut self, room: LogSpace) {
         self.room = room;
         if !room.segment_wanted {
@@ -69,8 +70,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Returns the bytes that the log can still take: in existing segments, and in free disk space. It is `u64::MAX`
-    /// if the free space is unknown.
+    /// Returns how many more bytes the log can hold: the space in existing segments plus the free
+    /// disk space. Returns `u64::MAX` if the free disk space is unknown.
     pub(super) const fn free_log_bytes(&self) -> u64 {
         let disk = if self.full { 0 } else { self.disk_free.as_limit() };
         self.room.spare_bytes.saturating_add(disk)
@@ -80,7 +81,7 @@ impl DiskMonitor {
         self.next_check_at
     }
 
-    /// Handles the space that the log has after a write.
+    /// Updates the log's space after a write, and requests a new segment if one is needed.
     pub(super) fn handle_log_written(&mut self, room: LogSpace, out: &mut Vec<Action>) {
         self.set_room(room);
         if !self.failing {
@@ -88,8 +89,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Handles the result of creating a log segment. Only a full disk makes this member refuse writes. After other
-    /// errors, writes go on in the existing segments.
+    /// Handles the result of creating a log segment. Only a full disk makes this member reject
+    /// writes. After any other error, writes continue in the existing segments.
     pub(super) fn handle_segment_made(
         &mut self,
         result: Result<(), SpareSegmentError>,
@@ -98,7 +99,8 @@ impl DiskMonitor {
     ) {
         self.is_making_segment = false;
         self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
-        let was_failing = std::mem::replace(&mut self.failing, result.is_err());
+        let was_failing = self.failing;
+        self.failing = result.is_err();
         if let Err(error) = result
             && !was_failing
         {
@@ -112,8 +114,9 @@ impl DiskMonitor {
         self.disk_free = free;
     }
 
-    /// Requests a new log segment, if the log needs one, and a check of the disk. At most one of each is in progress,
-    /// because the thread that does them also reads old entries from the log.
+    /// Requests a new log segment and a disk check, if the log needs a segment. At most one of each
+    /// is in progress at a time, because the thread that performs them also has to read old log
+    /// entries.
     pub(super) fn request_segment(&mut self, out: &mut Vec<Action>) {
         if !self.is_making_segment && self.room.segment_wanted {
             self.is_making_segment = true;
@@ -122,7 +125,7 @@ impl DiskMonitor {
         }
     }
 
-    /// Requests a check of the free disk space, unless one is under way.
+    /// Requests a check of the free disk space, unless one is in progress.
     pub(super) fn request_check(&mut self, out: &mut Vec<Action>) {
         if !self.is_polling {
             self.is_polling = true;
@@ -130,15 +133,19 @@ impl DiskMonitor {
         }
     }
 
-    /// Reports the free disk space to the replica, and schedules another check if it is low.
+    /// Reports the available space to the replica, and schedules another check if space is low.
     pub(super) fn report(&mut self, now: Time, replica: &mut Replica) {
         replica.set_log_space(now, self.free_log_bytes(), self.room.log_bytes);
         let is_low = self.failing || self.free_log_bytes() < DISK_FREE_LOW;
-        self.next_check_at = is_low.then(|| self.next_check_at.unwrap_or(now + POLL_INTERVAL_MS));
+        if is_low {
+            self.next_check_at.get_or_insert(now + POLL_INTERVAL_MS);
+        } else {
+            self.next_check_at = None;
+        }
     }
 
-    /// Checks the free disk space again if that is due, and requests a new log segment if the log
-    /// needs one.
+    /// If a check is due, checks the free disk space again and requests a new log segment if the
+    /// log needs one.
     pub(super) fn handle_timer(&mut self, now: Time, out: &mut Vec<Action>) {
         if self.next_check_at.is_some_and(|next_check_at| next_check_at <= now) {
             self.next_check_at = Some(now + POLL_INTERVAL_MS);

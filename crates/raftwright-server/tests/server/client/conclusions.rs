@@ -137,7 +137,7 @@ fn the_error_explains_why_nothing_was_sent() {
     fixture.wait(TIMEOUT);
     assert_eq!(
         fixture.done[&1].as_ref().expect_err("an error").what,
-        "no server was reached within 5 s: :9990: no answer to the dial"
+        "no server could be reached within 5 s: :9990: the connection attempt timed out"
     );
     let mut fixture = Fixture::new(1);
     fixture.write(1);
@@ -161,7 +161,7 @@ fn told(endpoints: &[Option<Reason>]) -> String {
             (*fixture.dials.last().expect("a dial at the start"), fixture.dials.len());
         match &endpoints[at] {
             None => {
-                fixture.step(&|client, now, out| client.refused(now, "nobody listens there", out))
+                fixture.step(&|client, now, out| client.refused(now, "connection refused", out))
             }
             Some(reason) => {
                 fixture.connect();
@@ -187,24 +187,27 @@ fn the_most_helpful_error_is_reported() {
     let no_leader = || Some(Reason::NoLeader);
     let busy = || Some(Reason::Busy { what: "everything".into() });
     let cases = [
-        (vec![no_leader()], ":9990 knows no leader"),
+        (vec![no_leader()], "no leader is known to :9990"),
         (
             vec![no_leader(), None, None],
-            "the cluster has no leader: :9990 answers, :9991 and :9992 do not",
+            "the cluster has no leader: :9990 responded, but :9991 and :9992 did not",
         ),
         (
             vec![no_leader(), Some(Reason::NotLeader { leader: None }), None],
-            "the cluster has no leader: :9990 and :9991 answer, :9992 does not",
+            "the cluster has no leader: :9990 and :9991 responded, but :9992 did not",
         ),
         (
             vec![no_leader(), no_leader()],
-            "the cluster has no leader: :9990 and :9991 answer, and none of them leads",
+            "the cluster has no leader: :9990 and :9991 responded, but none of them is the leader",
         ),
         (
             vec![None, None],
-            "no server was reached within 5 s: :9990 and :9991: nobody listens there",
+            "no server could be reached within 5 s: :9990 and :9991: connection refused",
         ),
-        (vec![None, busy()], "no success within 5 s: :9991: too much is under way: everything"),
+        (
+            vec![None, busy()],
+            "the request did not succeed within 5 s: :9991: the server is busy: everything",
+        ),
     ];
     for (endpoints, expected) in cases {
         assert_eq!(told(&endpoints), expected, "{endpoints:?}");

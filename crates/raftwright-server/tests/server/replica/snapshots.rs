@@ -496,7 +496,7 @@ fn a_snapshot_that_is_refused_changes_nothing() {
     let mut later = holding(Fixture::new(), 1);
     later.hear_next_leader();
     let followed = holding(Fixture::new(), 1);
-    let useless = SnapshotAnswer::Useless("no leader sends that".into());
+    let useless = SnapshotAnswer::Useless("no correct leader could have sent it".into());
     for (mut fixture, from, answer) in [
         (ahead, N2, SnapshotAnswer::NotNewer { commit_index: Index(10) }),
         (later, N2, SnapshotAnswer::StaleTerm { term: Term(3) }),

@@ -62,7 +62,7 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
     let Reason::Invalid(why) = fixture.refusal(origin).reason else {
         panic!("the refusal `invalid`")
     };
-    assert!(why.contains(":9992 runs a program that understands only version 3"), "{why}");
+    assert!(why.contains(":9992 supports only format versions up to 3"), "{why}");
     fixture.replica.set_peer_format(N2, NEW);
     let origin = fixture.ask(Request::FinishUpgrade);
     assert_eq!(fixture.refusal(origin).outcome, Outcome::NotApplied, "n3 does not support it yet");
@@ -99,7 +99,7 @@ fn a_leader_with_the_older_program_is_not_asked_to_finish_the_upgrade() {
     fixture.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
     fixture.understands(FORMAT_OLDEST);
     let origin = fixture.ask(Request::FinishUpgrade);
-    let older = Reason::Invalid("the leader :9992 runs an older program".into());
+    let older = Reason::Invalid("the leader :9992 runs an older version; upgrade it first".into());
     assert_eq!(fixture.refusal(origin).reason, older);
     fixture.understands(NEW);
     fixture.ask(Request::FinishUpgrade);

@@ -130,7 +130,7 @@ fn the_status_says_how_full_the_state_machine_is() {
     assert_eq!(status.stats.problems, []);
     status.stats.usage[0].bytes_max = 1;
     complete_status(&mut status, Stats::default(), 1000);
-    let problem = "counter nearly full: it has 1 bytes of at most 1";
+    let problem = "counter nearly full: using 1 of 1 bytes";
     let found: Vec<_> = status.stats.problems.iter().map(ToString::to_string).collect();
     assert_eq!(found, [problem]);
 }

@@ -240,7 +240,9 @@ fn with_the_state_new_a_server_creates_no_cluster_after_a_former_peer_has_dialle
     net.run(2 * LONG);
     assert!(!net.stored.contains_key(A));
     assert!(
-        net.notices.iter().any(|(_, notice)| notice.to_string().contains("creates no cluster"))
+        net.notices
+            .iter()
+            .any(|(_, notice)| notice.to_string().contains("will not create a cluster"))
     );
 }
 

@@ -203,7 +203,7 @@ fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
     server.step(Time(T / 2 + 1), &mut NoHooks);
     take(&mut server);
     let Some(End::Mismatch(why)) = server.take_end() else { panic!("the server does not end") };
-    assert!(why.contains("was started with other initial members"), "{why}");
+    assert!(why.contains("the lists of initial members differ"), "{why}");
 }
 
 /// The identity of member 1 in a cluster with these addresses.

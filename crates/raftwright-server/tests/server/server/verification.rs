@@ -242,7 +242,7 @@ fn a_recovery_warns_of_a_state_that_was_outvoted() {
         let machine = Box::new(Hosted::new(|| Number(0)));
         let machine = Machine::new(machine, Index(0), Membership::default());
         let (_, notices) = apply_whole_log(&inspection, &log.snapshots, machine).expect("a state");
-        notices.iter().any(|notice| notice.to_string().contains("its state may be wrong"))
+        notices.iter().any(|notice| notice.to_string().contains("member's state may be wrong"))
     };
     assert_eq!([":1", ":2", ":3"].map(warns), [false, false, true]);
 }
