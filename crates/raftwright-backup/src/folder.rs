@@ -1,4 +1,5 @@
-//! The objects of one backup in its target.
+//! Typed access to the objects of one backup: creates, reads, lists and deletes them in the backup
+//! target.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +13,28 @@ use crate::names::{CheckpointNumber, ChunkId, EntryRange, Name, end_of_chain};
 use crate::objects::{self, LogHeader, Manifest};
 use crate::{Error, Target};
 
-/// Number of objects that are downloaded at once.
+/// Maximum number of concurrent downloads.
 pub(crate) const DOWNLOADS: usize = 8;
 
-/// The folder of one backup.
+/// The folder that contains one backup. Its name is the backup's ID.
 pub(crate) struct Folder<'a, T> {
     pub(crate) target: &'a T,
     pub(crate) id: &'a str,
 }
 
 impl<T: Target> Folder<'_, T> {
+    /// Returns the full name of an object in the backup target.
     pub(crate) fn name_of<N: Name>(&self, name: &N) -> String {
         format!("{}/{}/{}", self.id, N::FOLDER, name.encode())
     }
 
-    /// Creates an object, unless it exists.
+    /// Creates an object, unless an object with this name already exists.
     pub(crate) async fn create(&self, name: &impl Name, body: &[&[u8]]) -> Result<(), Error> {
         let name = self.name_of(name);
         self.target.create(&name, objects::seal(&name, body)).await
     }
 
-    /// Returns the body of an object.
+    /// Downloads and verifies an object, and returns its body.
     pub(crate) async fn read(&self, name: &impl Name) -> Result<Bytes, Error> {
         let name = self.name_of(name);
         objects::open(&name, &self.target.read(&name).await?)
@@ -46,7 +48,8 @@ impl<T: Target> Folder<'_, T> {
         if names.is_empty() { Ok(()) } else { self.target.remove(names).await }
     }
 
-    /// Returns the sorted names of one kind. Foreign objects are left out, and so are never removed.
+    /// Lists the objects of one kind in sorted order. Objects with unrecognized names are ignored,
+    /// so they are never deleted either.
     async fn list<N: Name>(&self, after: &str) -> Result<Vec<N>, Error> {
         let listed = self.target.list(&format!("{}/{}", self.id, N::FOLDER), after).await?;
         let parse = |text: &String| N::parse(text).filter(|name| name.encode() == *text);
@@ -63,7 +66,7 @@ impl<T: Target> Folder<'_, T> {
         Ok(self.list("").await?.into_iter().collect())
     }
 
-    /// Returns the objects that have entries after this one.
+    /// Lists the log objects that contain entries after `index`, in sorted order.
     pub(crate) async fn log_after(&self, index: Index) -> Result<Vec<EntryRange>, Error> {
         let after = EntryRange::names_after(index);
         let ranges: Vec<EntryRange> = self.list(&after).await?;
@@ -71,18 +74,23 @@ impl<T: Target> Folder<'_, T> {
         if end_of_chain(first.first, &ranges) == last.last {
             return Ok(ranges);
         }
-        // A listing may miss an object that was created meanwhile, and have the next one. A second listing has both.
+        // The listing has a gap, which may be a race: a listing that runs concurrently with uploads
+        // can miss one new object but include the next. A second listing includes both. Ignore any
+        // even newer objects in it, because those could be subject to the same race.
         let again: Vec<EntryRange> = self.list(&after).await?;
         Ok(again.into_iter().filter(|range| range.last <= last.last).collect())
     }
 
+    /// Downloads and decodes the manifest of a checkpoint.
     pub(crate) async fn manifest(&self, number: CheckpointNumber) -> Result<Manifest, Error> {
-        let manifest = Manifest::decode(self.read(&number).await?);
-        let manifest = manifest.ok().filter(|it| (1..1 << 63).contains(&it.index));
-        manifest.ok_or_else(|| Error::damaged(&self.name_of(&number), "it is no manifest"))
+        let body = self.read(&number).await?;
+        match Manifest::decode(body) {
+            Ok(manifest) if (1..1 << 63).contains(&manifest.index) => Ok(manifest),
+            _ => Err(Error::damaged(&self.name_of(&number), "it is not a valid manifest")),
+        }
     }
 
-    /// Reads manifests in the order of these numbers.
+    /// Downloads manifests concurrently, and yields them in the order of `numbers`.
     pub(crate) fn manifests(
         &self,
         numbers: impl Iterator<Item = CheckpointNumber>,
@@ -91,6 +99,7 @@ impl<T: Target> Folder<'_, T> {
         stream::iter(numbers).map(read).buffered(DOWNLOADS)
     }
 
+    /// Downloads and decodes a log object, and checks that its entries match its name.
     pub(crate) async fn entries(
         &self,
         range: EntryRange,
@@ -102,22 +111,28 @@ impl<T: Target> Folder<'_, T> {
         let entries = decode_entries(&body).map_err(|error| Error::damaged(&name, error))?;
         let found = entries.first().zip(entries.last());
         if found.map(|(first, last)| (first.index, last.index)) != Some((range.first, range.last)) {
-            return Err(Error::damaged(&name, "it has other entries than its name says"));
+            return Err(Error::damaged(&name, "its entries do not match the range in its name"));
         }
         Ok((header, entries))
     }
 
-    /// Returns an error if a chunk of a checkpoint is not among those that are present.
+    /// Returns an error if the checkpoint refers to a chunk that is not in `present`.
     pub(crate) fn check_complete(
         &self,
         manifest: &Manifest,
         present: &BTreeSet<ChunkId>,
     ) -> Result<(), Error> {
-        let missing = manifest.chunks().map(|chunk| chunk.id()).find(|id| !present.contains(id));
-        missing.map_or(Ok(()), |id| Err(Error::Missing(self.name_of(&id))))
+        for chunk in manifest.chunks() {
+            let id = chunk.id();
+            if !present.contains(&id) {
+                return Err(Error::Missing(self.name_of(&id)));
+            }
+        }
+        Ok(())
     }
 
-    /// Returns the error for the entries that are missing after `end`: up to the next of these objects, or to `last`.
+    /// Creates the error for a gap that starts after the index `end`. The gap extends to the next
+    /// object in `ranges`, but no further than `last`.
     pub(crate) fn gap(&self, end: Index, ranges: &[EntryRange], last: Index) -> Error {
         let next = ranges.iter().filter(|range| range.last > end).map(|range| range.first).min();
         let last = next.map_or(last, |next| last.min(next.previous()));

@@ -1,11 +1,18 @@
-//! The continuous backup: a leader uploads its committed entries every second, and now and then a checkpoint. A restore
-//! loads a checkpoint, and applies the entries after it. `docs/internals/backup.md` has the design.
+//! Continuous backup and point-in-time recovery.
 //!
-//! This crate makes the decisions, and has no runtime, clock or socket. It reaches the world through two traits, so the
-//! simulator can delay, fail and kill it at each call: a [`Target`] stores objects, and a [`Leader`] has the data.
+//! The leader uploads its committed log entries to the backup target every second, and occasionally
+//! uploads a *checkpoint*, which is a snapshot of its state. A restore loads a checkpoint and
+//! replays the log entries that follow it. `docs/internals/backup.md` describes the design.
 //!
-//! - `names.rs` and `objects.rs` are the format, and `folder.rs` reads and writes the objects of one backup.
-//! - [`upload`] writes a backup, [`restore`] reads it, and [`list`] says what can be restored.
+//! This crate contains only the logic, and has no async runtime, clock or socket of its own. It
+//! works through two traits: a [`Target`] stores objects, and a [`Leader`] provides the data to
+//! back up. The simulator implements both traits, so it can inject a delay, an error or a crash at
+//! every call.
+//!
+//! - [`upload`] writes a backup, [`restore`] restores one, and [`list`] reports which points in
+//!   time can be restored.
+//! - `names.rs` and `objects.rs` define the format, and `folder.rs` reads and writes the objects of
+//!   one backup.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
@@ -25,78 +32,88 @@ pub use restore::{
 };
 pub use upload::{Leader, Progress, Settings, upload};
 
-/// A place that stores objects under names such as `a/b/c`. A listing has every object whose creation has returned before
-/// it began. A call that fails or is dropped may still take effect, also much later.
+/// The backup target: an object store, such as an S3 bucket or a directory, with names of the form
+/// `a/b/c`.
+///
+/// A listing must include every object whose creation completed before the listing started. A call
+/// that fails or is canceled may still take effect, possibly much later.
 #[expect(async_fn_in_trait, reason = "the callers run on one thread")]
 pub trait Target {
-    /// Stores an object durably, whole or not at all. If the name exists, it changes nothing, and succeeds.
+    /// Stores an object durably and atomically. If an object with this name already exists, the
+    /// call succeeds without changing that object.
     async fn create(&self, name: &str, bytes: Bytes) -> Result<(), Error>;
 
-    /// Returns the bytes of an object.
+    /// Returns the contents of an object.
     async fn read(&self, name: &str) -> Result<Bytes, Error>;
 
-    /// Returns the last parts of the names in a folder that sort after `after`, in any order.
+    /// Lists the objects in `folder` whose names sort after `after`, in any order. Both `after` and
+    /// the returned names are relative to `folder`.
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Error>;
 
-    /// Returns the first parts of all names that have several.
+    /// Lists the top-level folders: the first component of every name that has more than one
+    /// component.
     async fn folders(&self) -> Result<Vec<String>, Error>;
 
-    /// Removes objects, in any order. A name that does not exist is no error.
+    /// Deletes objects, in any order. Names that do not exist are ignored.
     async fn remove(&self, names: Vec<String>) -> Result<(), Error>;
 }
 
-/// Reason why something could not be written to a backup, or read from it.
+/// An error while writing or reading a backup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The target does not answer, or refuses the call. Another attempt may succeed.
+    /// The backup target did not respond or rejected the request. A retry may succeed.
     #[error("{0}")]
     Target(String),
     /// The object with this name does not exist.
     #[error("the object {0} is missing")]
     Missing(String),
-    /// An object has other bytes than were written under its name.
-    #[error("the object {name} is damaged: {why}")]
+    /// An object is corrupt: its contents differ from what was written under its name.
+    #[error("the object {name} is corrupt: {why}")]
     Damaged {
         /// Name of the object.
         name: String,
-        /// What is wrong with it.
+        /// What is wrong with the object.
         why: String,
     },
-    /// An object needs another key, or none.
+    /// An object cannot be read with the configured encryption key, because it uses a different key
+    /// or is not encrypted, or because no key is configured.
     #[error("the object {name} {why}")]
     OtherKey {
         /// Name of the object.
         name: String,
-        /// How it is encrypted, such as "is not encrypted".
+        /// The rest of the error message, such as "is not encrypted".
         why: String,
     },
-    /// No object in this folder has these entries.
+    /// The backup lacks a range of log entries.
     #[error(
-        "{folder} has no object with the entries {first} to {last}: it was removed, or never uploaded"
+        "{folder} has no object with the entries {first} to {last}; the object was deleted or \
+         never uploaded"
     )]
     Gap {
-        /// Name of the folder.
+        /// The folder that should contain the entries.
         folder: String,
-        /// First entry that is missing.
+        /// Index of the first missing entry.
         first: u64,
-        /// Last entry that is missing.
+        /// Index of the last missing entry.
         last: u64,
     },
-    /// The object with this name has an older format, and so has the whole backup.
+    /// The object with this name is in an older format, which means that the whole backup is.
     #[error(
-        "the object {0} was written by version 0.4.0 or earlier, in a format that this version cannot read"
+        "the object {0} was written by version 0.4.0 or earlier, in a format that this version \
+         cannot read"
     )]
     TooOld(String),
-    /// A newer version or another state machine has written the backup.
+    /// The backup was written by a newer version or by a different state machine.
     #[error("{0}")]
     Unsupported(String),
-    /// The disk or the state machine on this side has failed.
+    /// An operation failed locally, for example on the disk or in the state machine.
     #[error("{0}")]
     Local(String),
 }
 
 impl Error {
-    /// Returns the name of the object, if the error is only of that one. Others may then take its place.
+    /// Returns the name of the affected object if the error concerns only one object. In that case,
+    /// other objects may be able to provide the same data.
     const fn object(&self) -> Option<&String> {
         match self {
             Self::Missing(name) | Self::Damaged { name, .. } | Self::OtherKey { name, .. } => {
@@ -110,13 +127,17 @@ impl Error {
         Self::Damaged { name: name.into(), why: why.to_string() }
     }
 
-    /// Returns a function that describes the failure of an action on this side.
+    /// Returns a function that wraps a local error in the message "cannot {doing}: {error}".
     fn cannot<E: std::fmt::Display>(doing: &str) -> impl Fn(E) -> Self {
         move |error| Self::Local(format!("cannot {doing}: {error}"))
     }
 }
 
-/// Moves the error of one object into the inner result.
+/// Separates errors that make one object unusable from errors that must abort the whole operation.
+///
+/// The first kind is returned in the inner result and the second kind in the outer result. With
+/// `or_unusable(result)?`, a caller therefore propagates an outage of the backup target, but
+/// handles a missing or corrupt object itself.
 fn or_unusable<T>(result: Result<T, Error>) -> Result<Result<T, Error>, Error> {
     match result {
         Err(error) if error.object().is_none() => Err(error),

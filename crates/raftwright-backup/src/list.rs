@@ -1,4 +1,7 @@
-//! Says what a backup can restore, from its listings and its manifests. It does not read the chunks.
+//! Reports which points of a backup can be restored.
+//!
+//! The report is based on object listings, the manifests, and the last log object of each
+//! restorable range. Chunks are not downloaded, so a corrupt chunk goes unnoticed.
 
 use std::ops::RangeInclusive;
 use std::pin::pin;
@@ -11,32 +14,33 @@ use crate::names::{EntryRange, end_of_chain, is_backup_id};
 use crate::objects::Manifest;
 use crate::{Error, Point, Target, or_unusable};
 
-/// One backup in a target.
+/// A summary of one backup in a backup target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// Id of the backup, which is its folder in the target.
+    /// ID of the backup, which is also the name of its folder in the backup target.
     pub id: String,
-    /// Id of the cluster that has written it; 0 if no manifest can be read.
+    /// ID of the cluster that wrote the backup, or 0 if no manifest is readable.
     pub cluster: u128,
-    /// Addresses of that cluster's members at the newest checkpoint.
+    /// Addresses of the cluster's members at the time of the newest checkpoint.
     pub members: Vec<String>,
     /// Size of the newest checkpoint in bytes, before compression.
     pub bytes: u64,
-    /// The points that can be restored, the oldest first. There is a gap between two ranges.
+    /// The ranges of points that can be restored, oldest first. Consecutive ranges are separated by
+    /// a gap in the log.
     pub ranges: Vec<RangeInclusive<Point>>,
-    /// Objects that are missing or cannot be read, as far as that shows without a restore.
+    /// One message for each missing or unreadable object that can be detected without a restore.
     pub faults: Vec<String>,
-    /// The backup needs another key, or none.
+    /// Whether the backup needs different encryption settings: another key, or no key.
     pub has_other_key: bool,
-    /// The backup has an older format, which this version cannot read.
+    /// Whether the backup is in an older format that this version cannot read.
     pub is_too_old: bool,
 }
 
-/// Returns the ids of the backups in a target, sorted.
+/// Returns the IDs of all backups in a backup target, in sorted order.
 ///
 /// # Errors
-/// The target cannot be listed.
+/// Fails if the backup target cannot be listed.
 pub async fn backup_ids(target: &impl Target) -> Result<Vec<String>, Error> {
     let mut ids = target.folders().await?;
     ids.retain(|name| is_backup_id(name));
@@ -44,10 +48,10 @@ pub async fn backup_ids(target: &impl Target) -> Result<Vec<String>, Error> {
     Ok(ids)
 }
 
-/// Describes one backup.
+/// Returns a summary of the backup with this ID.
 ///
 /// # Errors
-/// The target cannot be read, or a newer version has written it.
+/// Fails if the backup target cannot be read, or if a newer version has written the backup.
 pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error> {
     let folder = Folder { target, id };
     let numbers = folder.checkpoints().await?;
@@ -56,10 +60,12 @@ pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error
 
     let mut summary = BackupSummary { id: id.into(), ..BackupSummary::default() };
     let mut manifests = pin!(folder.manifests(numbers.into_iter()));
-    // The first point of each range, the point of its last checkpoint, and its last entry.
+    // Each restorable range consists of its first point, the point of its last checkpoint, and the
+    // index of its last log entry.
     let mut ranges: Vec<(Point, Point, Index)> = Vec::new();
     while let Some((_, manifest)) = manifests.next().await {
-        // A target keeps the old backup beside the new one, and that must not hide the new one.
+        // After an upgrade, the old backup remains next to the new one. Returning an error for the
+        // old backup would keep the caller from listing the new one.
         if let Err(fault @ Error::TooOld(_)) = manifest {
             summary.is_too_old = true;
             summary.add_fault(fault);
@@ -75,32 +81,39 @@ pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error
         };
         let Manifest { date_ms, revision, .. } = manifest;
         let point = Point { at: manifest.at(), date_ms, revision };
-        match ranges.last_mut().filter(|(.., end)| point.at.index <= *end) {
-            Some((_, last, _)) => *last = point,
-            None => ranges.push((point, point, end_of_chain(point.at.index, &log))),
+        match ranges.last_mut() {
+            Some((_, last, end)) if point.at.index <= *end => *last = point,
+            _ => ranges.push((point, point, end_of_chain(point.at.index, &log))),
         }
         summary.cluster = manifest.cluster.into();
         summary.bytes = manifest.bytes();
         summary.members = manifest.members;
     }
 
-    let end = ranges.last().map(|(.., end)| *end);
-    if let Some((end, last)) = end.zip(log.last()).filter(|(end, last)| *end < last.last) {
-        summary.add_fault(folder.gap(end, &log, last.last));
+    // Log objects beyond the last range are unreachable because of a gap.
+    if let Some(&(_, _, end)) = ranges.last()
+        && let Some(newest) = log.last()
+        && end < newest.last
+    {
+        summary.add_fault(folder.gap(end, &log, newest.last));
     }
+
+    // A range ends at its last log entry, or at its last checkpoint if no readable entry follows.
     for (first, checkpoint, end) in ranges {
-        let last = log.iter().find(|range| range.last == end && end > checkpoint.at.index);
-        let last = match last {
-            Some(range) => or_unusable(last_point(&folder, *range).await)?,
-            None => Ok(checkpoint),
-        };
-        let last = last.map_err(|fault| summary.add_fault(fault)).unwrap_or(checkpoint);
+        let last_object = log.iter().find(|range| range.last == end && end > checkpoint.at.index);
+        let mut last = checkpoint;
+        if let Some(range) = last_object {
+            match or_unusable(last_point(&folder, *range).await)? {
+                Ok(point) => last = point,
+                Err(fault) => summary.add_fault(fault),
+            }
+        }
         summary.ranges.push(first..=last);
     }
     Ok(summary)
 }
 
-/// Returns the point at the end of an object with entries.
+/// Returns the point at the last entry of a log object.
 async fn last_point(folder: &Folder<'_, impl Target>, range: EntryRange) -> Result<Point, Error> {
     let (header, entries) = folder.entries(range).await?;
     let term = entries.last().map(|entry| entry.term).unwrap_or_default();
@@ -110,13 +123,14 @@ async fn last_point(folder: &Folder<'_, impl Target>, range: EntryRange) -> Resu
 
 impl BackupSummary {
     fn add_fault(&mut self, fault: Error) {
-        let is_of_key = matches!(fault, Error::OtherKey { .. });
+        let is_key_error = matches!(fault, Error::OtherKey { .. });
         let text = fault.to_string();
-        // Checkpoints share chunks, and all objects of a backup have the same key.
-        let is_known = self.faults.contains(&text) || is_of_key && self.has_other_key;
+        // Avoid duplicates: checkpoints share chunks, and a wrong key affects every object of the
+        // backup.
+        let is_known = self.faults.contains(&text) || (is_key_error && self.has_other_key);
         if !is_known {
             self.faults.push(text);
         }
-        self.has_other_key |= is_of_key;
+        self.has_other_key |= is_key_error;
     }
 }

@@ -1,10 +1,11 @@
-//! The names of a backup's objects. Numbers have a fixed width, so that names sort as their numbers do.
+//! The names of the objects in a backup. Numbers are zero-padded to a fixed width, so that names
+//! sort in numeric order.
 //!
-//! | name | object |
+//! | name | contents |
 //! |---|---|
-//! | `ID/checkpoints/NUMBER` | the manifest of a checkpoint |
-//! | `ID/chunks/NUMBER-HASH` | bytes of a checkpoint; `NUMBER` is that of the first one that has them |
-//! | `ID/log/LAST-FIRST` | consecutive entries |
+//! | `ID/checkpoints/NUMBER` | the manifest of a checkpoint, which lists its chunks |
+//! | `ID/chunks/NUMBER-HASH` | a chunk of data; `NUMBER` is the first checkpoint that uses it |
+//! | `ID/log/LAST-FIRST` | the log entries from index `FIRST` to index `LAST` |
 
 use raftwright_core::Index;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
@@ -17,8 +18,11 @@ pub(crate) const LOG: &str = "log";
 
 const ID_DIGITS: usize = 16;
 
-/// Returns the id of a cluster's backup. Another key or format begins another backup, so no backup mixes two of them,
-/// and an upload never extends or removes objects that it cannot read.
+/// Returns the ID of a cluster's backup, which is also the name of its folder.
+///
+/// The encryption key and the format are part of the hash, so changing either starts a new backup.
+/// As a result, a backup never mixes keys or formats, and an upload never extends or deletes
+/// objects that it cannot read.
 pub(crate) fn backup_id(cluster: u128, nonce: u64, key: &str) -> String {
     let mut hash = Xxh3Default::new();
     hash.update(&[FORMAT]);
@@ -32,32 +36,37 @@ pub(crate) fn is_backup_id(name: &str) -> bool {
     name.len() == ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The last part of an object's name.
+/// The last component of an object's name.
 pub(crate) trait Name: Ord + Sized {
+    /// The folder within a backup that contains objects of this kind.
     const FOLDER: &str;
 
     fn encode(&self) -> String;
 
-    /// Returns `None` for most names that are none of this kind.
+    /// Parses a name. Returns `None` for most invalid names, but may accept a non-canonical
+    /// spelling, such as a number without padding.
     fn parse(name: &str) -> Option<Self>;
 }
 
-/// Number of a checkpoint. Each has the one after that of the checkpoint on which it builds.
+/// The sequence number of a checkpoint. It is one higher than the number of the checkpoint that
+/// this one builds on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CheckpointNumber(pub(crate) u32);
 
-/// Name of a chunk, which follows from its bytes.
+/// The name of a chunk, which is derived from the hash of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChunkId {
-    /// The checkpoint for which it was uploaded.
+    /// The checkpoint for which the chunk was uploaded.
     pub(crate) checkpoint: CheckpointNumber,
     pub(crate) hash: u128,
 }
 
-/// The entries of an object, both included. Two leaders may upload ranges that overlap.
+/// The inclusive range of log entries in one object. Ranges that were uploaded by different leaders
+/// may overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EntryRange {
-    /// It comes first, so that a listing can begin at the entries after a checkpoint.
+    /// The last index comes first in both the name and the sort order, so that a listing can skip
+    /// all objects that end before a checkpoint.
     pub(crate) last: Index,
     pub(crate) first: Index,
 }
@@ -95,7 +104,8 @@ impl Name for ChunkId {
 }
 
 impl EntryRange {
-    /// Returns a name after which all objects with entries after this one sort.
+    /// Returns the starting point for a listing of the objects that contain entries after `index`.
+    /// The names of all such objects sort after the returned string.
     pub(crate) fn names_after(index: Index) -> String {
         format!("{:020}", index.next().0)
     }
@@ -115,9 +125,15 @@ impl Name for EntryRange {
     }
 }
 
-/// Returns the last entry that sorted ranges have without a gap after `start`.
+/// Returns the last index that can be reached from `start` without a gap. `ranges` must be sorted.
+///
+/// For example, with `start` = 10 and the ranges 8 to 15, 16 to 20 and 25 to 30, the result is 20.
 pub(crate) fn end_of_chain(start: Index, ranges: &[EntryRange]) -> Index {
-    let extend =
-        |end: Index, it: &EntryRange| if it.first <= end.next() { end.max(it.last) } else { end };
-    ranges.iter().fold(start, extend)
+    let mut end = start;
+    for range in ranges {
+        if range.first <= end.next() {
+            end = end.max(range.last);
+        }
+    }
+    end
 }

@@ -1,7 +1,8 @@
-//! The bytes of a backup's objects, before they are compressed and encrypted.
+//! The format of the objects in a backup, before compression and encryption.
 //!
-//! An object is `"raftbak" | format u8 | body | checksum u64`. The checksum is the XXH3 of all before it, with that of the
-//! object's name as the seed. So an object under another name does not pass for the right one.
+//! An object is `"raftbak" | format u8 | body | checksum u64`. The checksum is the XXH3 hash of all
+//! preceding bytes, seeded with the hash of the object's name. An object that was renamed or
+//! swapped with another object therefore fails verification.
 
 use bytes::{BufMut, Bytes};
 use raftwright_core::{Index, LogId};
@@ -14,29 +15,37 @@ use crate::names::{CheckpointNumber, ChunkId};
 const MAGIC: &[u8] = b"raftbak";
 pub(crate) const FORMAT: u8 = 2;
 
-/// Returns the object that has this body, in parts, under this name.
+/// Builds the object that is stored under `name`, by concatenating the parts of `body` and adding
+/// the header and the checksum.
 pub(crate) fn seal(name: &str, body: &[&[u8]]) -> Bytes {
     let body_bytes: usize = body.iter().map(|part| part.len()).sum();
     let mut object = Vec::with_capacity(MAGIC.len() + 1 + body_bytes + 8);
     object.put_slice(MAGIC);
     object.put_u8(FORMAT);
-    body.iter().for_each(|part| object.put_slice(part));
+    for part in body {
+        object.put_slice(part);
+    }
     object.put_u64_le(checksum(name, &object));
     object.into()
 }
 
-/// Returns the body of the object that was read under this name.
+/// Verifies an object that was read under `name`, and returns its body.
 pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
-    let checked = object
-        .split_last_chunk()
-        .filter(|(rest, stored)| u64::from_le_bytes(**stored) == checksum(name, rest));
-    match checked.and_then(|(rest, _)| rest.strip_prefix(MAGIC)?.split_first()) {
+    let corrupt = || Error::damaged(name, "checksum mismatch; the object was modified or renamed");
+    let Some((contents, stored)) = object.split_last_chunk::<8>() else { return Err(corrupt()) };
+    if u64::from_le_bytes(*stored) != checksum(name, contents) {
+        return Err(corrupt());
+    }
+
+    let Some(after_magic) = contents.strip_prefix(MAGIC) else { return Err(corrupt()) };
+    match after_magic.split_first() {
         Some((&FORMAT, body)) => Ok(object.slice_ref(body)),
         Some((&format, _)) if format < FORMAT => Err(Error::TooOld(name.into())),
         Some((format, _)) => Err(Error::Unsupported(format!(
-            "the object {name} has format {format}, and this version reads {FORMAT}: use the newer program"
+            "the object {name} has format {format}, but this version reads only format {FORMAT}; \
+             use a newer version"
         ))),
-        None => Err(Error::damaged(name, "it does not match its checksum, or had another name")),
+        None => Err(corrupt()),
     }
 }
 
@@ -44,40 +53,45 @@ fn checksum(name: &str, bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, xxh3_64(name.as_bytes()))
 }
 
-/// The body of a checkpoint's object: the chunks of a snapshot.
+/// The description of a checkpoint: which snapshot it contains, and which chunks store the data.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Manifest {
-    /// Last entry of the snapshot.
+    /// Index of the last log entry that the snapshot includes.
     #[prost(uint64, tag = "1")]
     pub(crate) index: u64,
+    /// Term of that entry.
     #[prost(uint64, tag = "2")]
     pub(crate) term: u64,
-    /// Cluster time, date and revision shortly after the snapshot. So none of its own is higher.
+    /// The cluster time, date and revision in this and the next two fields are sampled shortly
+    /// after the snapshot was taken. They are therefore upper bounds for the snapshot's own values.
     #[prost(uint64, tag = "3")]
     pub(crate) time_ms: u64,
     #[prost(uint64, tag = "4")]
     pub(crate) date_ms: u64,
     #[prost(uint64, tag = "5")]
     pub(crate) revision: u64,
+    /// ID of the cluster.
     #[prost(message, required, tag = "6")]
     pub(crate) cluster: Wide,
-    /// Addresses of the members, by which people tell backups apart.
+    /// Addresses of the members, which help operators to tell backups apart.
     #[prost(string, repeated, tag = "7")]
     pub(crate) members: Vec<String>,
-    /// The replica's own part of the snapshot, such as sessions and users.
+    /// The part of the snapshot that belongs to the server rather than the state machine, such as
+    /// sessions and users.
     #[prost(message, repeated, tag = "8")]
     pub(crate) own: Vec<ChunkRef>,
-    /// The state machine's own data.
+    /// The part of the snapshot that the state machine has written.
     #[prost(message, repeated, tag = "9")]
     pub(crate) state: Vec<ChunkRef>,
+    /// The state files that the snapshot refers to.
     #[prost(message, repeated, tag = "10")]
     pub(crate) files: Vec<FileRef>,
-    /// Hash of the leader's state at the snapshot, or at an entry soon after it.
+    /// Hash of the leader's state, computed at the snapshot's index or shortly after it.
     #[prost(message, optional, tag = "11")]
     pub(crate) hash: Option<StateHash>,
 }
 
-/// A u128.
+/// A `u128` split into two halves, because protobuf has no 128-bit integer.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Wide {
     #[prost(fixed64, tag = "1")]
@@ -86,6 +100,7 @@ pub(crate) struct Wide {
     low: u64,
 }
 
+/// A reference to a chunk: its name and its size in bytes.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct ChunkRef {
     #[prost(uint32, tag = "1")]
@@ -96,10 +111,10 @@ pub(crate) struct ChunkRef {
     bytes: u32,
 }
 
-/// A state file, as its snapshot lists it.
+/// A state file that a snapshot refers to, with the chunks that store its contents.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct FileRef {
-    /// Name of the file at the leader.
+    /// Name of the file on the leader that uploaded it.
     #[prost(fixed64, tag = "1")]
     pub(crate) name: u64,
     #[prost(message, optional, tag = "2")]
@@ -110,6 +125,7 @@ pub(crate) struct FileRef {
     pub(crate) chunks: Vec<ChunkRef>,
 }
 
+/// The protobuf encoding of a [`Span`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct SpanBody {
     #[prost(uint64, tag = "1")]
@@ -120,6 +136,7 @@ pub(crate) struct SpanBody {
     end: Wide,
 }
 
+/// The hash of the state after the log entry at `index`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct StateHash {
     #[prost(uint64, tag = "1")]
@@ -128,16 +145,20 @@ pub(crate) struct StateHash {
     pub(crate) hash: u64,
 }
 
-/// The beginning of the body of an object with entries, after its length as a varint. The entries follow, encoded as in
-/// the log.
+/// The header of a log object.
+///
+/// The body of a log object consists of the header's length as a varint, this header, and the
+/// entries in the same encoding as in the Raft log.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct LogHeader {
-    /// Date of the last entry that has one, or else of the upload.
+    /// Date of the last entry that has a date, or the date of the upload if no entry has one.
     #[prost(uint64, tag = "1")]
     pub(crate) date_ms: u64,
-    /// Digest of the log and revision of the state after the last entry. They are unknown if the object was cut for its size.
+    /// Digest of the log up to the last entry. `None` if the object was cut short by the size
+    /// limit, because the leader knows the digest only for its last applied entry.
     #[prost(fixed64, optional, tag = "2")]
     pub(crate) digest: Option<u64>,
+    /// Revision of the state after the last entry. `None` in the same case as `digest`.
     #[prost(uint64, optional, tag = "3")]
     pub(crate) revision: Option<u64>,
 }
@@ -151,18 +172,20 @@ impl Manifest {
         Index(self.index)
     }
 
+    /// Iterates over all chunks: first the server's part, then the state machine's part, then the
+    /// files.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = &ChunkRef> {
         self.own.iter().chain(&self.state).chain(self.files.iter().flat_map(|file| &file.chunks))
     }
 
-    /// Returns the size of the snapshot with its files.
+    /// Returns the size of the snapshot in bytes, including its files.
     pub(crate) fn bytes(&self) -> u64 {
         self.chunks().map(ChunkRef::bytes).sum()
     }
 }
 
 impl ChunkRef {
-    /// Returns the reference to a chunk with fewer than 4 GiB.
+    /// Creates a reference to a chunk, which must be smaller than 4 GiB.
     pub(crate) fn new(id: ChunkId, bytes: usize) -> Self {
         Self { checkpoint: id.checkpoint.0, hash: id.hash.into(), bytes: bytes as u32 }
     }

@@ -1,7 +1,26 @@
-//! Builds the state at one point of a backup: from the newest checkpoint before it, and the entries between the two.
+//! Point-in-time recovery: loads the newest usable checkpoint before the requested point, and
+//! replays the log entries up to that point.
 //!
-//! **Invariant:** the result is the state that was asked for, or an error. If the backup shows that it had more than can
-//! be read, the error names the object, and offers the last point that was reached.
+//! **Invariant:** the result is either exactly the requested state or an error. If the backup shows
+//! that it once contained more than can be read now, the restore does not silently stop early.
+//! Instead, the error names the affected object and reports the last point that can be restored.
+//!
+//! # Example
+//!
+//! A restore to index 250 finds these objects:
+//!
+//! ```text
+//! checkpoints   1 at index 100, 2 at index 200, 3 at index 300
+//! log objects   101-180, 181-230, 231-260, 261-320
+//! ```
+//!
+//! 1. Checkpoint 3 is past the requested point, so the restore loads checkpoint 2.
+//! 2. It replays entries 201 to 230 from the object `181-230`, and entries 231 to 250 from
+//!    `231-260`.
+//! 3. If a chunk of checkpoint 2 were corrupt, the restore would fall back to checkpoint 1 and
+//!    replay from entry 101.
+//! 4. If the object `231-260` were missing, the restore would fail and report index 230 as the last
+//!    good point.
 
 use std::io::BufReader;
 use std::pin::pin;
@@ -18,87 +37,95 @@ use crate::names::{CheckpointNumber, EntryRange};
 use crate::objects::{ChunkRef, LogHeader, Manifest};
 use crate::{Error, Target, or_unusable};
 
-/// The point of a backup that is to be restored.
+/// Specifies the point to which a backup is restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Until {
     /// The end of the backup.
     #[default]
     Newest,
-    /// The last entry before the first one with a later date, in milliseconds since 1970. If there is no such entry, it is
-    /// the end of the backup. Dates are those of the leaders' clocks.
+    /// The state at a date, in milliseconds since 1970. The restore stops before the first entry
+    /// with a later date, or at the end of the backup if there is no such entry. The dates of
+    /// entries come from the leaders' clocks.
     Date(u64),
-    /// The first entry after which the state has this revision, or a higher one.
+    /// The first entry after which the state has at least this revision.
     Revision(u64),
-    /// The entry with this index.
+    /// The entry with this log index.
     Index(u64),
 }
 
-/// A point of a backup.
+/// A point in a backup's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Point {
-    /// Last entry of the state.
+    /// The last log entry that the state includes.
     pub at: LogId,
-    /// Date of the last change in milliseconds since 1970, or a date soon after it.
+    /// Date of the last change, or a date shortly after it, in milliseconds since 1970.
     pub date_ms: u64,
-    /// Revision of the state; 0 if it has none, or if only a restore would tell it.
+    /// Revision of the state. It is 0 if the state machine has no revisions, or if the revision
+    /// cannot be determined without a restore.
     pub revision: u64,
 }
 
 /// The progress of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreStep {
-    /// It downloads these bytes of a checkpoint.
+    /// The restore is downloading a checkpoint. Progress is counted in bytes.
     Checkpoint(ReadProgress),
-    /// It applies these entries. It may need fewer than all.
+    /// The restore is replaying log entries. Progress is counted in entries, and the restore may
+    /// finish before it reaches the total.
     Entries(ReadProgress),
 }
 
-/// What to restore, and where to.
+/// The parameters of a restore.
 pub struct RestoreRequest<'a> {
-    /// Id of the backup.
+    /// ID of the backup.
     pub id: &'a str,
-    /// The point of the backup.
+    /// The point to restore to.
     pub until: Until,
-    /// Returns an empty machine, which has the place for its files.
+    /// Creates an empty state machine that is set up to keep its files in `place`.
     pub new_machine: &'a dyn Fn() -> Machine,
-    /// The place for the files of the state.
+    /// The directory in which the restored state files are created.
     pub place: &'a StateFiles,
-    /// Gets the progress.
+    /// Receives progress updates.
     pub progress: &'a dyn Fn(RestoreStep),
 }
 
-/// A state that was built from a backup.
+/// The result of a successful restore.
 #[derive(Debug)]
 pub struct Restored {
-    /// The state.
+    /// The state machine, containing the restored state.
     pub machine: Machine,
-    /// Id of the cluster that has written the backup.
+    /// ID of the cluster that wrote the backup.
     pub cluster: u128,
-    /// What the state is.
+    /// Details of the restored state.
     pub report: RestoreReport,
 }
 
-/// What a restore from a backup has found.
+/// Describes the outcome of a successful restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreReport {
-    /// The point that the state has.
+    /// The point that was restored.
     pub point: Point,
-    /// The state is the last one of the backup.
+    /// Whether the restored point is the end of the backup.
     pub is_newest: bool,
-    /// `None` if the leader has recorded no hash between the checkpoint and the point.
+    /// The restored state's hash compared with the leader's, or `None` if the leader did not record
+    /// a hash between the checkpoint and the restored point.
     pub hash: Option<HashComparison>,
-    /// Objects that could not be used, and why. Others have taken their place.
+    /// One message for each object that was unusable. The restore got the same data from other
+    /// objects.
     pub faults: Vec<String>,
 }
 
-/// The [hashes](raftwright_server::Snapshot::hash) of two states at one entry. They differ if the backup or the leader's
-/// state was wrong, or if the state machine hashes equal states differently.
+/// The [hashes](raftwright_server::Snapshot::hash) of the leader's state and the restored state at
+/// the same log entry.
+///
+/// A mismatch means that the backup is wrong, that the leader's state was wrong, or that the state
+/// machine computes different hashes for equal states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HashComparison {
-    /// Index of the entry.
+    /// Index of the log entry at which both hashes were computed.
     pub index: Index,
     /// Hash of the leader's state.
     pub recorded: u64,
@@ -106,24 +133,24 @@ pub struct HashComparison {
     pub restored: u64,
 }
 
-/// Reason why a point of a backup cannot be restored.
+/// The reason why a backup cannot be restored to the requested point.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// Objects that the point needs cannot be used.
+    /// Objects that are needed to reach the requested point are missing or unusable.
     #[error("{}", Vec::from_iter(faults.iter().map(Error::to_string)).join("; "))]
     Incomplete {
-        /// What is wrong with each.
+        /// The error for each of those objects.
         faults: Vec<Error>,
-        /// The last point before them, which can be restored.
+        /// The last earlier point that can still be restored, if there is one.
         last_good: Option<Point>,
     },
-    /// The backup has no checkpoint before the point.
-    #[error("the backup begins after that point, or has no checkpoint yet")]
+    /// The backup has no checkpoint at or before the requested point.
+    #[error("the backup starts after the requested point, or has no checkpoint yet")]
     TooEarly,
-    /// The backup ends at this point, before the wanted one.
-    #[error("the backup ends before that point")]
+    /// The backup ends before the requested point. Contains the backup's last point.
+    #[error("the backup ends before the requested point")]
     TooLate(Point),
-    /// The target or this machine has failed.
+    /// The backup target failed, or a local operation failed.
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -132,25 +159,27 @@ pub enum RestoreError {
 struct Restore<'a, T> {
     folder: Folder<'a, T>,
     request: &'a RestoreRequest<'a>,
+    /// Errors for the objects that have turned out to be unusable so far.
     faults: Vec<Error>,
-    /// The backup is known to have had the entries up to this one.
+    /// The highest log index that the backup is known to have contained.
     known_end: Index,
-    /// A newer manifest cannot be read, so the backup may have had more.
+    /// Whether the newest manifest is unreadable, in which case the backup may have extended beyond
+    /// `known_end`.
     may_have_more: bool,
 }
 
-/// A state on its way from a checkpoint to the wanted point.
-struct Building {
+/// The state that is being restored: a loaded checkpoint plus the entries replayed so far.
+struct PartialState {
     replay: Replay,
     manifest: Manifest,
     date_ms: u64,
     hash: Option<HashComparison>,
 }
 
-/// Builds the state at a point of a backup.
+/// Restores the state at a point of a backup.
 ///
 /// # Errors
-/// The point cannot be restored.
+/// Returns a [`RestoreError`] if the requested point cannot be restored.
 pub async fn restore(
     target: &impl Target,
     request: &RestoreRequest<'_>,
@@ -160,12 +189,17 @@ pub async fn restore(
         Restore { folder, request, faults: Vec::new(), known_end: Index(0), may_have_more: false };
     let mut state = restore.load_checkpoint().await?;
     let log = restore.folder.log_after(state.replay.at().index).await?;
-    let known_end = log.last().map_or(restore.known_end, |it| it.last.max(restore.known_end));
+    let known_end = match log.last() {
+        Some(range) => range.last.max(restore.known_end),
+        None => restore.known_end,
+    };
     let is_reached = restore.apply_log(&mut state, &log).await?;
 
     let Restore { folder, mut faults, may_have_more, .. } = restore;
     let point = state.point();
     let end = point.at.index;
+    // If the replay stopped before the known end of the backup, data is missing. Report that
+    // instead of returning an older state than the caller asked for.
     if !is_reached && (end < known_end || may_have_more) {
         if end < known_end && !log.iter().any(|it| (it.first..=it.last).contains(&end.next())) {
             faults.push(folder.gap(end, &log, known_end));
@@ -175,6 +209,7 @@ pub async fn restore(
     if !is_reached && matches!(request.until, Until::Revision(_) | Until::Index(_)) {
         return Err(RestoreError::TooLate(point));
     }
+
     let faults = faults.iter().map(Error::to_string).collect();
     let report = RestoreReport { point, is_newest: end >= known_end, hash: state.hash, faults };
     let cluster = state.manifest.cluster.into();
@@ -182,7 +217,8 @@ pub async fn restore(
 }
 
 impl Until {
-    /// Returns `true` if a checkpoint is not beyond this point.
+    /// Returns `true` if the checkpoint is not past this point, so that a restore can start from
+    /// it.
     const fn can_begin_at(self, checkpoint: &Manifest) -> bool {
         match self {
             Self::Newest => true,
@@ -192,6 +228,8 @@ impl Until {
         }
     }
 
+    /// Returns `true` if the replay has reached the requested revision or index. A date is checked
+    /// before each entry instead, in `PartialState::apply`.
     fn is_reached_by(self, replay: &Replay) -> bool {
         match self {
             Self::Newest | Self::Date(_) => false,
@@ -202,15 +240,16 @@ impl Until {
 }
 
 impl<T: Target> Restore<'_, T> {
-    /// Loads the newest checkpoint before the wanted point that can be read.
-    async fn load_checkpoint(&mut self) -> Result<Building, RestoreError> {
+    /// Loads the newest readable checkpoint that is not past the requested point.
+    async fn load_checkpoint(&mut self) -> Result<PartialState, RestoreError> {
         let numbers = self.folder.checkpoints().await?;
         let mut manifests = pin!(self.folder.manifests(numbers.into_iter().rev()));
         while let Some((number, manifest)) = manifests.next().await {
             let manifest = match or_unusable(manifest)? {
                 Ok(manifest) => manifest,
                 Err(fault) => {
-                    // Entries are numbered in the order of the checkpoints, so only the newest one can hide the end.
+                    // Newer checkpoints have higher log indexes. An unreadable manifest can
+                    // therefore hide the end of the backup only if no newer manifest was readable.
                     self.may_have_more |= self.known_end == Index(0);
                     self.faults.push(fault);
                     continue;
@@ -223,23 +262,26 @@ impl<T: Target> Restore<'_, T> {
             match or_unusable(self.load(number, &manifest).await)? {
                 Ok(replay) => {
                     let date_ms = manifest.date_ms;
-                    let mut state = Building { replay, manifest, date_ms, hash: None };
+                    let mut state = PartialState { replay, manifest, date_ms, hash: None };
                     state.compare_hash()?;
                     return Ok(state);
                 }
-                // Checkpoints share chunks.
+                // Checkpoints share chunks, so the same fault can occur more than once.
                 Err(fault) if self.faults.contains(&fault) => {}
                 Err(fault) => self.faults.push(fault),
             }
         }
-        Err(match self.faults.is_empty() {
-            true => RestoreError::TooEarly,
-            false => RestoreError::Incomplete { faults: self.faults.clone(), last_good: None },
-        })
+
+        if self.faults.is_empty() {
+            return Err(RestoreError::TooEarly);
+        }
+        Err(RestoreError::Incomplete { faults: self.faults.clone(), last_good: None })
     }
 
+    /// Downloads a checkpoint and loads it into a new state machine.
     async fn load(&self, number: CheckpointNumber, manifest: &Manifest) -> Result<Replay, Error> {
-        // A chunk that has failed in a newer checkpoint would fail again, perhaps after hours.
+        // Fail early if this checkpoint uses a chunk that has already failed for a newer
+        // checkpoint. Otherwise the download could run for hours before it reaches that chunk.
         for fault in &self.faults {
             let mut names = manifest.chunks().map(|chunk| self.folder.name_of(&chunk.id()));
             if names.any(|name| fault.object() == Some(&name)) {
@@ -250,7 +292,9 @@ impl<T: Target> Restore<'_, T> {
         let mut chunks = pin!(self.download(manifest));
         let mut own = Vec::new();
         for _ in &manifest.own {
-            own.extend_from_slice(&chunks.next().await.transpose()?.unwrap_or_default());
+            if let Some(chunk) = chunks.next().await {
+                own.extend_from_slice(&chunk?);
+            }
         }
         let state = self.write_file(&manifest.state, &mut chunks).await?;
         let mut files = Vec::new();
@@ -273,7 +317,7 @@ impl<T: Target> Restore<'_, T> {
         })
     }
 
-    /// Returns the bytes of all chunks of a checkpoint, in order.
+    /// Downloads all chunks of a checkpoint concurrently, and yields their contents in order.
     fn download(&self, manifest: &Manifest) -> impl Stream<Item = Result<bytes::Bytes, Error>> {
         let mut progress = ReadProgress { done: 0, total: manifest.bytes() };
         let reads =
@@ -284,13 +328,13 @@ impl<T: Target> Restore<'_, T> {
         })
     }
 
-    /// Writes the next chunks into a new file.
+    /// Writes the next `wanted.len()` chunks of the stream to a new state file.
     async fn write_file(
         &self,
         wanted: &[ChunkRef],
         chunks: &mut (impl Stream<Item = Result<bytes::Bytes, Error>> + Unpin),
     ) -> Result<Arc<StateFile>, Error> {
-        let failed = Error::cannot("write a file of the state");
+        let failed = Error::cannot("write a state file");
         let mut file = self.request.place.create(Writing::Uncached).map_err(&failed)?;
         let mut chunks = chunks.take(wanted.len());
         while let Some(chunk) = chunks.next().await {
@@ -299,10 +343,11 @@ impl<T: Target> Restore<'_, T> {
         file.finish().map_err(failed)
     }
 
-    /// Applies the entries of these objects, as far as they have no gap. Returns `true` if the wanted point was reached.
+    /// Replays the entries in the objects of `log`, and stops at the first gap. Returns `true` if
+    /// the requested point was reached.
     async fn apply_log(
         &mut self,
-        state: &mut Building,
+        state: &mut PartialState,
         log: &[EntryRange],
     ) -> Result<bool, RestoreError> {
         if self.request.until.is_reached_by(&state.replay) {
@@ -310,22 +355,30 @@ impl<T: Target> Restore<'_, T> {
         }
         let start = state.replay.at().index;
         let total = log.last().map_or(0, |range| range.last.0 - start.0);
-        // For each object, the first entry that it or any later one has.
+
+        // For each object, compute the lowest index in that object or any later one. Objects are
+        // sorted by their last index and may overlap, so a later object can start earlier.
         let mut firsts: Vec<Index> = log.iter().map(|range| range.first).collect();
-        (1..firsts.len()).rev().for_each(|at| firsts[at - 1] = firsts[at - 1].min(firsts[at]));
+        for at in (1..firsts.len()).rev() {
+            firsts[at - 1] = firsts[at - 1].min(firsts[at]);
+        }
 
         let reads = log.iter().map(|range| self.folder.entries(*range));
         let mut objects = pin!(stream::iter(reads).buffered(DOWNLOADS));
         for (range, first) in log.iter().zip(firsts) {
             let next = state.replay.at().index.next();
-            let Some(object) = objects.next().await.filter(|_| first <= next) else { break };
+            let Some(object) = objects.next().await else { break };
+            if first > next {
+                // No remaining object contains the next entry, so the log has a gap.
+                break;
+            }
             if !(range.first..=range.last).contains(&next) {
                 continue;
             }
             let (header, entries) = match or_unusable(object)? {
                 Ok(object) => object,
                 Err(fault) => {
-                    // An object of another leader may have the same entries.
+                    // An object that another leader uploaded may contain the same entries.
                     self.faults.push(fault);
                     continue;
                 }
@@ -334,38 +387,40 @@ impl<T: Target> Restore<'_, T> {
                 return Ok(true);
             }
             self.check_digest(state, header, range)?;
-            state.replay.tidy().map_err(Error::cannot("write a file of the state"))?;
+            state.replay.tidy().map_err(Error::cannot("write a state file"))?;
             let done = range.last.0 - start.0;
             (self.request.progress)(RestoreStep::Entries(ReadProgress { done, total }));
         }
         Ok(false)
     }
 
-    /// Checks that the entries so far are those that the leader of this object had before it.
+    /// Checks that the replayed log matches the log of the leader that uploaded this object, by
+    /// comparing their digests.
     fn check_digest(
         &self,
-        state: &Building,
+        state: &PartialState,
         header: LogHeader,
         range: &EntryRange,
     ) -> Result<(), RestoreError> {
         if header.digest.is_none_or(|digest| digest == state.replay.digest()) {
             return Ok(());
         }
-        let why = "it continues another history than the objects before it";
+        let why = "its log has diverged from the log in the preceding objects";
         let faults = vec![Error::damaged(&self.folder.name_of(range), why)];
-        // It is not known where the histories part. The checkpoint is of one of them.
+        // It is unknown where the two logs diverged, so only the checkpoint is certain to belong to
+        // a single history.
         let Manifest { date_ms, revision, .. } = state.manifest;
         let last_good = Some(Point { at: state.manifest.at(), date_ms, revision });
         Err(RestoreError::Incomplete { faults, last_good })
     }
 }
 
-impl Building {
+impl PartialState {
     fn point(&self) -> Point {
         Point { at: self.replay.at(), date_ms: self.date_ms, revision: self.replay.revision() }
     }
 
-    /// Applies entries up to the wanted point. Returns `true` if that was reached.
+    /// Applies entries until the requested point is reached. Returns `true` if it was reached.
     fn apply(&mut self, entries: &[Entry], until: Until) -> Result<bool, Error> {
         for entry in entries {
             let date_ms = time_of(entry.kind, &entry.payload).map(|time| time.date_ms);
@@ -385,7 +440,8 @@ impl Building {
         Ok(false)
     }
 
-    /// Compares the state with the recorded hash, if it is at that entry.
+    /// Compares the state's hash with the leader's, if the leader recorded its hash at the current
+    /// index.
     fn compare_hash(&mut self) -> Result<(), Error> {
         let index = self.replay.at().index;
         if let Some(recorded) = self.manifest.hash.filter(|it| it.index == index.0) {

@@ -1,6 +1,9 @@
-//! Checks that the target has all objects that the newest state needs, and decides when it gets a checkpoint.
+//! The audit: periodically checks that the backup target contains every object needed to restore
+//! the newest state, and decides when to upload a checkpoint.
 //!
-//! Each audit begins with a listing, and remembers nothing of the target. So it also mends what others have removed.
+//! Each audit starts from a fresh listing instead of remembering what was uploaded. If the newest
+//! checkpoint is incomplete or the log after it has a gap, the audit uploads a new checkpoint. This
+//! also repairs a backup from which someone else has deleted objects.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -12,16 +15,19 @@ use crate::names::{CheckpointNumber, ChunkId, end_of_chain};
 use crate::objects::Manifest;
 use crate::{Error, Target, or_unusable};
 
-/// A checkpoint is due when the entries since the last one have this share of its size, as a divisor.
+/// A checkpoint is due once the log since the last checkpoint reaches 1/4 of that checkpoint's
+/// size, and at least `Settings::checkpoint_bytes`.
 const LOG_SHARE: u64 = 4;
 
-/// Longest pause after a failure, in intervals of the uploads of entries. Each attempt may cost the member a snapshot.
+/// Maximum backoff after a failed audit, as a multiple of the upload interval. Retries are spaced
+/// out because each one may make the member take a snapshot.
 const RETRY_INTERVALS_MAX: u64 = 30;
 
-/// The checkpoints in the target.
+/// The checkpoints and chunks that a listing has found in the backup target.
 pub(super) struct Inventory {
     pub(super) checkpoints: Vec<CheckpointNumber>,
-    /// The last of them; an error if it cannot be read.
+    /// The manifest of the newest checkpoint, or an error if that manifest is unusable. `None` if
+    /// there is no checkpoint.
     pub(super) newest: Option<Result<Manifest, Error>>,
     pub(super) chunks: BTreeSet<ChunkId>,
 }
@@ -33,6 +39,7 @@ impl Inventory {
 }
 
 impl<L: Leader, T: Target> Upload<'_, L, T> {
+    /// Runs audits forever, with exponential backoff after failures.
     pub(super) async fn audit_regularly(&self) -> Infallible {
         let settings = self.settings;
         let mut expire_at_ms = 0;
@@ -46,6 +53,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
                 continue;
             };
             retry_intervals = 1;
+            // Wait for the next regular audit, unless an audit is needed sooner.
             let next_ms = self.leader.now_ms() + settings.audit_ms;
             while self.leader.now_ms() < next_ms
                 && !self.is_checkpoint_urgent(newest)
@@ -56,13 +64,16 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
     }
 
+    /// Returns `true` if uploads work again after a failure, and no audit has run since.
     fn has_target_come_back(&self) -> bool {
         let progress = self.progress.borrow();
         !progress.is_audited && progress.entries_error.is_none()
     }
 
-    /// Makes sure that the newest state can be restored, and removes old objects if it is time. Returns the index and the
-    /// bytes of the newest checkpoint.
+    /// Ensures that the newest state can be restored, uploading checkpoints as needed. Also deletes
+    /// expired objects if `expire_at_ms` has passed.
+    ///
+    /// Returns the log index and the size in bytes of the newest checkpoint.
     async fn audit(&self, expire_at_ms: &mut u64) -> Result<(Index, u64), Error> {
         loop {
             let uploaded = self.uploaded.get();
@@ -70,7 +81,9 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             let restorable = self.check_restorable(&inventory, uploaded).await?;
             self.report_audit(&inventory, uploaded, restorable.as_ref().err());
 
-            // A full target needs the removal before it takes a checkpoint. One that refuses removals still gets that.
+            // Delete first, because a full target needs the space for the checkpoint. Report a
+            // failed deletion only afterward, so that a target that forbids deletions still gets
+            // its checkpoints.
             let mut removal = Ok(());
             if *expire_at_ms <= self.leader.now_ms() {
                 removal = self.remove_expired(&inventory).await;
@@ -87,7 +100,8 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
     }
 
-    /// Publishes the result of an audit. `fault` says why a restore does not get to the entry `uploaded`.
+    /// Publishes the result of an audit. `fault` is the reason why a restore cannot reach the index
+    /// `uploaded`, if there is one.
     fn report_audit(&self, inventory: &Inventory, uploaded: Index, fault: Option<&String>) {
         self.report(|progress| {
             progress.is_audited = true;
@@ -97,7 +111,8 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             if fault.is_none() {
                 progress.index = progress.index.max(uploaded).max(newest.last_index());
             } else if progress.index == Index(0) {
-                // The backup was behind before this leadership began.
+                // The backup was already behind when this member became the leader, so estimate the
+                // recovery point from the date of the newest checkpoint.
                 let age_ms = self.view().date_ms.saturating_sub(newest.date_ms);
                 progress.complete_at_ms = i128::from(self.leader.now_ms()) - i128::from(age_ms);
             }
@@ -113,14 +128,15 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         Ok(Inventory { checkpoints, newest, chunks: self.folder.chunks().await? })
     }
 
-    /// Returns the newest checkpoint if a restore gets from it to the entry `uploaded`, or else the reason why not.
+    /// Checks that a restore can get from the newest checkpoint to the index `uploaded`. The inner
+    /// result is that checkpoint's manifest, or the reason why the restore would fail.
     async fn check_restorable<'i>(
         &self,
         inventory: &'i Inventory,
         uploaded: Index,
     ) -> Result<Result<&'i Manifest, String>, Error> {
         let newest = match &inventory.newest {
-            None => return Ok(Err("the target has no checkpoint".into())),
+            None => return Ok(Err("the backup target has no checkpoint".into())),
             Some(Err(error)) => return Ok(Err(error.to_string())),
             Some(Ok(newest)) => newest,
         };
@@ -129,29 +145,38 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
         let log = self.folder.log_after(newest.last_index()).await?;
         let end = end_of_chain(newest.last_index(), &log);
-        // The other task may have skipped entries during the listings.
+        // Read this only now, because the task that uploads entries may have skipped some during
+        // the listings.
         let unusable = self.unusable_through.get();
-        Ok(if end < uploaded.max(unusable) {
-            Err(self.folder.gap(end, &log, uploaded.max(unusable)).to_string())
-        } else if newest.last_index() < unusable {
-            Err(format!("the entries up to {unusable} cannot be read from the target"))
-        } else {
-            Ok(newest)
-        })
+        let required = uploaded.max(unusable);
+        if end < required {
+            return Ok(Err(self.folder.gap(end, &log, required).to_string()));
+        }
+        if newest.last_index() < unusable {
+            let why = format!("entries up to {unusable} cannot be read from the backup target");
+            return Ok(Err(why));
+        }
+        Ok(Ok(newest))
     }
 
+    /// Returns `true` if the newest checkpoint is old and the state has changed since, or if a
+    /// checkpoint is urgent.
     fn is_checkpoint_due(&self, newest: &Manifest) -> bool {
         let view = self.view();
         let has_changed = view.last_change > newest.last_index();
         let is_old = view.time_ms.saturating_sub(newest.time_ms) >= self.settings.checkpoint_ms;
-        has_changed && is_old || self.is_checkpoint_urgent((newest.last_index(), newest.bytes()))
+        (has_changed && is_old) || self.is_checkpoint_urgent((newest.last_index(), newest.bytes()))
     }
 
-    /// Returns `true` if a checkpoint with this index and these bytes is in doubt, or the log after it is unusable or long.
+    /// Returns `true` if a new checkpoint should not wait for the regular interval. The argument is
+    /// the log index and the size of the newest checkpoint.
+    ///
+    /// That is the case if the newest checkpoint may be wrong, or if the log after it is unusable
+    /// or too long.
     fn is_checkpoint_urgent(&self, (index, bytes): (Index, u64)) -> bool {
         let is_long = self.log_bytes.get() >= self.settings.checkpoint_bytes.max(bytes / LOG_SHARE);
         self.is_in_doubt(index)
             || self.unusable_through.get() > index
-            || is_long && self.view().last_change > index
+            || (is_long && self.view().last_change > index)
     }
 }

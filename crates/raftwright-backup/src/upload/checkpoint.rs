@@ -1,8 +1,27 @@
-//! Uploads a snapshot as a checkpoint: first the chunks that the target lacks, then the manifest.
+//! Uploads a snapshot as a checkpoint. The snapshot is split into chunks, and only the chunks that
+//! the backup lacks are uploaded. The manifest, which lists the chunks, is written last.
 //!
-//! **Invariant:** checkpoint n + 1 has only chunks of checkpoint n, and chunks that were uploaded under its own number.
-//! Only one leader can create its manifest. So a chunk that a checkpoint has dropped is never needed by a later one, and
-//! any leader may remove it at any time.
+//! A deposed leader may still be deleting old chunks, and its requests may arrive hours late. Those
+//! deletions must never hit a chunk that a newer checkpoint uses.
+//!
+//! **Invariant:** checkpoint n + 1 uses only chunks of checkpoint n, and chunks that were uploaded
+//! under the number n + 1. Only one leader can create the manifest with that number. Once a
+//! checkpoint has stopped using a chunk, no later checkpoint needs it, so any leader may delete it
+//! at any time after the older checkpoints have expired.
+//!
+//! # Example
+//!
+//! Chunks are shown as `NUMBER-HASH`, with a letter for each hash.
+//!
+//! ```text
+//! checkpoint   data   chunks       uploaded
+//! 1            a b    1-a  1-b     1-a  1-b
+//! 2            a c    1-a  2-c     2-c
+//! 3            a b    1-a  3-b     3-b
+//! ```
+//!
+//! Checkpoint 3 uploads `b` again, although `1-b` may still exist. Checkpoint 2 does not use `1-b`,
+//! so a request to delete that chunk may already be in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -22,56 +41,72 @@ use crate::names::{CheckpointNumber, ChunkId};
 use crate::objects::{ChunkRef, FileRef, Manifest, StateHash};
 use crate::{Error, Target};
 
-/// Number of chunks that are uploaded at once.
+/// Maximum number of concurrent chunk uploads.
 const UPLOADS: usize = 4;
 
 /// A checkpoint that is being uploaded.
 struct NewCheckpoint<'a> {
     number: CheckpointNumber,
-    /// Last entry of its snapshot.
+    /// Index of the last log entry that the snapshot includes.
     index: Index,
-    /// The chunks that it may use without an upload, by their hashes.
+    /// The chunks that exist in the backup target and may be used without an upload, by hash.
     usable: BTreeMap<u128, ChunkId>,
-    /// The files of the checkpoint before it, as far as the target has them.
+    /// The chunks that the previous checkpoint uses.
+    inherited: BTreeSet<ChunkId>,
+    /// The files of the previous checkpoint whose chunks all exist in the backup target.
     earlier_files: Vec<&'a FileRef>,
 }
 
 impl<'a> NewCheckpoint<'a> {
+    /// Prepares the checkpoint that follows the newest one in `inventory`.
     fn after(inventory: &'a Inventory, index: Index) -> Self {
         let number = inventory.checkpoints.last().map_or(1, |last| last.0.saturating_add(1));
         let number = CheckpointNumber(number);
         let earlier = inventory.newest_manifest();
         let inherited: BTreeSet<ChunkId> =
             earlier.iter().flat_map(|it| it.chunks()).map(ChunkRef::id).collect();
-        // Those with the new number are of an attempt that was interrupted.
+        // Chunks that already have the new number were left by an interrupted attempt.
         let is_usable = |id: &&ChunkId| id.checkpoint == number || inherited.contains(id);
         let usable = inventory.chunks.iter().filter(is_usable).map(|id| (id.hash, *id)).collect();
         let is_whole =
             |file: &&FileRef| file.chunks.iter().all(|it| inventory.chunks.contains(&it.id()));
         let earlier_files = earlier.iter().flat_map(|it| &it.files).filter(is_whole).collect();
-        Self { number, index, usable, earlier_files }
+        Self { number, index, usable, inherited, earlier_files }
+    }
+
+    /// Returns `true` if the invariant of this module allows the checkpoint to use this chunk.
+    fn may_use(&self, id: ChunkId) -> bool {
+        id.checkpoint == self.number || self.inherited.contains(&id)
     }
 }
 
 impl<L: Leader, T: Target> Upload<'_, L, T> {
-    /// Adds a checkpoint of the present state, unless another leader adds one first.
+    /// Uploads a checkpoint of the current state. If another leader creates the checkpoint with the
+    /// same number first, that leader's checkpoint is kept.
     pub(super) async fn upload_checkpoint(&self, inventory: &Inventory) -> Result<(), Error> {
         let from = self.view().applied;
         if inventory.newest_manifest().is_some_and(|newest| newest.last_index() > from) {
-            return Err(Error::Local("another leader writes this backup".into()));
+            return Err(Error::Local("another leader is writing this backup".into()));
         }
-        // A snapshot and a hash would be wasted on a target that takes no entries.
+        // If the target currently fails to accept entries, do not waste a snapshot and a hash on
+        // it.
         if let Some(error) = &self.progress.borrow().entries_error {
             return Err(error.clone());
         }
+
         let log_bytes = self.log_bytes.get();
         self.change_needs(|needs| needs.snapshot_from = Some(from));
         let result = self.upload_snapshot(inventory, from).await;
         self.change_needs(|needs| (needs.snapshot_from, needs.hash_from) = (None, None));
         self.report(|progress| progress.uploading = None);
-        result.inspect(|()| self.log_bytes.update(|sum| sum - log_bytes))
+        result?;
+
+        // Entries that were uploaded in the meantime count toward the next checkpoint.
+        self.log_bytes.update(|sum| sum - log_bytes);
+        Ok(())
     }
 
+    /// Uploads a snapshot that includes the index `from`, followed by its manifest.
     async fn upload_snapshot(&self, inventory: &Inventory, from: Index) -> Result<(), Error> {
         let (view, reader) = self.open_snapshot(from).await?;
         let mut new = NewCheckpoint::after(inventory, view.snapshot.index);
@@ -79,12 +114,17 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             new.earlier_files.clear();
         }
         self.report(|progress| progress.uploading = Some((0, reader.info().bytes)));
+
+        // The member hashes its state while the chunks are being uploaded.
         self.change_needs(|needs| needs.hash_from = Some(new.index));
         let hash = async {
             let (index, hash) =
-                self.until(|view| view.hashed.filter(|(index, _)| *index >= new.index)).await;
-            // A restore can compare the hash only if it gets that far.
-            self.must_reach.update(|wanted| if index > new.index { index } else { wanted });
+                self.wait_for(|view| view.hashed.filter(|(index, _)| *index >= new.index)).await;
+            // A restore can verify the hash only if the backup contains the entries up to the
+            // hashed index.
+            if index > new.index {
+                self.must_reach.set(index);
+            }
             hash.map(|hash| StateHash { index: index.0, hash })
         };
         let (manifest, hash) = join(self.upload_contents(&new, reader), hash).await;
@@ -96,18 +136,23 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             hash,
             ..manifest?
         };
+        assert!(
+            manifest.chunks().all(|chunk| new.may_use(chunk.id())),
+            "a checkpoint may use only its own chunks and those of the previous checkpoint"
+        );
         self.folder.create(&new.number, &[&manifest.encode_to_vec()]).await
     }
 
-    /// Opens a snapshot that has this entry. Also returns a view from soon after it.
+    /// Waits for a snapshot that includes the index `from`, and opens it. Also returns a view of
+    /// the member from shortly after the snapshot was taken.
     async fn open_snapshot(&self, from: Index) -> Result<(BackupView, SnapshotReader), Error> {
         loop {
-            let view = self.until(|view| (view.snapshot.index >= from).then_some(view)).await;
+            let view = self.wait_for(|view| (view.snapshot.index >= from).then_some(view)).await;
             let error = match self.leader.snapshots().open(view.snapshot) {
                 Ok(reader) => return Ok((view, reader)),
                 Err(error) => error,
             };
-            // A newer snapshot may have replaced it just now.
+            // A newer snapshot may just have replaced this one. If so, try again.
             self.leader.sleep(self.settings.poll_ms()).await;
             if self.view().snapshot == view.snapshot {
                 return Err(Error::cannot("open the snapshot")(error));
@@ -115,7 +160,8 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
     }
 
-    /// Returns the manifest, as far as it follows from the snapshot.
+    /// Uploads the contents of a snapshot and its files. Returns a manifest in which only the
+    /// fields that come from the snapshot are set.
     async fn upload_contents(
         &self,
         new: &NewCheckpoint<'_>,
@@ -142,6 +188,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         })
     }
 
+    /// Uploads the state files that the backup lacks, and returns the file list for the manifest.
     async fn upload_files(
         &self,
         new: &NewCheckpoint<'_>,
@@ -150,28 +197,30 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         let earlier: BTreeMap<u64, &FileRef> =
             new.earlier_files.iter().map(|file| (file.name, *file)).collect();
         let mut files = Vec::new();
-        // The files that the target lacks, with their places in the list.
+        // The files that must be uploaded, each with its position in `files`.
         let mut lacking = Vec::new();
         for chosen in choose_reused(&listed, &new.earlier_files, self.settings.chunk_bytes) {
-            files.push(match chosen {
+            let file_ref = match chosen {
                 ChosenFile::Own(at, span) => {
                     FileRef { span: Some(span.into()), ..new.earlier_files[at].clone() }
                 }
                 ChosenFile::Offered(at) => {
                     let ListedFile { file, span, label } = listed[at].clone();
                     let name = file.name();
-                    let chunks = earlier.get(&name).map(|same| same.chunks.clone());
-                    lacking.extend(chunks.is_none().then_some((files.len(), file)));
-                    FileRef {
-                        name,
-                        span: span.map(Into::into),
-                        label,
-                        chunks: chunks.unwrap_or_default(),
-                    }
+                    let chunks = match earlier.get(&name) {
+                        Some(same) => same.chunks.clone(),
+                        None => {
+                            lacking.push((files.len(), file));
+                            Vec::new()
+                        }
+                    };
+                    FileRef { name, span: span.map(Into::into), label, chunks }
                 }
-            });
+            };
+            files.push(file_ref);
         }
-        // Each open file takes a descriptor, and keeps its space on the disk.
+        // Close the files that are not needed. Each open file uses a file descriptor, and keeps its
+        // disk space from being freed.
         drop(listed);
 
         let bytes: u64 = lacking.iter().map(|(_, file)| file.bytes()).sum();
@@ -182,7 +231,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         Ok(files)
     }
 
-    /// Uploads the next `bytes` bytes of a reader as chunks.
+    /// Reads the next `bytes` bytes from `from`, and uploads them as chunks.
     async fn upload_bytes(
         &self,
         new: &NewCheckpoint<'_>,
@@ -191,15 +240,19 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
     ) -> Result<Vec<ChunkRef>, Error> {
         let read = iter::from_fn(|| {
             let length = bytes.min(self.settings.chunk_bytes);
+            if length == 0 {
+                return None;
+            }
             bytes -= length;
             let mut chunk = vec![0; length as usize];
-            (length > 0).then(|| from.read_exact(&mut chunk).map(|()| chunk))
+            Some(from.read_exact(&mut chunk).map(|()| chunk))
         });
         let chunks = stream::iter(read).map_err(Error::cannot("read the snapshot"));
         let uploads = chunks.map_ok(|chunk| self.upload_chunk(new, chunk));
         uploads.try_buffered(UPLOADS).try_collect().await
     }
 
+    /// Uploads one chunk, unless a usable chunk with the same hash already exists.
     async fn upload_chunk(
         &self,
         new: &NewCheckpoint<'_>,
@@ -207,14 +260,16 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
     ) -> Result<ChunkRef, Error> {
         let view = self.view();
         if view.lacks_space && view.snapshot.index > new.index {
-            let why = "the disk is nearly full, and needs the space of the snapshot that is being uploaded";
+            let why = "canceled the checkpoint upload because the disk is nearly full and the \
+                       snapshot's space must be freed";
             return Err(Error::Local(why.into()));
         }
+
         let hash = ChunkId::hash_of(&chunk);
-        let id = new.usable.get(&hash).copied();
-        let id = match id {
+        let id = match new.usable.get(&hash).copied() {
             Some(id) => {
-                // The entries must not wait while many chunks are only read.
+                // Yield, so that a long run of reused chunks does not delay the upload of log
+                // entries.
                 self.leader.sleep(0).await;
                 id
             }

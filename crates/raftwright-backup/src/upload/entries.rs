@@ -1,4 +1,7 @@
-//! Uploads the applied entries, one object at a time, so that the log in the target ends cleanly whenever a leader dies.
+//! Uploads the applied log entries to the backup target.
+//!
+//! Objects are uploaded one at a time and in order, so a leader that crashes at any moment leaves
+//! no gap in the uploaded log.
 
 use prost::Message;
 use raftwright_core::{Index, LogId};
@@ -11,15 +14,17 @@ use crate::names::EntryRange;
 use crate::objects::LogHeader;
 use crate::{Error, Target, or_unusable};
 
-/// Bytes of an object with entries, as a multiple of those of a chunk. Unlike chunks, these are not uploaded side by side.
+/// Maximum size of a log object, as a multiple of the chunk size. Unlike chunks, log objects are
+/// not uploaded concurrently.
 const CHUNKS_PER_OBJECT: u64 = 4;
 
-/// The history in the target, compared with that of this member.
+/// The result of comparing the log in the backup with this member's log.
 pub(super) enum History {
     Same,
-    /// The whole cluster was put back to an earlier state, or has given up committed entries.
-    Other,
-    /// The log no longer has the entries that would tell.
+    /// The logs differ, because the whole cluster was reset to an earlier state or has discarded
+    /// committed entries.
+    Diverged,
+    /// The member's log no longer contains the entry that is needed for the comparison.
     Unknown,
 }
 
@@ -28,18 +33,20 @@ fn date_of(entry: &Entry) -> Option<u64> {
 }
 
 impl<L: Leader, T: Target> Upload<'_, L, T> {
-    /// Ends only if the member has stopped.
+    /// Uploads new entries once per interval. Returns only if the member has stopped.
     pub(super) async fn upload_entries(&self) {
         self.change_needs(|needs| needs.log_after = Some(self.uploaded.get()));
         loop {
             let is_last = self.leader.has_stopped();
             let began_ms = self.leader.now_ms();
             let view = self.view();
-            // Entries that change nothing, such as the first one of a leader, wait for the next change. So an idle
-            // cluster uploads nothing.
+            // Entries that do not change the state, such as a new leader's first entry, are
+            // uploaded only with the next real change. An idle cluster therefore uploads nothing.
             let has_work = self.uploaded.get() < view.last_change.max(self.must_reach.get());
             let result = if has_work { self.upload_through(view).await } else { Ok(()) };
             self.report(|progress| {
+                // If the previous attempt failed, the target may have lost objects and needs a new
+                // audit.
                 progress.is_audited &= progress.entries_error.is_none();
                 if result.is_ok() && progress.is_restorable() {
                     progress.complete_at_ms = began_ms.into();
@@ -57,7 +64,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
     }
 
-    /// Uploads the entries that a view has applied.
+    /// Uploads all remaining entries up to `view.applied`.
     async fn upload_through(&self, view: BackupView) -> Result<(), Error> {
         self.await_durable(view.applied).await;
         while self.uploaded.get() < view.applied {
@@ -74,10 +81,11 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
                 digest: is_whole.then_some(view.digest),
                 revision: is_whole.then_some(view.revision),
             };
-            let header = header.encode_length_delimited_to_vec();
+            let header_bytes = header.encode_length_delimited_to_vec();
             let entries = chunk.bytes.iter().map(|bytes| &bytes[..]);
-            let body: Vec<&[u8]> = [&header[..]].into_iter().chain(entries).collect();
-            // If it exists, it has the same entries: they are committed.
+            let body: Vec<&[u8]> = [&header_bytes[..]].into_iter().chain(entries).collect();
+            // If the object already exists, it contains the same entries, because they are
+            // committed.
             self.folder.create(&EntryRange { first, last }, &body).await?;
             self.log_bytes.update(|sum| sum + body.iter().map(|it| it.len() as u64).sum::<u64>());
             self.advance(last);
@@ -85,7 +93,8 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         Ok(())
     }
 
-    /// Returns `None` if the log no longer has the first entry.
+    /// Reads entries from the member's log. Returns `None` if the first entry is no longer in the
+    /// log, or if the log is corrupt there.
     fn read_log(&self, first: Index, last: Index, bytes_max: u64) -> Result<Option<Chunk>, Error> {
         match self.leader.log().read(first, last, bytes_max) {
             Ok(chunk) => Ok(Some(chunk)),
@@ -94,37 +103,48 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
     }
 
+    /// Records that the entries up to `uploaded` are done, which allows the member to compact them.
     fn advance(&self, uploaded: Index) {
+        assert!(uploaded >= self.uploaded.get(), "the uploaded index must not decrease");
         self.uploaded.set(uploaded);
         self.change_needs(|needs| needs.log_after = Some(uploaded));
     }
 
-    /// Gives up some entries. The next checkpoint closes the gap.
+    /// Skips entries that can no longer be read from the log. This leaves a gap in the backup, and
+    /// restores work again from the next checkpoint onward.
     fn skip(&self, first: Index, last: Index) {
         self.advance(last);
         self.unusable_through.set(last);
         self.report(|progress| {
             progress.gap = Some((first, last));
-            let why = format!("the entries {first} to {last} left the log before their upload");
+            let why = format!(
+                "entries {first} to {last} were no longer in the log when they were to be uploaded"
+            );
             progress.awaits_checkpoint = Some(why);
         });
     }
 
-    /// Compares the end of the backup with the log: the last object after the newest checkpoint, or else its last entry.
+    /// Compares the end of the backup with the member's log.
+    ///
+    /// The comparison uses an entry of `last`, which is the last log object after the newest
+    /// checkpoint. If there is no such object or it is unusable, the comparison uses the term of
+    /// the checkpoint's last entry.
     pub(super) async fn compare_end(
         &self,
         checkpoint: LogId,
         last: Option<EntryRange>,
     ) -> Result<History, Error> {
-        let mut theirs = Vec::new();
+        let mut backed_up = Vec::new();
         if let Some(range) = last {
             match or_unusable(self.folder.entries(range).await)? {
-                Ok((_, entries)) => theirs = entries,
+                Ok((_, entries)) => backed_up = entries,
                 Err(_) => self.unusable_through.set(range.last),
             }
         }
-        // Clusters that part can reach the same term, but hardly write the same command with the same date.
-        let theirs = theirs.iter().rfind(|entry| date_of(entry).is_some()).or(theirs.last());
+
+        // Prefer an entry with a date. Two diverged clusters can reach the same term, but are very
+        // unlikely to write the same command with the same date.
+        let theirs = backed_up.iter().rfind(|entry| date_of(entry).is_some()).or(backed_up.last());
         let index = theirs.map_or(checkpoint.index, |entry| entry.index);
         self.await_durable(index).await;
         let own = self.read_log(index, index, 1)?.and_then(|mut chunk| chunk.entries.pop());
@@ -134,6 +154,6 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             (None, None) if self.view().snapshot == checkpoint => true,
             (None, _) => return Ok(History::Unknown),
         };
-        Ok(if is_same { History::Same } else { History::Other })
+        Ok(if is_same { History::Same } else { History::Diverged })
     }
 }

@@ -1,8 +1,27 @@
-//! The work of a leader for its backup. Two tasks run side by side: `entries.rs` uploads the log, and `audit.rs` checks
-//! that it can be restored, uploads a checkpoint (`checkpoint.rs`) and removes old objects (`retention.rs`).
+//! The uploader, which runs on the leader and keeps the backup up to date.
 //!
-//! No decision relies on this member still being the leader. A deposed one uploads only what is committed, replaces no
-//! object, and removes only what no later checkpoint can need.
+//! Two tasks run concurrently:
+//!
+//! - `entries.rs` uploads new log entries.
+//! - `audit.rs` periodically verifies that the backup can be restored. When needed, it also uploads
+//!   a checkpoint (`checkpoint.rs`) and deletes expired objects (`retention.rs`).
+//!
+//! A deposed leader may keep uploading for any length of time, so no decision relies on this member
+//! still being the leader. Every action is safe regardless: the uploader uploads only committed
+//! entries, never overwrites an object, and deletes only objects that no later checkpoint can need.
+//!
+//! # Example: a new leader continues the backup
+//!
+//! The backup contains a checkpoint at index 100 and log entries up to index 180. The new leader
+//! has applied index 200.
+//!
+//! 1. The uploader compares an entry from the last log object with the same index in its own log.
+//! 2. If the entries match, it continues the backup by uploading entries 181 to 200.
+//! 3. If they differ, the cluster's log has diverged from the backup, for example because all
+//!    machines were reset to an earlier state. The cluster then commits a new random *nonce*. The
+//!    nonce is part of the backup's ID, so this starts a new backup and leaves the old one intact.
+//! 4. If the leader's log no longer contains that index, the uploader continues the backup, but
+//!    adds a checkpoint that does not reuse the backup's state files.
 
 mod audit;
 mod checkpoint;
@@ -23,13 +42,13 @@ use crate::folder::Folder;
 use crate::names::backup_id;
 use crate::{Error, Target, or_unusable};
 
-/// The member for which the uploader works.
+/// The uploader's interface to the member on which it runs.
 #[expect(async_fn_in_trait, reason = "the uploader runs on one thread")]
 pub trait Leader {
-    /// Returns the state of the member; `None` while it does not lead.
+    /// Returns the member's current state, or `None` if the member is not the leader.
     fn view(&self) -> Option<BackupView>;
 
-    /// Passes the needs of the uploader to the member.
+    /// Tells the member what the uploader needs, such as log entries to retain or a new snapshot.
     fn set_needs(&self, needs: BackupNeeds);
 
     /// Returns the member's log.
@@ -38,70 +57,86 @@ pub trait Leader {
     /// Returns the member's snapshots.
     fn snapshots(&self) -> &Snapshots;
 
-    /// Returns `true` if the member has stopped, so that its view is final.
+    /// Returns `true` if the member has stopped, in which case its view no longer changes.
     fn has_stopped(&self) -> bool;
 
-    /// Publishes the state of the backup; `None` if this member does not write it.
+    /// Publishes the status of the backup. `None` means that this member is not writing the backup.
     fn report(&self, progress: Option<&Progress>);
 
-    /// Returns the milliseconds of a monotonic clock.
+    /// Returns the time of a monotonic clock in milliseconds.
     fn now_ms(&self) -> u64;
 
-    /// Waits for this many milliseconds, or until the member stops. Other tasks run meanwhile, even for 0.
+    /// Sleeps for `ms` milliseconds, or until the member stops. Always yields to other tasks, even
+    /// if `ms` is 0.
     async fn sleep(&self, ms: u64);
 
     /// Returns a random number.
     fn random(&self) -> u64;
 }
 
-/// Times and sizes of a backup. All times are in milliseconds.
+/// The intervals and sizes that control a backup.
+///
+/// All durations are in milliseconds. Some are measured in cluster time, which is the clock that
+/// leaders record in log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Cluster time for which each state can be restored.
+    /// The retention period in cluster time. Every state within this period can be restored.
     pub retention_ms: u64,
-    /// A text that differs between keys of the encryption; empty without one.
+    /// A string that identifies the encryption key, or an empty string if encryption is disabled.
     pub key: String,
-    /// Time between two uploads of entries.
+    /// Interval between uploads of log entries.
     pub interval_ms: u64,
-    /// Time between two checks of the objects in the target.
+    /// Interval between audits, which check that the backup target contains all required objects.
     pub audit_ms: u64,
-    /// Cluster time after which changes get a new checkpoint. Old objects are removed at this interval, too.
+    /// Interval in cluster time between checkpoints, provided that the state has changed. Expired
+    /// objects are deleted at the same interval.
     pub checkpoint_ms: u64,
-    /// Bytes of entries after which they get one earlier, so that a restore applies few. It rises with the size of the state.
+    /// Number of uploaded log bytes that triggers an early checkpoint, which limits how much a
+    /// restore must replay. The threshold is raised to a quarter of the last checkpoint's size if
+    /// that is larger.
     pub checkpoint_bytes: u64,
-    /// Maximum bytes of a chunk. An object with entries has about four times as many at most.
+    /// Maximum size of a chunk in bytes. A log object is limited to about four times this size.
     pub chunk_bytes: u64,
 }
 
-/// The state of the backup that this member writes.
+/// The status of the backup that this member is writing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Id of the backup; empty until the cluster has one.
+    /// ID of the backup, or an empty string until the cluster has committed the nonce from which
+    /// the ID is derived.
     pub id: String,
-    /// A restore has all changes before this time of [`Leader::now_ms`], which may be before the start of that clock. Until
-    /// the target has answered with a checkpoint, it is the beginning of this leadership.
+    /// The recovery point: a restore includes every change made before this time.
+    ///
+    /// The time is on the clock of [`Leader::now_ms`], and is negative if it precedes the start of
+    /// that clock. Until a checkpoint has been found in the backup target, it is the time at which
+    /// this member became the leader.
     pub complete_at_ms: i128,
-    /// Last entry that a restore has.
+    /// Index of the last log entry that a restore would include.
     pub index: Index,
-    /// Date of the newest checkpoint.
+    /// Date of the newest checkpoint, in milliseconds since 1970.
     pub checkpoint_date_ms: u64,
-    /// An audit has run since this leadership began, and since an upload last failed. A target that was down may come
-    /// back without its objects.
+    /// Whether an audit has run since this member became the leader and since the last failed
+    /// upload. A failed upload resets this flag, because a backup target may come back from an
+    /// outage without its objects.
     pub is_audited: bool,
-    /// Reason why the newest entries cannot be restored before the next checkpoint is complete.
+    /// If the newest entries cannot be restored until the next checkpoint is complete, the reason
+    /// why.
     pub awaits_checkpoint: Option<String>,
-    /// Bytes of the checkpoint that is being uploaded: those that are done, and all.
+    /// Progress of the checkpoint upload that is running, if any: the completed bytes and the total
+    /// bytes.
     pub uploading: Option<(u64, u64)>,
-    /// Error of the last attempt to upload entries.
+    /// The error from the last attempt to upload log entries, if that attempt failed.
     pub entries_error: Option<Error>,
-    /// Error of the last attempt to check the backup, to upload a checkpoint, or to remove old objects.
+    /// The error from the last attempt to audit the backup, upload a checkpoint or delete expired
+    /// objects, if that attempt failed.
     pub audit_error: Option<Error>,
-    /// The last entries that left the log before they were uploaded: the first and the last.
+    /// The first and last index of the most recent range of entries that were skipped, because the
+    /// member's log no longer had them when they were to be uploaded.
     pub gap: Option<(Index, Index)>,
 }
 
 impl Progress {
-    /// Returns `true` if a restore gets all entries that are uploaded.
+    /// Returns `true` if a restore would include all entries that have been uploaded.
     #[must_use]
     pub const fn is_restorable(&self) -> bool {
         self.is_audited && self.awaits_checkpoint.is_none()
@@ -109,10 +144,11 @@ impl Progress {
 }
 
 impl Settings {
-    /// Returns the usual settings for a retention period.
+    /// Returns the default settings for a retention period.
     #[must_use]
     pub fn new(retention_ms: u64, key: String) -> Self {
-        // Objects go a checkpoint at a time, so the backup spans up to twice this time more than it must.
+        // Objects are deleted one checkpoint at a time, so the backup can exceed the retention
+        // period by up to two checkpoint intervals.
         let checkpoint_ms = (retention_ms / 4).clamp(1000, 3_600_000);
         Self {
             retention_ms,
@@ -125,7 +161,7 @@ impl Settings {
         }
     }
 
-    /// Returns the time between two looks at the member.
+    /// Returns the interval at which the uploader polls the member's state.
     const fn poll_ms(&self) -> u64 {
         self.interval_ms.div_ceil(4)
     }
@@ -135,32 +171,36 @@ impl Settings {
 enum Resume {
     /// The entries up to this index need no upload.
     After(Index),
-    /// The cluster has no backup yet, or the existing one has another history.
+    /// The cluster has no backup ID yet, or its log has diverged from the existing backup.
     NewBackup,
 }
 
-/// The upload of one leader into one backup.
+/// The state of the uploader for one leader term and one backup ID.
 struct Upload<'a, L, T> {
     leader: &'a L,
     folder: Folder<'a, T>,
     settings: &'a Settings,
-    /// The last view of the member in this term and with this nonce.
+    /// The most recent view of the member that has this upload's term and nonce.
     view: Cell<BackupView>,
     needs: Cell<BackupNeeds>,
     progress: RefCell<Progress>,
-    /// The entries up to this one are in the target, or are lost.
+    /// All entries up to this index have either been uploaded or been skipped.
     uploaded: Cell<Index>,
-    /// The entries up to this one must be uploaded, even if they change nothing.
+    /// All entries up to this index must be uploaded, even if they do not change the state.
     must_reach: Cell<Index>,
-    /// Bytes of the entries that were uploaded since the last checkpoint.
+    /// Total size in bytes of the entries uploaded since the last checkpoint.
     log_bytes: Cell<u64>,
-    /// A new checkpoint must have this entry, because the log up to it cannot be used. An audit would not see all causes.
+    /// The backup's log is unusable up to this index, so a new checkpoint must include this index.
+    /// This is tracked here because an audit cannot detect every cause from a listing.
     unusable_through: Cell<Index>,
-    /// A checkpoint before this entry may be of another history than this cluster's.
+    /// A checkpoint before this index may belong to a log that has diverged from this cluster's
+    /// log.
     unproven_before: Cell<Index>,
 }
 
-/// Writes the backup whenever the member leads. Ends when that has stopped, after an attempt to upload its last entries.
+/// Writes the backup whenever the member is the leader.
+///
+/// Returns once the member has stopped, after a final attempt to upload its last entries.
 pub async fn upload(leader: &impl Leader, target: &impl Target, settings: &Settings) {
     while !leader.has_stopped() {
         let Some(view) = leader.view() else {
@@ -168,8 +208,10 @@ pub async fn upload(leader: &impl Leader, target: &impl Target, settings: &Setti
             continue;
         };
         let cluster = leader.snapshots().cluster();
-        let id = view.nonce.map(|nonce| backup_id(cluster, nonce, &settings.key));
-        let id = id.unwrap_or_default();
+        let id = match view.nonce {
+            Some(nonce) => backup_id(cluster, nonce, &settings.key),
+            None => String::new(),
+        };
         let upload = Upload::new(leader, Folder { target, id: &id }, settings, view);
         select(pin!(upload.run()), pin!(upload.await_end())).await;
         leader.set_needs(BackupNeeds::default());
@@ -197,9 +239,10 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         }
     }
 
-    /// Ends only if the member has stopped.
+    /// Finds the point at which to resume, and then runs both tasks. Returns only if the member has
+    /// stopped.
     async fn run(&self) {
-        // It is not known yet where the backup ends.
+        // Ask the member to retain its whole log until it is known where the backup ends.
         self.change_needs(|needs| needs.log_after = Some(Index(0)));
         self.report(|_| {});
         loop {
@@ -209,7 +252,7 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
                     break;
                 }
                 Ok(Resume::NewBackup) => {
-                    self.ask_for_new_backup();
+                    self.request_new_backup();
                     None
                 }
                 Err(error) => Some(error),
@@ -223,7 +266,7 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         select(pin!(self.upload_entries()), pin!(self.audit_regularly())).await;
     }
 
-    /// Finds the entry after which this leader continues the backup.
+    /// Determines the log index after which this leader continues the backup.
     async fn resume_point(&self) -> Result<Resume, Error> {
         if self.view().nonce.is_none() {
             return Ok(Resume::NewBackup);
@@ -234,36 +277,45 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
             None => None,
         };
         let Some(manifest) = manifest else {
-            // The audit uploads a checkpoint, and that needs no earlier entries.
+            // The audit will upload a checkpoint, which makes earlier entries unnecessary.
             return Ok(Resume::After(self.view().applied));
         };
         let last = self.folder.log_after(manifest.last_index()).await?.pop();
         let end = last.map_or(manifest.last_index(), |range| range.last);
-        // Earlier leaders have uploaded only entries that this one has applied. A deposed one can commit no nonce.
+        // This leader has applied everything that earlier leaders uploaded, so a backup that
+        // extends further belongs to a diverged log. The other explanation is that this member has
+        // been deposed. In that case the request for a new backup is harmless, because the member
+        // cannot commit the nonce.
         if end > self.view().applied {
             return Ok(Resume::NewBackup);
         }
         match self.compare_end(manifest.at(), last).await? {
             History::Same => {}
-            History::Other => return Ok(Resume::NewBackup),
+            History::Diverged => return Ok(Resume::NewBackup),
             History::Unknown => self.unproven_before.set(self.view().applied),
         }
         Ok(Resume::After(end))
     }
 
-    /// Returns `true` if a checkpoint at this entry may have another state than the cluster had. The next one must then
-    /// not reuse its files, because equal spans would not mean equal contents.
+    /// Returns `true` if the checkpoint at this index may differ from the state that the cluster
+    /// really had, because of a diverged log or a state hash mismatch.
+    ///
+    /// The next checkpoint must not reuse the files of such a checkpoint, because files that cover
+    /// the same span might have different contents.
     fn is_in_doubt(&self, checkpoint: Index) -> bool {
         checkpoint < self.unproven_before.get().max(self.view().outvoted_at)
     }
 
-    /// Asks the cluster for a new nonce, which ends this upload.
-    fn ask_for_new_backup(&self) {
+    /// Asks the cluster to commit a new nonce. That changes the backup's ID, which stops this
+    /// upload and starts another.
+    fn request_new_backup(&self) {
+        // The highest bit of a nonce must be clear.
         let nonce = self.leader.random() >> 1;
         self.change_needs(|needs| needs.nonce = needs.nonce.or(Some(nonce)));
     }
 
-    /// Waits until the member no longer leads in this term, or the backup has another id.
+    /// Waits until the member is no longer the leader in this term, or until the backup's ID
+    /// changes.
     async fn await_end(&self) {
         let key = |view: BackupView| -> (Term, Option<u64>) { (view.term, view.nonce) };
         while self.leader.view().map(key) == Some(key(self.view.get())) {
@@ -271,16 +323,20 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         }
     }
 
-    /// Returns the newest view that belongs to this upload.
+    /// Returns the most recent view of the member that has this upload's term and nonce.
     fn view(&self) -> BackupView {
         let known = self.view.get();
-        let is_own = |view: &BackupView| (view.term, view.nonce) == (known.term, known.nonce);
-        self.view.set(self.leader.view().filter(is_own).unwrap_or(known));
+        if let Some(view) = self.leader.view()
+            && (view.term, view.nonce) == (known.term, known.nonce)
+        {
+            self.view.set(view);
+        }
         self.view.get()
     }
 
-    /// Waits for a view in which `find` finds something. It is for work that the member is doing.
-    async fn until<R>(&self, find: impl Fn(BackupView) -> Option<R>) -> R {
+    /// Polls the member with exponential backoff until `find` returns a value. Used to wait for
+    /// work that the member is doing, such as taking a snapshot.
+    async fn wait_for<R>(&self, find: impl Fn(BackupView) -> Option<R>) -> R {
         let mut pause_ms = 1;
         loop {
             if let Some(found) = find(self.view()) {
@@ -291,11 +347,13 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         }
     }
 
-    /// Waits until the log on disk has the entries up to this one. Before, it may have others at their indexes.
+    /// Waits until the entries up to `index` are durable. Until then, the log on disk may contain
+    /// different entries at those indexes.
     async fn await_durable(&self, index: Index) {
-        self.until(|view| (view.durable >= index).then_some(())).await;
+        self.wait_for(|view| (view.durable >= index).then_some(())).await;
     }
 
+    /// Updates the uploader's needs, and passes them to the member if they have changed.
     fn change_needs(&self, change: impl FnOnce(&mut BackupNeeds)) {
         let mut needs = self.needs.get();
         change(&mut needs);
@@ -304,6 +362,7 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         }
     }
 
+    /// Updates the status of the backup and publishes it.
     fn report(&self, change: impl FnOnce(&mut Progress)) {
         let progress = &mut *self.progress.borrow_mut();
         change(progress);

@@ -1,7 +1,13 @@
-//! Removes the objects that no state of the retention period needs.
+//! Deletes the objects that are no longer needed to restore any state within the retention period.
 //!
-//! Ages are in cluster time, which no wrong clock can make jump. It stands still while the cluster is down, so a backup
-//! does not expire during an outage.
+//! Ages are measured in cluster time, which only the leader's monotonic clock advances. A wrong
+//! wall clock therefore cannot expire a backup. Neither can an outage, because cluster time stands
+//! still while the cluster is down.
+//!
+//! For example, with a retention period of 24 hours and checkpoints that are 26, 25 and 23 hours
+//! old, the 25-hour-old checkpoint is kept, because a restore to 24 hours ago starts from it. The
+//! 26-hour-old checkpoint is deleted, along with the chunks and log objects that only that
+//! checkpoint needs.
 
 use raftwright_core::Index;
 
@@ -12,18 +18,22 @@ use crate::objects::Manifest;
 use crate::{Error, Target, or_unusable};
 
 impl<L: Leader, T: Target> Upload<'_, L, T> {
-    /// Removes all that precedes the last checkpoint before the retention period. That one is complete, so the newest point
-    /// that can be restored stays.
+    /// Deletes everything that precedes the newest complete checkpoint from before the retention
+    /// period. Because the kept checkpoint is complete, this never removes the newest restorable
+    /// point.
     pub(super) async fn remove_expired(&self, inventory: &Inventory) -> Result<(), Error> {
         let Some((kept, manifest)) = self.find_first_needed(inventory).await? else {
             return Ok(());
         };
-        // The manifests go first, so that no checkpoint is offered that lacks its chunks.
+        // Delete the manifests first, so that no listed checkpoint is ever missing its chunks.
         self.folder.remove(inventory.checkpoints.iter().copied().filter(|it| *it < kept)).await?;
 
-        // Later checkpoints have only chunks of this one, and chunks with a higher number.
+        // Later checkpoints use only chunks of the kept checkpoint and chunks with a higher
+        // checkpoint number, so all other chunks can be deleted.
         let mut chunks = inventory.chunks.clone();
-        manifest.chunks().for_each(|chunk| _ = chunks.remove(&chunk.id()));
+        for chunk in manifest.chunks() {
+            chunks.remove(&chunk.id());
+        }
         self.folder.remove(chunks.into_iter().filter(|id| id.checkpoint <= kept)).await?;
 
         let log = self.folder.log_after(Index(0)).await?;
@@ -31,6 +41,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
     }
 
     /// Returns the newest complete checkpoint from before the retention period, if there is one.
+    /// This is the oldest checkpoint that must be kept.
     async fn find_first_needed(
         &self,
         inventory: &Inventory,
